@@ -297,12 +297,7 @@ impl Connection {
 
         // The datapath sends the connections of a Gateway through the proxy again if they need mTLS.
         let needs_mtls = service.method.origin() == Origin::Client
-            && self
-                .context
-                .rules
-                .borrow()
-                .for_backend(&ends)
-                .is_authenticated;
+            && self.context.dialer.authenticator.is_required(&ends);
         let method = if needs_mtls {
             DialMethod::WithMtls
         } else {

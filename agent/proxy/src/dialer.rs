@@ -61,7 +61,7 @@ pub(crate) enum DialError {
     Unanswered,
     /// The TLS handshake has failed for this reason.
     Handshake(String),
-    /// The client has no valid certificate for mTLS, for this reason.
+    /// The pod on this node has no valid certificate for mTLS, for this reason.
     NoCertificate(String),
     /// The proxy has run out of ports or file descriptors, which is not the server's fault.
     Exhausted,
@@ -102,8 +102,21 @@ impl Dialer {
         }
     }
 
+    /// Waits briefly for the certificate of a new pod or Gateway. Call it before any timeout starts that would blame the server.
+    pub(crate) async fn prepare(&self, hop: &Hop) {
+        if !matches!(hop.method, DialMethod::AsClient) {
+            self.authenticator.wait_for_certificate(&hop.ends).await;
+        }
+    }
+
     /// Connects to a server, and completes the TLS handshake that the hop requires.
     pub(crate) async fn dial(&self, hop: &Hop) -> Result<Dialed, DialError> {
+        // A Gateway's connection gets its mTLS in a second pass through the proxy. A failure there would look like a reset
+        // by the backend.
+        if hop.method.origin() == Origin::Gateway && self.authenticator.is_required(&hop.ends) {
+            Box::pin(self.authenticator.ready(&hop.ends)).await?;
+        }
+
         let transport = self.network.connect(hop.ends, hop.method.origin()).await?;
         self.secure(hop, transport).await
     }

@@ -63,7 +63,7 @@ pub(crate) struct Peer {
     verified_at: UnixTime,
 }
 
-/// Why a connection has no mTLS. The proxy also reports it as a flow.
+/// Why an mTLS handshake has failed. The proxy also reports it as a flow.
 #[derive(Debug)]
 pub(crate) struct HandshakeError {
     pub(crate) reason: String,
@@ -100,6 +100,31 @@ impl Authenticator {
 
     pub(crate) fn set_certificates(&self, svids: &Svids) {
         self.certificates.replace(svids, &self.provider);
+    }
+
+    /// Whether the policies require mTLS towards a backend that the proxy has selected.
+    pub(crate) fn is_required(&self, ends: &Intercepted) -> bool {
+        self.rules.borrow().for_backend(ends).is_authenticated
+    }
+
+    /// Waits briefly if a connection to this backend needs a certificate that the agent has not delivered yet.
+    pub(crate) async fn wait_for_certificate(&self, ends: &Intercepted) {
+        let own_pod = self
+            .rules
+            .borrow()
+            .settings
+            .rules
+            .pods
+            .get(&ends.pod())
+            .copied();
+
+        if let Some(pod) = own_pod
+            && !self.certificates.contains(pod.identity)
+            && self.is_required(ends)
+        {
+            // The next handshake reports the error. Pooled connections still work without the certificate.
+            let _ = Box::pin(self.certificates.get(pod.identity)).await;
+        }
     }
 
     /// Waits until this node has what a handshake needs: the certificate of its pod, and the CAs of the peer.

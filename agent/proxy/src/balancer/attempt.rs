@@ -117,6 +117,8 @@ impl Attempt {
     /// Opens a connection for a protocol other than HTTP. The connection reports its own result,
     /// and is cut if the backend's node is lost.
     pub(crate) async fn connect(mut self, dialer: &Dialer, hop: &Hop) -> Result<Dialed, DialError> {
+        dialer.prepare(hop).await;
+
         let dialed = match self.pool.open(dialer, hop, self.connect_timeout()).await {
             Ok(dialed) => dialed,
             Err(error) => {
@@ -158,6 +160,8 @@ impl Attempt {
         can_move: impl Fn() -> bool,
         on_http2: &(dyn Fn(&Arc<Http2Status>) + Sync),
     ) -> Result<Response<Incoming>, Fault> {
+        dialer.prepare(hop).await;
+
         let sent_at = Instant::now();
         self.sent_at = Some(sent_at);
         self.caller
@@ -227,7 +231,8 @@ impl Attempt {
     pub(crate) fn count_fault(&mut self, fault: &Fault) {
         let address = self.backend.address;
         let mut state = self.caller.state();
-        if let Some(sent_at) = self.sent_at.take() {
+        let sent_at = self.sent_at.take();
+        if let Some(sent_at) = sent_at {
             state.abandon_wait(address, sent_at);
         }
 
@@ -238,6 +243,8 @@ impl Attempt {
             Fault::Dial(DialError::Unanswered) | Fault::Unreachable => {
                 state.results.count(self.client, Some(address), Unanswered);
             }
+            // The request was still waiting for the certificate of its client.
+            Fault::Timeout if sent_at.is_none() => {}
             Fault::Timeout if !self.has_counted_stall => self.count_silence(&mut state),
             Fault::Died | Fault::Invalid => state.results.count_server_error(self.client, address),
             Fault::Dial(DialError::NoCertificate(_) | DialError::Exhausted)

@@ -18,7 +18,7 @@ use crate::sync::lock;
 
 /// How long the first connections of a new or relabelled pod wait for its certificate.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A missing certificate is forgotten when no connection has needed it for this long.
+/// An identity gets a new deadline if no connection has needed its certificate for this long.
 const WAIT_MEMORY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
@@ -67,6 +67,10 @@ impl Certificates {
         self.current.send_replace(certificates);
         let current = self.current.borrow();
         lock(&self.waits).retain(|identity, _| !current.contains_key(identity));
+    }
+
+    pub(super) fn contains(&self, identity: u32) -> bool {
+        self.current.borrow().contains_key(&identity)
     }
 
     /// Returns the certificate and key of an identity. If the agent has not delivered them yet, it waits briefly.

@@ -63,7 +63,7 @@ pub enum Fault {
     CrashedProxy,
     /// The proxy of the clients' node is stopped, and its agent replaces it
     HangingProxy,
-    /// The node in cluster b loses its certificates for mTLS, as it does when they expire during a long outage of its apiserver
+    /// The node in cluster b loses its certificates for mTLS
     LostCertificates,
     /// The WireGuard process of the clients' node is stopped, and its agent replaces it
     HangingWireguard,

@@ -95,11 +95,20 @@ impl<'a> Scene<'a> {
     }
 }
 
-fn gateway_address() -> SocketAddr {
+/// Returns a node with a Gateway whose only listener has this protocol.
+pub(super) fn node_with_listener(protocol: &str, backends: &[Listener]) -> Node {
+    let scene = Scene {
+        protocol,
+        ..Scene::http(backends)
+    };
+    scene.start()
+}
+
+pub(super) fn gateway_address() -> SocketAddr {
     GATEWAY.parse().unwrap()
 }
 
-fn connect(node: &Node, client: &str) -> Client {
+pub(super) fn connect(node: &Node, client: &str) -> Client {
     let ends = Intercepted {
         client: SocketAddr::new(client.parse().unwrap(), 40_000),
         server: gateway_address(),

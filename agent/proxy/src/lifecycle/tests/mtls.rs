@@ -1,5 +1,6 @@
 //! mTLS between the proxies of two nodes.
 
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use super::fixture::{
     ADMIN, CLIENT, Client, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
     frontend, ingress,
 };
+use super::gateway::{self, gateway_address};
 use crate::connection::Connection;
 use crate::lifecycle::Mode;
 use crate::sockets::is_refusal;
@@ -95,6 +97,15 @@ impl Authority {
     }
 }
 
+/// Connects a client on this node to the first backend.
+fn connect_directly(node: &Node) -> Client {
+    let ends = Intercepted {
+        is_ingress: false,
+        ..ingress(SERVER_IDENTITY)
+    };
+    node.connect(ends, Mode::Direct { server: None })
+}
+
 impl Pair {
     /// The client has the certificate of `proven_identity`, and its packets carry `claimed_identity`.
     fn new(
@@ -143,12 +154,7 @@ impl Pair {
     }
 
     fn connect(&self) -> Client {
-        let ends = Intercepted {
-            is_ingress: false,
-            ..ingress(SERVER_IDENTITY)
-        };
-        self.client_node
-            .connect(ends, Mode::Direct { server: None })
+        connect_directly(&self.client_node)
     }
 
     fn relabel_client(&self, identity: u32) {
@@ -262,26 +268,53 @@ async fn a_failed_handshake_is_reported_as_a_failed_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_without_a_certificate_fails_without_blaming_the_backend() {
-    for (name, svids) in Authority::new("a").unusable_certificates(USER) {
-        let pair = Pair::new(echo(), &[Rule::open(USER).with_mtls()], USER, USER);
-        let node = &pair.client_node;
-        node.context.dialer.authenticator.set_certificates(&svids);
+    const REQUEST: &str = "GET / HTTP/1.1\r\nHost: web\r\n\r\n";
+    const OPAQUE: &str = "\x01ping";
+    type Connect = fn(&Node) -> Client;
+
+    let balanced: Connect = |node| {
         node.set_service(frontend(&[1]), &[]);
+        node.connect_balanced()
+    };
+    let external: Connect = |node| gateway::connect(node, "192.0.2.1");
+    let gateway_ip = gateway_address().ip();
+    let paths: [(&str, &str, IpAddr, Connect, &str); 5] = [
+        ("direct", "tcp", CLIENT, connect_directly, OPAQUE),
+        ("balanced TCP", "tcp", CLIENT, balanced, OPAQUE),
+        ("balanced HTTP", "http", CLIENT, balanced, REQUEST),
+        ("TCPRoute", "tcp", gateway_ip, external, OPAQUE),
+        ("HTTPRoute", "http", gateway_ip, external, REQUEST),
+    ];
 
-        assert!(pair.connect().is_reset().await, "{name}");
-        assert!(!node.connect_balanced().echoes().await, "{name}");
-        let response = node.connect_balanced().ask("GET /").await;
-        assert!(
-            response.contains("see clusterctl status"),
-            "{name}: {response}"
-        );
+    let client_ca = Authority::new("a");
+    let domains = [client_ca.domain.clone(), Authority::new("b").domain];
+    let egress = [Rule::open(SERVER_IDENTITY).with_mtls()];
 
-        let mut total = BackendResults::default();
-        for counts in node.context.directory.take_results() {
-            total += counts.parts().1;
+    for (defect, svids) in client_ca.unusable_certificates(USER) {
+        for (path, protocol, pod, connect, first_bytes) in paths {
+            let node = gateway::node_with_listener(protocol, &[echo()]);
+            node.set_rules(pod, USER, &egress, &domains);
+            node.context.dialer.authenticator.set_certificates(&svids);
+
+            let mut client = connect(&node);
+            client.send(first_bytes).await;
+            if protocol == "http" {
+                let response = client.receive().await.unwrap();
+                assert!(
+                    response.contains("certificate"),
+                    "{path}, {defect}: {response}"
+                );
+            } else {
+                assert!(client.is_reset().await, "{path}, {defect}");
+            }
+
+            let mut total = BackendResults::default();
+            for counts in node.context.directory.take_results() {
+                total += counts.parts().1;
+            }
+            let only_a_failure = ConnectStats::default().with(ConnectResult::Failed, 1);
+            assert_eq!(total, only_a_failure.into(), "{path}, {defect}");
         }
-        let only_failures = ConnectStats::default().with(ConnectResult::Failed, 3);
-        assert_eq!(total, only_failures.into(), "{name}");
     }
 }
 
