@@ -20,12 +20,12 @@ use crate::balancer::{Attempt, BackendIdentity, Directory, Service};
 use crate::body::Revocation;
 use crate::dialer::{DialError, DialMethod, Dialer, Hop, Network};
 use crate::events::Recorder;
-use crate::mtls::{Authenticator, HANDSHAKE_TIMEOUT};
+use crate::mtls::{Authenticator, HANDSHAKE_TIMEOUT, is_rejection};
 use crate::quota::Share;
 use crate::rules::{Access, Rules};
 use crate::sockets::Origin;
 use crate::sync::lock;
-use crate::transport::Transport;
+use crate::transport::{Tap, Transport, tapped};
 
 /// What all connections of the proxy share.
 pub(crate) struct Context {
@@ -79,6 +79,27 @@ pub(crate) struct Rights {
     pub(crate) ends: Intercepted,
     pub(crate) access: Arc<Access>,
     pub(crate) security: Security,
+}
+
+/// Reports a connection as failed if the server rejects the client's certificate.
+struct RejectionObserver {
+    directory: Arc<Directory>,
+    ends: Intercepted,
+    has_result: bool,
+}
+
+impl Tap for RejectionObserver {
+    fn on_read(&mut self) {
+        self.has_result = true;
+    }
+
+    fn on_read_error(&mut self, error: &io::Error) {
+        if !self.has_result && is_rejection(error) {
+            self.has_result = true;
+            self.directory
+                .count_failed_connection(&self.ends, &DialError::Refused);
+        }
+    }
 }
 
 impl AsRef<Revocation> for Grant {
@@ -288,7 +309,16 @@ impl Connection {
         let dialed = dialed?;
         self.set_link(Link::of(dialed.peer))
             .map_err(|cutoff| DialError::Handshake(cutoff.to_string()))?;
-        Ok(dialed.transport)
+
+        if hop.method.security() == Security::Plain {
+            return Ok(dialed.transport);
+        }
+        let observer = RejectionObserver {
+            directory: Arc::clone(&self.context.directory),
+            ends: hop.ends,
+            has_result: false,
+        };
+        Ok(tapped(dialed.transport, observer))
     }
 
     /// Returns how to reach the backend of an attempt. The client's policies decide about mTLS.

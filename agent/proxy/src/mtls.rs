@@ -351,6 +351,14 @@ impl Peer {
     }
 }
 
+/// Whether the first read after a handshake says that the server has rejected the client's certificate.
+///
+/// In TLS 1.3, the client finishes its handshake before the server checks that certificate (RFC 8446, appendix E.1.2).
+pub(crate) fn is_rejection(error: &std::io::Error) -> bool {
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
+    matches!(tls_error, Some(rustls::Error::AlertReceived(_)))
+}
+
 fn roots(domain: &TrustDomain) -> RootCertStore {
     let certificates = domain
         .cas

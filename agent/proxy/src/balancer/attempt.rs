@@ -24,6 +24,7 @@ use super::caller::{Backend, BackendIdentity, Caller, SLOW_RESPONSE, State};
 use super::pool::{Fault, Pool, PooledBody, Sending};
 use crate::dialer::{DialError, Dialed, Dialer, Hop};
 use crate::http_client::{Http2Status, StreamSlot};
+use crate::mtls::is_rejection;
 use crate::transport::{Tap, tapped};
 
 /// Connect timeout of an attempt that another attempt can follow.
@@ -373,6 +374,16 @@ impl Tap for ConnectionObserver {
         state
             .results
             .count(client, Some(backend.address), Responded);
+    }
+
+    fn on_read_error(&mut self, error: &std::io::Error) {
+        if !self.has_result && is_rejection(error) {
+            self.has_result = true;
+
+            let fault = Fault::Dial(DialError::Refused);
+            self.attempt.count_fault(&fault);
+            self.attempt.count_failure(&fault);
+        }
     }
 
     fn on_write(&mut self) {

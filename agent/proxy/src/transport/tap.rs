@@ -18,6 +18,9 @@ pub(crate) trait Tap: Send + Unpin + 'static {
     /// The other side has sent at least one byte.
     fn on_read(&mut self) {}
 
+    /// A read has failed.
+    fn on_read_error(&mut self, _error: &io::Error) {}
+
     /// The proxy has sent at least one byte.
     fn on_write(&mut self) {}
 
@@ -104,7 +107,8 @@ impl<T: Tap> AsyncRead for Tapped<T> {
         self.check(context)?;
 
         let filled_before = buffer.filled().len();
-        ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
+        ready!(Pin::new(&mut self.inner).poll_read(context, buffer))
+            .inspect_err(|error| self.tap.on_read_error(error))?;
         if buffer.filled().len() > filled_before {
             self.tap.on_read();
         }

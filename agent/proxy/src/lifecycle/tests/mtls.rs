@@ -353,3 +353,25 @@ async fn a_new_server_accepts_as_soon_as_its_certificate_arrives() {
         answer.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_rejects_the_certificate_of_the_client_counts_as_refusing() {
+    for is_balanced in [false, true] {
+        let rules = [Rule::open(USER).with_mtls()];
+        let pair = Pair::new(echo(), &rules, USER, USER);
+        let with_outdated_ca = [Authority::new("a").domain, pair.domains[1].clone()];
+        pair.set_server_rules(&rules, &with_outdated_ca);
+        pair.client_node.set_service(frontend(&[1]), &[]);
+
+        let mut client = if is_balanced {
+            pair.client_node.connect_balanced()
+        } else {
+            pair.connect()
+        };
+        assert!(!client.echoes().await);
+        assert_eq!(
+            pair.client_node.take_results(ConnectResult::Refused),
+            [(CLIENT, backend(1).ip())]
+        );
+    }
+}
