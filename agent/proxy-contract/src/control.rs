@@ -56,7 +56,7 @@ pub struct Settings {
     pub rules: Arc<ProxyRules>,
     /// The maps enforce the same rules. Only then may the proxy leave a connection to them that has no rules here any more.
     pub are_in_maps: bool,
-    /// The addresses of all pods of this node, each with the index of the pod's interface. The index tells a pod from earlier pods
+    /// The addresses of all pods of this node, each with the index of the pod's interface. The index distinguishes a pod from earlier pods
     /// with the same address. The proxy cuts the connections of a pod that leaves this list. Older agents write no list.
     pub pod_interfaces: Option<BTreeMap<IpAddr, u32>>,
     #[serde(flatten)]

@@ -253,26 +253,26 @@ impl Caller {
         });
     }
 
-    /// Stops waiting for backends that are deleted or on unreachable nodes, unless the service has no better backends.
+    /// Stops waiting for deleted backends. It also leaves backends on unreachable nodes if the service has better backends.
     pub(super) fn leave_backends(&self, services: &BalancedServices) {
         let frontend = self.frontend();
-        if frontend.source.backends.is_empty() {
-            return;
-        }
+        let is_removed = self.is_removed();
+        let has_backends = !frontend.source.backends.is_empty();
 
         for backend in self.state().backends.values() {
-            if frontend.uses(&backend.source) {
-                continue;
-            }
+            // The frontend of a removed service is outdated.
+            let is_in_use = frontend.uses(&backend.source);
+            let is_deleted = (is_removed || !is_in_use)
+                && services
+                    .deleted_backends
+                    .contains(&backend.source.address.ip());
+            let is_replaced = has_backends && !is_in_use;
 
             let node = backend.source.node;
-            let is_deleted = services
-                .deleted_backends
-                .contains(&backend.source.address.ip());
-            if is_deleted || services.unreachable.contains(&node) {
+            if is_deleted || (is_replaced && services.unreachable.contains(&node)) {
                 backend.pool.unreachable.cancel();
             }
-            if is_deleted || services.lost.contains(&node) {
+            if is_deleted || (is_replaced && services.lost.contains(&node)) {
                 backend.pool.lost.cancel();
             }
         }

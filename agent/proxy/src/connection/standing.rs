@@ -20,7 +20,7 @@ pub(super) struct Standing {
     /// Whether the client is on this node and had no egress rules when it connected. Its connection
     /// then passes only the rules of the server.
     has_unchecked_client: bool,
-    /// The interface index of the pod on this node. `None` if the agent had not listed the pod when the connection began.
+    /// The interface index of the pod on this node. `None` until the agent has listed the pod.
     pod_interface: Option<u32>,
     cutoff: Option<Cutoff>,
 }
@@ -171,11 +171,12 @@ impl Standing {
 
     fn find_cutoff(&mut self, rules: &Rules) -> Option<Cutoff> {
         // The datapath no longer delivers packets for this pod, not even the reset of its peer.
-        if let Some(interface) = self.pod_interface
-            && let Some(pods) = &rules.settings.pod_interfaces
-            && pods.get(&self.ends.pod()) != Some(&interface)
-        {
-            return Some(Cutoff::PodDeleted);
+        if let Some(pods) = &rules.settings.pod_interfaces {
+            let current_interface = pods.get(&self.ends.pod()).copied();
+            self.pod_interface = self.pod_interface.or(current_interface);
+            if self.pod_interface != current_interface {
+                return Some(Cutoff::PodDeleted);
+            }
         }
         if self.has_unchecked_client && rules.has_client_rules(&self.ends) {
             return Some(Cutoff::ClientRules);

@@ -135,11 +135,12 @@ async fn long_polls_count_towards_the_limit_and_are_no_failures() {
     assert_eq!(node.take_results(ConnectResult::Stalled), []);
 }
 
-#[tokio::test(start_paused = true)]
-async fn connections_to_a_lost_node_are_reset_if_the_service_has_other_backends() {
+/// Returns an open TCP tunnel and an open WebSocket to the first backend, each on its own node.
+async fn open_tunnels() -> Vec<(Node, Client)> {
     let websocket =
         "GET / HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
+    let mut tunnels = Vec::new();
     for (listener, first_bytes) in [
         (echo(), "\x01hello"),
         (Web::default().listener(), websocket),
@@ -148,7 +149,14 @@ async fn connections_to_a_lost_node_are_reset_if_the_service_has_other_backends(
         let mut client = node.connect_balanced();
         client.send(first_bytes).await;
         client.receive().await.unwrap();
+        tunnels.push((node, client));
+    }
+    tunnels
+}
 
+#[tokio::test(start_paused = true)]
+async fn connections_to_a_lost_node_are_reset_if_the_service_has_other_backends() {
+    for (node, mut client) in open_tunnels().await {
         // The only backend stays in use, as it does without the proxy.
         node.set_service(frontend(&[1]), &[1]);
         sleep(Duration::from_mins(10)).await;
@@ -162,23 +170,25 @@ async fn connections_to_a_lost_node_are_reset_if_the_service_has_other_backends(
 
 #[tokio::test(start_paused = true)]
 async fn connections_outlive_the_readiness_of_their_backend_but_not_its_pod() {
-    let websocket =
-        "GET / HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+    let cases = [
+        ("another backend", vec![(SERVICE, frontend(&[2]))]),
+        ("no backend", vec![(SERVICE, frontend(&[]))]),
+        ("no service", vec![]),
+    ];
 
-    for (listener, first_bytes) in [
-        (echo(), "\x01hello"),
-        (Web::default().listener(), websocket),
-    ] {
-        let node = node(&[listener]);
-        let mut client = node.connect_balanced();
-        client.send(first_bytes).await;
-        client.receive().await.unwrap();
+    for (name, frontends) in cases {
+        for (node, mut client) in open_tunnels().await {
+            let mut services = BalancedServices {
+                frontends: frontends.iter().cloned().collect(),
+                ..BalancedServices::default()
+            };
+            node.context.directory.update(None, Some(services.clone()));
+            assert!(client.echoes().await, "{name}");
 
-        node.set_service(frontend(&[2]), &[]);
-        assert!(client.echoes().await);
-
-        delete_first_backend(&node);
-        assert!(client.is_reset().await);
+            services.deleted_backends.push_back(backend(1).ip());
+            node.context.directory.update(None, Some(services));
+            assert!(client.is_reset().await, "{name}");
+        }
     }
 }
 
