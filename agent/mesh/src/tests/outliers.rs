@@ -65,6 +65,13 @@ impl Traffic {
         self.with(client, to, &[(Accepted, count), (Stalled, count)])
     }
 
+    /// The backend closes the connection instead of responding.
+    fn closed(mut self, client: Address, to: BackendId, count: i64) -> Self {
+        let entry = self.0.entry(to.key(client, SERVICE)).or_default();
+        entry.server_errors += count.unsigned_abs();
+        self.with(client, to, &[(Failed, count)])
+    }
+
     fn server_errors(mut self, client: Address, to: BackendId, count: i64) -> Self {
         let entry = self.0.entry(to.key(client, SERVICE)).or_default();
         entry.server_errors += count.unsigned_abs();
@@ -346,7 +353,8 @@ fn each_ip_family_has_its_own_limit_of_ejections() {
 type Failure = fn(Traffic, Address, BackendId, i64) -> Traffic;
 
 /// The failures that an external client can cause with its own requests.
-const INDUCIBLE: [(&str, Failure); 2] = [
+const INDUCIBLE: [(&str, Failure); 3] = [
+    ("closed connections", Traffic::closed),
     ("server errors", Traffic::server_errors),
     ("stalls", Traffic::stalled),
 ];
@@ -362,6 +370,37 @@ fn an_external_client_ejects_a_backend_only_for_itself() {
         assert_eq!(node.ejecting_clients(), [external(2)], "{name}");
         assert!(!node.report().is_suffering(), "{name}");
         assert!(node.report().ejected.is_empty(), "{name}");
+    }
+}
+
+#[test]
+fn one_external_client_at_its_request_limit_is_no_problem_of_the_service() {
+    let served = Traffic::default().served(external(1), tcp(1), 1);
+    let rejected = |traffic: &Traffic, client| {
+        traffic
+            .clone()
+            .with(client, BackendId::default(), &[(Failed, 100)])
+    };
+    let one_client = rejected(&served, external(2));
+
+    let cases = [
+        ("one client", one_client.clone(), false),
+        ("two clients", rejected(&one_client, external(3)), true),
+        ("a pod", rejected(&served, CLIENT), true),
+        (
+            "nobody is served",
+            rejected(&Traffic::default(), external(2)),
+            true,
+        ),
+    ];
+    for (name, traffic, is_problem) in cases {
+        let mut node = Node::new(PassiveHealth::default());
+        node.pass(1, &served);
+        node.pass(12, &traffic);
+
+        let report = node.report();
+        assert!(report.errors.failed > 0, "{name}");
+        assert_eq!(report.has_too_many_errors, is_problem, "{name}");
     }
 }
 

@@ -136,7 +136,7 @@ fn describe_cause(errors: &ConnectErrors) -> String {
     }
 
     if causes.is_empty() {
-        "it had no backend, or was at its max-connections or max-requests".to_owned()
+        "it had no backend, or was at its max-connections or max-requests, or its clients had no certificate for mTLS".to_owned()
     } else {
         causes.join("; ")
     }

@@ -31,7 +31,7 @@ const SERVER_ERROR_GRACE: Duration = Duration::from_mins(1);
 pub(super) struct Statistics {
     /// The intervals of the last [`WINDOW`], oldest first.
     recent: VecDeque<Interval>,
-    /// The last two hosts that each backend has served, the latest first.
+    /// The last two hosts that each backend has served, the latest first. The default key stands for the whole service.
     served: BTreeMap<BackendId, [Option<Served>; 2]>,
     /// The hosts that have ejected a backend which works for others, with the cause and the last time at which that was so.
     troublemakers: BTreeMap<Client, (EjectionCause, Instant)>,
@@ -74,6 +74,7 @@ impl Statistics {
                 }
                 if outcome.is_served {
                     self.record_served(now, pair.backend, host);
+                    self.record_served(now, BackendId::default(), host);
                 }
             }
 
@@ -83,8 +84,13 @@ impl Statistics {
                 errors.failed = 0;
             }
             all_errors += errors;
+
+            let pair = pair.with_client(host);
+            if errors.failed > errors.unanswered && !self.can_cause_failures(pair) {
+                errors.failed = errors.unanswered;
+            }
             if count_inducible(&errors) > 0 {
-                *by_client.entry(pair.with_client(host)).or_default() += errors;
+                *by_client.entry(pair).or_default() += errors;
             }
         }
 
@@ -107,6 +113,20 @@ impl Statistics {
         self.recent.retain(|interval| now < interval.at + WINDOW);
         self.served
             .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
+    }
+
+    /// Whether a client may have caused failures that silence does not explain.
+    fn can_cause_failures(&self, pair: Pair) -> bool {
+        // A Gateway rejects the requests beyond a client's own limit before it selects a backend.
+        if pair.backend.address.is_none() {
+            return matches!(pair.client, Client::External(_));
+        }
+
+        // A request that makes the backend close the connection counts as a server error, and a second later as a failure.
+        self.recent
+            .iter()
+            .flat_map(|interval| &interval.by_client)
+            .any(|(known, errors)| *known == pair && errors.server_errors > 0)
     }
 
     /// Returns the accepted connections and the errors since the service became known.
@@ -225,10 +245,19 @@ impl Statistics {
                 }
                 if is_own_fault(EjectionCause::Unanswered) {
                     excused.unanswered += errors.unanswered;
-                    excused.failed += errors.failed.min(errors.unanswered);
                 }
                 if is_own_fault(EjectionCause::ServerErrors) {
                     excused.server_errors += errors.server_errors;
+                }
+
+                let has_backend = !pair.backend.address.is_none();
+                let cause_of_failures = if has_backend && errors.failed > errors.unanswered {
+                    EjectionCause::ServerErrors
+                } else {
+                    EjectionCause::Unanswered
+                };
+                if is_own_fault(cause_of_failures) {
+                    excused.failed += errors.failed;
                 }
             }
         }
@@ -238,8 +267,8 @@ impl Statistics {
 }
 
 /// Counts the errors that a client can cause with its own requests.
-const fn count_inducible(errors: &ConnectErrors) -> u64 {
-    errors.unanswered + errors.stalled + errors.server_errors
+fn count_inducible(errors: &ConnectErrors) -> u64 {
+    errors.stalled + errors.failed.max(errors.unanswered + errors.server_errors)
 }
 
 /// Whether errors exceed the `max-errors` of a service.
