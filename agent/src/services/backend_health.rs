@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use landbridge_agent_mesh::{BackendResults, EjectionDetails, EjectionKey, Outliers};
+use landbridge_agent_mesh::{BackendResults, EjectionKey, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
 use landbridge_bpf_maps::{BackendKey, ConnectResult};
 use landbridge_daemon::chain;
+use landbridge_kvstore_schema::NamespacedName;
 use landbridge_proxy_contract::control::Request;
 use landbridge_proxy_contract::results::{Allowance, ResultCounts};
 use tokio::sync::watch;
@@ -54,6 +55,8 @@ pub(crate) struct OutlierDetector {
     had_faults: bool,
     /// The UDP backends that were ejected for the node's own sockets at the last update.
     ejected_for_node: BTreeSet<BackendKey>,
+    /// The ejections whose end has to be logged, each with its service.
+    logged_ejections: BTreeMap<EjectionKey, NamespacedName>,
     /// Wakes the [`SocketTerminator`](super::sockets::SocketTerminator).
     socket_checks: watch::Sender<()>,
     health: watch::Sender<Arc<ServiceHealth>>,
@@ -76,6 +79,7 @@ impl OutlierDetector {
             has_allowances: true,
             had_faults: false,
             ejected_for_node: BTreeSet::new(),
+            logged_ejections: BTreeMap::new(),
             socket_checks,
             health,
         }
@@ -260,14 +264,14 @@ impl OutlierDetector {
         self.ejected_for_node = ejected;
     }
 
-    fn publish(&self, now: Instant) {
+    fn publish(&mut self, now: Instant) {
         let health = Arc::new(ServiceHealth {
             reports: self.outliers.reports(now),
             totals: self.outliers.totals(),
             ejected: self.outliers.ejected(now),
         });
-        let before = self.health.send_replace(Arc::clone(&health));
-        log_changes(&before, &health);
+        log_changes(&mut self.logged_ejections, &health);
+        self.health.send_replace(health);
     }
 
     fn count_open_connections(&mut self, now: Instant, is_due: bool) {
@@ -287,11 +291,19 @@ impl OutlierDetector {
     }
 }
 
-/// Logs the ejections that have begun or ended. Each client has its own ejections, so only the first few are logged.
-fn log_changes(before: &ServiceHealth, now: &ServiceHealth) {
+/// Logs the ejections that have begun or ended, and updates `logged`. Each client has its own ejections, so only the first few
+/// get a line.
+fn log_changes(logged: &mut BTreeMap<EjectionKey, NamespacedName>, health: &ServiceHealth) {
     const MAX_LINES: usize = 5;
 
-    for (key, ejection) in reported_only_in(now, before).take(MAX_LINES) {
+    let mut begun = Vec::new();
+    for (key, ejection) in &health.ejected {
+        if !ejection.is_fault_of_client && !logged.contains_key(key) {
+            logged.insert(*key, ejection.service.clone());
+            begun.push((key, ejection));
+        }
+    }
+    for (key, ejection) in begun.into_iter().take(MAX_LINES) {
         warn!(
             service = %ejection.service,
             backend = %key.backend,
@@ -302,26 +314,10 @@ fn log_changes(before: &ServiceHealth, now: &ServiceHealth) {
         );
     }
 
-    let ended = reported_only_in(before, now).filter(|(key, _)| !now.ejected.contains_key(key));
-    for (key, ejection) in ended.take(MAX_LINES) {
-        info!(
-            service = %ejection.service,
-            backend = %key.backend,
-            udp = key.is_udp,
-            client = %key.client,
-            "backend no longer ejected"
-        );
+    let ended: Vec<_> = logged
+        .extract_if(.., |key, _| !health.ejected.contains_key(key))
+        .collect();
+    for (key, service) in ended.into_iter().take(MAX_LINES) {
+        info!(%service, backend = %key.backend, udp = key.is_udp, client = %key.client, "backend no longer ejected");
     }
-}
-
-/// Returns the ejections that count as a problem of their service in `health`, but not in `other`.
-fn reported_only_in<'a>(
-    health: &'a ServiceHealth,
-    other: &ServiceHealth,
-) -> impl Iterator<Item = (&'a EjectionKey, &'a EjectionDetails)> {
-    let is_reported = |ejection: &EjectionDetails| !ejection.is_fault_of_client;
-
-    health.ejected.iter().filter(move |(key, ejection)| {
-        is_reported(ejection) && !other.ejected.get(key).is_some_and(is_reported)
-    })
 }

@@ -537,7 +537,11 @@ impl Outliers {
                     cause,
                     is_fault_of_client: !blamed.contains(&pair),
                 };
-                all.insert(key, details);
+
+                // Services can share a backend. A problem of one service must stay visible.
+                if !details.is_fault_of_client || !all.contains_key(&key) {
+                    all.insert(key, details);
+                }
             }
         }
         all
