@@ -106,6 +106,10 @@ enum Server {
 struct Counts(HashMap<IpAddr, usize>);
 
 impl HeldPacket {
+    pub(crate) fn is_syn(&self) -> bool {
+        self.segment.is_syn()
+    }
+
     /// Returns the connection of the packet, with the identity that the packet has.
     pub(crate) const fn ends(&self) -> &Intercepted {
         &self.segment.ends
@@ -159,7 +163,7 @@ impl Gate {
     /// Decides about a packet. `is_open` says that it belongs to an accepted connection, which has
     /// already been given the packet's identity.
     pub(crate) fn handle(&mut self, packet: HeldPacket, is_open: bool) {
-        let is_syn = packet.segment.is_syn();
+        let is_syn = packet.is_syn();
         if is_open && !is_syn {
             return self.release(&packet);
         }
@@ -185,6 +189,12 @@ impl Gate {
             }
             _ => self.release(&packet),
         }
+    }
+
+    /// Answers a SYN with a reset, and forgets its connection.
+    pub(crate) fn refuse(&mut self, syn: &HeldPacket) {
+        self.remove(ConnectionId::of(syn.ends()));
+        self.send(&syn.link, syn.segment.refusal());
     }
 
     /// Takes what is known about a connection that the listener has just accepted.
@@ -329,8 +339,7 @@ impl Gate {
         self.end_early_dial(&ends);
 
         if is_refusal(&error) {
-            self.remove(id);
-            self.send(&syn.link, syn.segment.refusal());
+            self.refuse(&syn);
         } else if error.kind() == io::ErrorKind::TimedOut {
             self.remove(id);
         } else {

@@ -25,7 +25,7 @@ use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::control::{
     Folder, Handover, INTERFACE, Request, Sender, Svids, TIMEOUT, read_body,
 };
-use landbridge_proxy_contract::events::Events;
+use landbridge_proxy_contract::events::{Details, Events};
 use landbridge_proxy_contract::listeners::{
     self, is_for_held_packets, listen_for_datagrams, listen_for_held_packets, port_of,
 };
@@ -513,7 +513,16 @@ impl Proxy {
 
     fn handle_held_packet(&mut self, packet: HeldPacket) {
         let is_open = self.follow_peer(packet.ends());
-        self.gate.handle(packet, is_open);
+
+        // After a refusal, the client's node retries at another backend. After a later reset, it cannot.
+        if !is_open && packet.is_syn() && self.workers.is_server_full(packet.ends()) {
+            self.context
+                .recorder
+                .note_denied(*packet.ends(), || Details::Overloaded);
+            self.gate.refuse(&packet);
+        } else {
+            self.gate.handle(packet, is_open);
+        }
     }
 
     /// Gives an open connection the identity in `ends`. Returns false if there is no such connection.

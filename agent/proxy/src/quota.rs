@@ -116,6 +116,14 @@ impl Quotas {
         })
     }
 
+    /// Whether the server on this node can get no further connection, whichever client opens it.
+    pub(crate) fn is_server_full(&self, ends: &Intercepted) -> bool {
+        let quota = self.owners.get(&Owner::Server(ends.server.ip()));
+        let is_full =
+            |quota: &Arc<Quota>| quota.0[Resource::Connections as usize].available_permits() == 0;
+        ends.is_ingress && quota.is_some_and(is_full)
+    }
+
     pub(crate) fn forget_idle(&mut self) {
         self.owners.retain(|_, quota| Arc::strong_count(quota) > 1);
     }
@@ -157,19 +165,15 @@ mod tests {
     #[test]
     fn a_client_at_its_limit_leaves_room_for_others() {
         let mut quotas = Quotas::default();
-        let mut connect = |client: u8, server: u8| {
-            let [client, server] = [client, server].map(|last| ([10, 0, 0, last], 80).into());
-            quotas.share(
-                &Intercepted {
-                    client,
-                    server,
-                    is_tcp: true,
-                    is_ingress: true,
-                    peer: 2,
-                },
-                usize::MAX,
-            )
+        let ends = |client: u8, server: u8| Intercepted {
+            client: ([10, 0, 0, client], 80).into(),
+            server: ([10, 0, 0, server], 80).into(),
+            is_tcp: true,
+            is_ingress: true,
+            peer: 2,
         };
+        let mut connect = |client, server| quotas.share(&ends(client, server), usize::MAX);
+
         let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
         assert_eq!(open.len(), 4096);
         assert!(connect(1, 101).is_none() && connect(2, 100).is_some());
@@ -178,6 +182,11 @@ mod tests {
         }
         assert_eq!(open.len(), 4 * 4096);
         assert!(connect(9, 101).is_some());
+
+        // A client at its own limit must not make a server look full.
+        assert!(quotas.is_server_full(&ends(9, 100)));
+        assert!(!quotas.is_server_full(&ends(1, 101)));
+
         drop(open);
         quotas.forget_idle();
         assert!(quotas.owners.is_empty());

@@ -84,6 +84,11 @@ impl Workers {
         Some(connection)
     }
 
+    /// Whether the server of a new connection has used up its quota.
+    pub(crate) fn is_server_full(&self, ends: &Intercepted) -> bool {
+        self.quotas.is_server_full(ends)
+    }
+
     /// Hands a connection to the next worker. `server` is the connection that the gate has opened.
     pub(crate) fn serve(
         &mut self,
