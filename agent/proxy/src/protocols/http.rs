@@ -39,7 +39,7 @@ use self::client_stream::{ClientSignals, ClientStream};
 use self::direct::Upstream;
 use self::exchange::{Reply, RequestKind};
 use super::{FIRST_REQUEST_TIMEOUT, Side, tunnel};
-use crate::balancer::{Attempt, Service};
+use crate::balancer::{Attempt, OpenRequest, Service};
 use crate::body::{BoxError, RequestBody};
 use crate::connection::{Connection, Grant};
 use crate::http_client::{
@@ -124,6 +124,8 @@ struct PendingTunnel {
     grant: Option<Arc<Grant>>,
     /// Keeps the backend known to the balancer, which cuts the tunnel if its node is lost.
     _attempt: Option<Attempt>,
+    /// Keeps the tunnel counted towards the request limit of a Gateway's client.
+    open_request: Option<OpenRequest>,
 }
 
 /// Whether the first bytes of a connection, however few, could start a request.

@@ -121,15 +121,20 @@ pub(super) fn connect(node: &Node, client: &str) -> Client {
 #[tokio::test(start_paused = true)]
 async fn a_client_at_its_request_limit_locks_out_only_itself() {
     // The greedy client's address, another one that it controls, and the address of another client.
-    for [greedy, same_client, other_client] in [
-        ["192.0.2.1", "192.0.2.1", "192.0.2.2"],
-        ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"],
+    let ipv4 = ["192.0.2.1", "192.0.2.1", "192.0.2.2"];
+    let ipv6 = ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"];
+
+    for ([greedy, same_client, other_client], long_request) in [
+        (ipv4, "GET /poll"),
+        (ipv6, "GET /poll"),
+        (ipv4, "GET /stream"),
+        (ipv4, "GET /|Connection: Upgrade|Upgrade: websocket"),
     ] {
         let node = Scene::http(&[Web::default().listener()]).start();
         let mut waiting = Vec::new();
         for _ in 0..MAX_REQUESTS {
             let mut client = connect(&node, greedy);
-            client.send_request("GET /poll").await;
+            client.send_request(long_request).await;
             waiting.push(client);
         }
         sleep(Duration::from_secs(1)).await;

@@ -18,7 +18,7 @@ use landbridge_proxy_contract::events::{Details, HttpDetails, Outcome};
 use tokio::time::timeout;
 
 use super::refusal::Refusal;
-use super::{ClientRequest, PendingTunnel, Session};
+use super::{ClientRequest, Forwarding, PendingTunnel, Session};
 use crate::authorization::{Decision, Defect, Head, Traffic, authorize, is_grpc};
 use crate::balancer::{Attempt, OpenRequest};
 use crate::body::{BoxError, SharedRevocation};
@@ -255,6 +255,7 @@ impl Exchange {
             server: upgrade::on(response),
             grant,
             _attempt: self.attempt.take(),
+            open_request: None,
         });
         Ok(())
     }
@@ -370,8 +371,18 @@ impl Drop for Exchange {
 
 impl Reply {
     /// Keeps the request counted towards the service's limit until this body has ended.
+    ///
+    /// At a Gateway, the tunnel after an upgrade also counts, because all clients share the Gateway's ports.
     pub(super) fn hold(&mut self, open_request: Option<OpenRequest>) {
-        self.exchange.open_request = open_request;
+        let session = &self.exchange.session;
+
+        if matches!(session.forwarding, Forwarding::Gateway(_))
+            && let Some(tunnel) = &mut *lock(&session.tunnel)
+        {
+            tunnel.open_request = open_request;
+        } else {
+            self.exchange.open_request = open_request;
+        }
     }
 }
 
