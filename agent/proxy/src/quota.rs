@@ -43,10 +43,19 @@ const LIMITS: [usize; 5] = [4096, 4096, 128 << 20, 128 << 20, 64];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Owner {
     /// A pod with egress rules.
-    Sender(IpAddr),
+    Sender(IpAddr, ClientKind),
     /// A client of pods with ingress rules.
-    Client(IpAddr),
+    Client(IpAddr, ClientKind),
     Server(IpAddr),
+}
+
+/// Who has opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum ClientKind {
+    Single,
+    /// A Gateway of this node, whose connection needs mTLS or L7 rules. It may open as many connections as it accepts, so
+    /// that one of its clients cannot use up the quota of all.
+    Gateway,
 }
 
 struct Quota([Arc<Semaphore>; LIMITS.len()]);
@@ -69,7 +78,16 @@ pub(crate) struct Permit([Option<OwnedSemaphorePermit>; 2]);
 
 impl Quotas {
     /// Returns the share of a new connection. `None` if there are too many. `room` is the number of free descriptors.
-    pub(crate) fn share(&mut self, packet: &Intercepted, room: usize) -> Option<Share> {
+    pub(crate) fn share(
+        &mut self,
+        packet: &Intercepted,
+        kind: ClientKind,
+        room: usize,
+    ) -> Option<Share> {
+        let client_factor = match kind {
+            ClientKind::Single => 1,
+            ClientKind::Gateway => CLIENTS_PER_SERVER,
+        };
         let mut quota = |owner, factor: usize| {
             let new = || {
                 Arc::new(Quota(
@@ -86,11 +104,11 @@ impl Quotas {
         };
         let quotas = if packet.is_ingress {
             [
-                quota(Owner::Client(client_key), 1),
+                quota(Owner::Client(client_key, kind), client_factor),
                 quota(Owner::Server(server), CLIENTS_PER_SERVER),
             ]
         } else {
-            [quota(Owner::Sender(client), 1), None]
+            [quota(Owner::Sender(client, kind), client_factor), None]
         };
         // The table holds a reference, and so does each connection.
         let has_room = quotas
@@ -172,7 +190,8 @@ mod tests {
             is_ingress: true,
             peer: 2,
         };
-        let mut connect = |client, server| quotas.share(&ends(client, server), usize::MAX);
+        let mut connect =
+            |client, server| quotas.share(&ends(client, server), ClientKind::Single, usize::MAX);
 
         let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
         assert_eq!(open.len(), 4096);
@@ -193,6 +212,24 @@ mod tests {
     }
 
     #[test]
+    fn a_gateway_may_open_more_connections_than_one_of_its_clients() {
+        for is_ingress in [false, true] {
+            let ends = Intercepted {
+                client: ([10, 0, 0, 1], 80).into(),
+                server: ([10, 0, 0, 2], 80).into(),
+                is_tcp: true,
+                is_ingress,
+                peer: 2,
+            };
+            let mut quotas = Quotas::default();
+
+            let connect = || quotas.share(&ends, ClientKind::Gateway, usize::MAX);
+            let open: Vec<_> = std::iter::from_fn(connect).collect();
+            assert_eq!(open.len(), 4 * 4096);
+        }
+    }
+
+    #[test]
     fn greedy_clients_leave_descriptors_for_a_newcomer() {
         let (mut quotas, mut open) = (Quotas::default(), Vec::new());
         let mut connect = |pod: u8| {
@@ -207,7 +244,7 @@ mod tests {
             // A connection has two sockets.
             let room = 3000_usize.saturating_sub(2 * open.len());
             quotas
-                .share(&packet, room)
+                .share(&packet, ClientKind::Single, room)
                 .map(|share| open.push(share))
                 .is_some()
         };

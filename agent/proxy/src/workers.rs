@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
@@ -15,7 +16,7 @@ use tracing::debug;
 
 use crate::connection::{Connection, Context};
 use crate::lifecycle::{self, Mode};
-use crate::quota::Quotas;
+use crate::quota::{ClientKind, Quotas};
 use crate::sockets::{Arrival, ConnectionId, tune_for_gateway};
 use crate::transport::{self, Transport};
 
@@ -66,7 +67,16 @@ impl Workers {
         selectors: Vec<u32>,
         free_descriptors: usize,
     ) -> Option<Arc<Connection>> {
-        let Some(share) = self.quotas.share(&ends, free_descriptors) else {
+        // A Gateway that calls a Gateway is only one client there. That ends a loop before it takes all connections.
+        let routes = self.context.directory.routes();
+        let is_gateway = |address: SocketAddr| routes.gateway_at(address.ip()).is_some();
+        let kind = if is_gateway(ends.client) && !is_gateway(ends.server) {
+            ClientKind::Gateway
+        } else {
+            ClientKind::Single
+        };
+
+        let Some(share) = self.quotas.share(&ends, kind, free_descriptors) else {
             self.context
                 .recorder
                 .note_denied(ends, || Details::Overloaded);

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use crate::connection::{Connection, Context};
 use crate::dialer::Network;
 use crate::lifecycle::{Mode, serve};
-use crate::quota::Quotas;
+use crate::quota::{ClientKind, Quotas};
 use crate::sockets::Origin;
 use crate::sync::lock;
 use crate::transport::Transport;
@@ -251,7 +251,9 @@ impl Node {
         mode: Mode,
         transport: Transport,
     ) -> Arc<Connection> {
-        let share = lock(&self.quotas).share(&ends, usize::MAX).unwrap();
+        let share = lock(&self.quotas)
+            .share(&ends, ClientKind::Single, usize::MAX)
+            .unwrap();
         let connection = Arc::new(Connection::new(
             Arc::clone(&self.context),
             ends,
