@@ -111,14 +111,19 @@ impl Dialer {
 
     /// Connects to a server, and completes the TLS handshake that the hop requires.
     pub(crate) async fn dial(&self, hop: &Hop) -> Result<Dialed, DialError> {
+        let transport = self.open(hop).await?;
+        self.secure(hop, transport).await
+    }
+
+    /// Opens the TCP connection of a hop, without any TLS.
+    pub(crate) async fn open(&self, hop: &Hop) -> Result<Transport, DialError> {
         // A Gateway's connection gets its mTLS in a second pass through the proxy. A failure there would look like a reset
         // by the backend.
         if hop.method.origin() == Origin::Gateway && self.authenticator.is_required(&hop.ends) {
             Box::pin(self.authenticator.ready(&hop.ends)).await?;
         }
 
-        let transport = self.network.connect(hop.ends, hop.method.origin()).await?;
-        self.secure(hop, transport).await
+        Ok(self.network.connect(hop.ends, hop.method.origin()).await?)
     }
 
     /// Completes the TLS handshake that the hop requires, on a connection that is already open.

@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use hyper::client::conn::http2::{Builder, SendRequest};
@@ -68,7 +68,7 @@ pub(crate) struct Http2Status {
     server_max_streams: AtomicUsize,
     /// How often data has arrived from the server.
     reads: AtomicU64,
-    is_closed: AtomicBool,
+    closed: CancellationToken,
     /// Notified when data arrives or the connection closes.
     progress: Notify,
     client_ping: Notify,
@@ -180,7 +180,7 @@ impl<B: OutgoingBody> Connection<B> {
 
         // hyper's reading task runs on this thread, so it has handled the data before this wakes up.
         while driver.current_max_send_streams() == 0 {
-            if status.is_closed.load(Relaxed) {
+            if status.closed.is_cancelled() {
                 return Err(DialError::Refused);
             }
             status.progress.notified().await;
@@ -191,19 +191,25 @@ impl<B: OutgoingBody> Connection<B> {
 
         let task_status = Arc::clone(&status);
         tokio::spawn(async move {
-            let drive = poll_fn(|context| {
+            let server_max_streams = &task_status.server_max_streams;
+            let drive = poll_fn(move |context| {
                 let server_limit = driver.current_max_send_streams();
-                task_status.server_max_streams.store(server_limit, Relaxed);
+                server_max_streams.store(server_limit, Relaxed);
                 Pin::new(&mut driver).poll(context)
             });
 
-            tokio::select! {
-                biased;
+            let serve = async {
                 // An error also reaches the requests that it affects.
-                _ = drive => {}
-                () = prober.server_froze(&task_status) => task_status.frozen.cancel(),
-            }
-            on_end();
+                let _ = drive.await;
+                on_end();
+            };
+
+            // The driver ends when the connection takes no more requests, but open streams go on.
+            let probe = task_status.closed.run_until_cancelled(async {
+                prober.server_froze(&task_status).await;
+                task_status.frozen.cancel();
+            });
+            tokio::join!(serve, probe);
         });
 
         Ok(Self { sender, status })
@@ -248,7 +254,7 @@ impl Tap for ReadCounter {
 
 impl Drop for ReadCounter {
     fn drop(&mut self) {
-        self.0.is_closed.store(true, Relaxed);
+        self.0.closed.cancel();
         self.0.progress.notify_one();
     }
 }
@@ -281,12 +287,12 @@ impl Prober {
     /// A refusal or an unanswered SYN proves nothing: the server may be shutting down gracefully,
     /// or the network may be partitioned for a while.
     async fn accepts_but_is_silent(&self) -> bool {
-        let Ok(dialed) = self.dialer.dial(&self.hop).await else {
+        let Ok(transport) = self.dialer.open(&self.hop).await else {
             return false;
         };
-        let mut transport = dialed.transport;
 
         let exchange = async {
+            let mut transport = self.dialer.secure(&self.hop, transport).await?.transport;
             transport.write_all(PREFACE).await?;
             transport.flush().await?;
             transport.read_u8().await?;

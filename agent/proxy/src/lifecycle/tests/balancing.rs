@@ -314,7 +314,7 @@ async fn a_client_that_pings_finds_a_frozen_server() {
     for is_balanced in [false, true] {
         for keep_alive in [Some(Duration::from_secs(10)), None] {
             let is_frozen = Arc::new(AtomicBool::new(false));
-            let (_node, mut client) = http2_scene(freezable(Arc::clone(&is_frozen)), is_balanced);
+            let (node, mut client) = http2_scene(freezable(Arc::clone(&is_frozen)), is_balanced);
             let client = client.http2(keep_alive).await;
             let mut body = client.get("/stream").await.into_body();
 
@@ -322,6 +322,9 @@ async fn a_client_that_pings_finds_a_frozen_server() {
             for _ in 0..3 {
                 assert!(body.frame().await.unwrap().is_ok());
             }
+
+            // The pool gives up a connection without new requests, while its streams go on.
+            node.context.directory.clean_up(tokio::time::Instant::now());
 
             is_frozen.store(true, Relaxed);
             let next = timeout(LONG_TIME, body.frame()).await;
