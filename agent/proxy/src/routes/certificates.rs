@@ -51,9 +51,15 @@ struct BackendVerifier {
     signatures: Arc<WebPkiServerVerifier>,
 }
 
-/// Asks for a certificate as the other verifier does, but accepts any, and none.
+/// Verifies the certificate of a listener's client.
 #[derive(Debug)]
-struct AnyClient(Arc<dyn ClientCertVerifier>);
+struct ClientVerifier {
+    chains: Arc<dyn ClientCertVerifier>,
+    /// The certificates of the listener's CAs. A client may present one of them as its own.
+    trusted: Vec<CertificateDer<'static>>,
+    /// Clients are asked for a certificate, but may present any certificate or none.
+    accepts_any_client: bool,
+}
 
 pub(super) fn server_config(
     listener: &Listener,
@@ -64,13 +70,13 @@ pub(super) fn server_config(
         WebPkiClientVerifier::no_client_auth()
     } else {
         let roots = roots(&listener.client_cas, store)?;
-        let strict =
+        let chains =
             WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
-        if listener.accepts_any_client {
-            Arc::new(AnyClient(strict))
-        } else {
-            strict
-        }
+        Arc::new(ClientVerifier {
+            chains,
+            trusted: all_certificates(&listener.client_cas, store)?,
+            accepts_any_client: listener.accepts_any_client,
+        })
     };
     let keys = listener
         .certificates
@@ -104,10 +110,7 @@ impl BackendTls {
         } else {
             policy.names.clone()
         };
-        let mut trusted = Vec::new();
-        for name in &policy.cas {
-            trusted.extend(find(name, store)?.1);
-        }
+        let trusted = all_certificates(&policy.cas, store)?;
         let verifier = Arc::new(BackendVerifier {
             names,
             roots,
@@ -169,11 +172,20 @@ fn key(name: &str, store: &Store) -> anyhow::Result<CertifiedKey> {
     Ok(CertifiedKey::from_der(chain, key, &default_provider())?)
 }
 
+fn all_certificates(
+    names: &[String],
+    store: &Store,
+) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let mut certificates = Vec::new();
+    for name in names {
+        certificates.extend(find(name, store)?.1);
+    }
+    Ok(certificates)
+}
+
 fn roots(names: &[String], store: &Store) -> anyhow::Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
-    for name in names {
-        roots.add_parsable_certificates(find(name, store)?.1);
-    }
+    roots.add_parsable_certificates(all_certificates(names, store)?);
     Ok(Arc::new(roots))
 }
 
@@ -298,22 +310,29 @@ impl ServerCertVerifier for BackendVerifier {
     }
 }
 
-impl ClientCertVerifier for AnyClient {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        false
+        !self.accepts_any_client
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        self.chains.root_hint_subjects()
     }
 
     fn verify_client_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
+        if self.accepts_any_client {
+            return Ok(ClientCertVerified::assertion());
+        }
+        if self.trusted.iter().any(|trusted| trusted == own) {
+            check_trusted_certificate(own, now)?;
+            return Ok(ClientCertVerified::assertion());
+        }
+        self.chains.verify_client_cert(own, intermediates, now)
     }
 
     fn verify_tls12_signature(
@@ -322,7 +341,7 @@ impl ClientCertVerifier for AnyClient {
         own: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, own, signature)
+        self.chains.verify_tls12_signature(message, own, signature)
     }
 
     fn verify_tls13_signature(
@@ -331,10 +350,77 @@ impl ClientCertVerifier for AnyClient {
         own: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, own, signature)
+        self.chains.verify_tls13_signature(message, own, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.chains.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+    use crate::transport::memory::pipe;
+
+    /// Returns a certificate that is marked as a CA, like the output of `openssl req -x509`.
+    fn self_signed(last_year: i32) -> Arc<Certificates> {
+        let mut params = CertificateParams::new(["web.example".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(last_year, 1, 1);
+
+        let key = KeyPair::generate().unwrap();
+        Arc::new(Certificates {
+            chain: params.self_signed(&key).unwrap().pem(),
+            key: key.serialize_pem(),
+        })
+    }
+
+    #[tokio::test]
+    async fn a_self_signed_client_is_accepted_only_if_it_is_trusted_and_valid() {
+        let last_years = [
+            ("server", 4000),
+            ("trusted", 4000),
+            ("expired", 2000),
+            ("stranger", 4000),
+        ];
+        let store =
+            Store::from(last_years.map(|(name, year)| (name.to_owned(), self_signed(year))));
+        let policy = serde_json::json!({"hostname": "web.example", "cas": ["server"]});
+        let policy = serde_json::from_value(policy).unwrap();
+
+        for (certificate, is_valid) in [
+            (Some("trusted"), true),
+            (Some("expired"), false),
+            (Some("stranger"), false),
+            (None, false),
+        ] {
+            for accepts_any_client in [false, true] {
+                let listener = Listener {
+                    name: "door".to_owned(),
+                    port: 443,
+                    protocol: ListenerProtocol::Https,
+                    hostname: String::new(),
+                    certificates: vec!["server".to_owned()],
+                    client_cas: vec!["trusted".to_owned(), "expired".to_owned()],
+                    accepts_any_client,
+                };
+                let server = TlsAcceptor::from(server_config(&listener, &store).unwrap());
+                let own = certificate.map(str::to_owned);
+                let client = BackendTls::new(&policy, (own.as_ref(), false), &store).unwrap();
+
+                let (client_end, server_end) = pipe();
+                let (_, accepted) =
+                    tokio::join!(client.connect(client_end), server.accept(server_end));
+                assert_eq!(
+                    accepted.is_ok(),
+                    is_valid || accepts_any_client,
+                    "{certificate:?}"
+                );
+            }
+        }
     }
 }
