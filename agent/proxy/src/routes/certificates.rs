@@ -24,7 +24,7 @@ use rustls::{
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::transport::{Transport, encrypted};
+use crate::transport::{Tap, Transport, encrypted, tapped};
 
 type Store = BTreeMap<String, Arc<Certificates>>;
 
@@ -145,9 +145,18 @@ impl BackendTls {
     }
 
     pub(crate) async fn connect(&self, stream: Transport) -> io::Result<Transport> {
-        Box::pin(self.connector.connect(self.name.clone(), stream))
-            .await
-            .map(encrypted)
+        let stream = Box::pin(self.connector.connect(self.name.clone(), stream)).await?;
+        Ok(tapped(encrypted(stream), OptionalCloseNotify))
+    }
+}
+
+/// Takes a FIN without a TLS `close_notify` for the end of the data, as nginx does. Many servers close in this way, such as
+/// those of Python's standard library. A reset, or a body that is shorter than announced, is still an error.
+struct OptionalCloseNotify;
+
+impl Tap for OptionalCloseNotify {
+    fn is_end_of_file(&self, error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::UnexpectedEof
     }
 }
 

@@ -21,6 +21,11 @@ pub(crate) trait Tap: Send + Unpin + 'static {
     /// A read has failed.
     fn on_read_error(&mut self, _error: &io::Error) {}
 
+    /// Whether a read error stands for the regular end of the data.
+    fn is_end_of_file(&self, _error: &io::Error) -> bool {
+        false
+    }
+
     /// The proxy has sent at least one byte.
     fn on_write(&mut self) {}
 
@@ -107,8 +112,13 @@ impl<T: Tap> AsyncRead for Tapped<T> {
         self.check(context)?;
 
         let filled_before = buffer.filled().len();
-        ready!(Pin::new(&mut self.inner).poll_read(context, buffer))
-            .inspect_err(|error| self.tap.on_read_error(error))?;
+        if let Err(error) = ready!(Pin::new(&mut self.inner).poll_read(context, buffer))
+            && !self.tap.is_end_of_file(&error)
+        {
+            self.tap.on_read_error(&error);
+            return Poll::Ready(Err(error));
+        }
+
         if buffer.filled().len() > filled_before {
             self.tap.on_read();
         }

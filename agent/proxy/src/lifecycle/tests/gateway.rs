@@ -10,14 +10,17 @@ use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::events::Details;
 use landbridge_proxy_contract::results::Allowance;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
-use rustls::ServerConfig;
+use rustls::server::WantsServerCert;
+use rustls::{ConfigBuilder, ServerConfig};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::fixture::{Client, Listener, Node, Web, backend, echo, frontend, ingress};
 use crate::lifecycle::Mode;
-use crate::transport::encrypted;
+use crate::transport::{Transport, encrypted};
 
 const GATEWAY: &str = "10.1.0.9:80";
 const MAX_REQUESTS: u32 = 8;
@@ -30,6 +33,7 @@ struct Scene<'a> {
     backends: &'a [Listener],
     /// The PEM of a certificate that the backend's TLS policy trusts.
     trusted: Option<String>,
+    has_http2_backend: bool,
 }
 
 fn prefix(path: &str) -> Value {
@@ -43,6 +47,7 @@ impl<'a> Scene<'a> {
             rules: json!([prefix("/")]),
             backends,
             trusted: None,
+            has_http2_backend: false,
         }
     }
 
@@ -54,7 +59,8 @@ impl<'a> Scene<'a> {
             .as_ref()
             .map(|_| json!({"hostname": "web.example", "cas": ["ca"]}));
         for rule in self.rules.as_array_mut().unwrap() {
-            rule["backends"] = json!([{"weight": 1, "port": port, "tls": tls}]);
+            rule["backends"] =
+                json!([{"weight": 1, "port": port, "tls": tls, "isHttp2": self.has_http2_backend}]);
         }
 
         let listener =
@@ -384,5 +390,67 @@ async fn a_self_signed_backend_works_if_it_is_trusted_and_otherwise_shows_the_re
             .iter()
             .any(|event| matches!(&event.details, Details::TlsFailed { reason: shown } if shown.contains(reason)));
         assert!(has_flow, "{events:?}");
+    }
+}
+
+/// Starts a Gateway whose backend has a trusted certificate, offers HTTP/2, and runs `serve` after each handshake.
+fn with_tls_backend<F: Future<Output = ()> + Send + 'static>(
+    config: ConfigBuilder<ServerConfig, WantsServerCert>,
+    has_http2_backend: bool,
+    serve: impl Fn(TlsStream<Transport>) -> F + Copy + Send + Sync + 'static,
+) -> Node {
+    let own = rcgen::generate_simple_self_signed(["web.example".to_owned()]).unwrap();
+    let mut config = config
+        .with_single_cert(vec![own.cert.der().clone()], own.signing_key.into())
+        .unwrap();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let backends = [Listener::Accepts(Arc::new(move |transport| {
+        let handshake = acceptor.accept(transport).into_fallible();
+        tokio::spawn(async move {
+            match handshake.await {
+                Ok(stream) => serve(stream).await,
+                // Like a socket, the pipe has to take the writes that cross the alert.
+                Err((_, _open_transport)) => sleep(Duration::from_secs(1)).await,
+            }
+        });
+    }))];
+
+    let scene = Scene {
+        trusted: Some(own.cert.pem()),
+        has_http2_backend,
+        ..Scene::http(&backends)
+    };
+    scene.start()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_may_end_without_a_close_notify_unless_it_is_incomplete() {
+    for (response, sends_fin, is_complete) in [
+        ("HTTP/1.0 200 OK\r\n\r\nbody", true, true),
+        ("HTTP/1.0 200 OK\r\n\r\nbody", false, false),
+        (
+            "HTTP/1.0 200 OK\r\nContent-Length: 9\r\n\r\nbody",
+            true,
+            false,
+        ),
+    ] {
+        let config = ServerConfig::builder().with_no_client_auth();
+        let node = with_tls_backend(config, false, move |mut stream| async move {
+            stream.read_u8().await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
+            if sends_fin {
+                stream.get_mut().0.shutdown().await.unwrap();
+            }
+        });
+
+        let mut client = connect(&node, "192.0.2.1");
+        client.send_request("GET /|Connection: close").await;
+        assert_eq!(
+            client.is_reset().await,
+            !is_complete,
+            "{response:?}, {sends_fin}"
+        );
     }
 }
