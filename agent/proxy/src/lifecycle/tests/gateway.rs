@@ -454,3 +454,24 @@ async fn a_response_may_end_without_a_close_notify_unless_it_is_incomplete() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_upgrade_reaches_an_http2_backend_with_tls() {
+    let config = ServerConfig::builder().with_no_client_auth();
+    let node = with_tls_backend(config, true, |stream| async {
+        let web = match stream.get_ref().1.alpn_protocol() {
+            Some(_) => Web::http2(10),
+            None => Web::default(),
+        };
+        web.serve(encrypted(stream));
+    });
+
+    let mut client = connect(&node, "192.0.2.1");
+    assert_eq!(client.status("GET /").await, 200);
+    assert_eq!(
+        client
+            .status("GET /|Connection: Upgrade|Upgrade: websocket")
+            .await,
+        101
+    );
+}

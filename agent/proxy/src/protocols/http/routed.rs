@@ -5,6 +5,7 @@
 //!                              └─► redirect, preflight        └─► mirrors
 //! ```
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -199,14 +200,19 @@ impl Session {
 
         let (service, version) = match &self.forwarding {
             Forwarding::Gateway(port) => {
-                // HTTP/2 has no `Upgrade`.
-                let version = if backend.is_http2 && !request.headers.contains_key(UPGRADE) {
+                // HTTP/2 has no `Upgrade`, so the TLS handshake must not offer it either.
+                let mut backend = Cow::Borrowed(backend);
+                if backend.is_http2 && request.headers.contains_key(UPGRADE) {
+                    backend.to_mut().is_http2 = false;
+                }
+
+                let version = if backend.is_http2 {
                     Version::HTTP_2
                 } else {
                     Version::HTTP_11
                 };
                 (
-                    directory.service_for_gateway(&port.gateway, backend, true)?,
+                    directory.service_for_gateway(&port.gateway, &backend, true)?,
                     version,
                 )
             }
