@@ -1,5 +1,6 @@
 //! Opens connections to servers: plain, with mTLS in the name of a pod, or with a Gateway's TLS.
 
+use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use landbridge_proxy_contract::events::Details;
 
 use crate::authorization::Security;
 use crate::events::{Recorder, printable_reason};
-use crate::mtls::{Authenticator, HandshakeError, Peer};
+use crate::mtls::{Authenticator, HandshakeError, Peer, is_rejection};
 use crate::routes::BackendTls;
 use crate::sockets::{self, Origin};
 use crate::transport::{self, Transport};
@@ -163,6 +164,14 @@ impl Dialer {
 }
 
 impl DialError {
+    /// Returns the failed handshake behind an error on an open connection, if the server has rejected the client's certificate.
+    pub(crate) fn behind(error: &(dyn Error + 'static)) -> Option<Self> {
+        std::iter::successors(Some(error), |&error| error.source())
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .find(|cause| is_rejection(cause))
+            .map(|rejection| Self::Handshake(printable_reason(rejection)))
+    }
+
     /// Whether the server or the path to it has caused the error, so that it counts towards an ejection.
     pub(crate) const fn is_fault_of_server(&self) -> bool {
         match self {

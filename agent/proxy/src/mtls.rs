@@ -31,7 +31,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
+use rustls::{AlertDescription, ClientConfig, CommonState, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
@@ -356,7 +356,24 @@ impl Peer {
 /// In TLS 1.3, the client finishes its handshake before the server checks that certificate (RFC 8446, appendix E.1.2).
 pub(crate) fn is_rejection(error: &std::io::Error) -> bool {
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
-    matches!(tls_error, Some(rustls::Error::AlertReceived(_)))
+    let Some(rustls::Error::AlertReceived(alert)) = tls_error else {
+        return false;
+    };
+
+    // These alerts belong to the handshake, so the server has processed no application data.
+    matches!(
+        alert,
+        AlertDescription::AccessDenied
+            | AlertDescription::BadCertificate
+            | AlertDescription::CertificateExpired
+            | AlertDescription::CertificateRequired
+            | AlertDescription::CertificateRevoked
+            | AlertDescription::CertificateUnknown
+            | AlertDescription::DecryptError
+            | AlertDescription::HandshakeFailure
+            | AlertDescription::UnknownCA
+            | AlertDescription::UnsupportedCertificate
+    )
 }
 
 fn roots(domain: &TrustDomain) -> RootCertStore {

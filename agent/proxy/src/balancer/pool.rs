@@ -99,6 +99,10 @@ impl Fault {
 
     /// Classifies the error of a request that was at least partly sent.
     pub(crate) fn of(error: hyper::Error) -> Self {
+        if let Some(rejection) = DialError::behind(&error) {
+            return Self::Dial(rejection);
+        }
+
         let http2_error = error
             .source()
             .and_then(|source| source.downcast_ref::<h2::Error>());
@@ -163,7 +167,10 @@ impl Pool {
             request = match error.take_message() {
                 // The pooled connection had just been closed.
                 Some(unsent) if !sent.was_on_new_connection => unsent,
-                Some(_) => return Err(Fault::Unprocessed),
+                Some(_) => {
+                    let rejection = DialError::behind(&error.into_error());
+                    return Err(rejection.map_or(Fault::Unprocessed, Fault::Dial));
+                }
                 None => return Err(Fault::of(error.into_error())),
             };
         }

@@ -5,8 +5,8 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::client::conn::http2::{Builder, SendRequest};
@@ -69,6 +69,8 @@ pub(crate) struct Http2Status {
     /// How often data has arrived from the server.
     reads: AtomicU64,
     closed: CancellationToken,
+    /// Set if the server has rejected the client's certificate.
+    rejection: OnceLock<DialError>,
     /// Notified when data arrives or the connection closes.
     progress: Notify,
     client_ping: Notify,
@@ -181,7 +183,11 @@ impl<B: OutgoingBody> Connection<B> {
         // hyper's reading task runs on this thread, so it has handled the data before this wakes up.
         while driver.current_max_send_streams() == 0 {
             if status.closed.is_cancelled() {
-                return Err(DialError::Refused);
+                return Err(status
+                    .rejection
+                    .get()
+                    .cloned()
+                    .unwrap_or(DialError::Refused));
             }
             status.progress.notified().await;
         }
@@ -246,6 +252,12 @@ impl Http2Status {
 }
 
 impl Tap for ReadCounter {
+    fn on_read_error(&mut self, error: &std::io::Error) {
+        if let Some(rejection) = DialError::behind(error) {
+            self.0.rejection.get_or_init(|| rejection);
+        }
+    }
+
     fn on_read(&mut self) {
         self.0.reads.fetch_add(1, Relaxed);
         self.0.progress.notify_one();

@@ -10,8 +10,8 @@ use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::events::Details;
 use landbridge_proxy_contract::results::Allowance;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
-use rustls::server::WantsServerCert;
-use rustls::{ConfigBuilder, ServerConfig};
+use rustls::server::{WantsServerCert, WebPkiClientVerifier};
+use rustls::{ConfigBuilder, RootCertStore, ServerConfig};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
@@ -474,4 +474,25 @@ async fn an_upgrade_reaches_an_http2_backend_with_tls() {
             .await,
         101
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backend_that_requires_a_client_certificate_shows_the_reason() {
+    let ca = rcgen::generate_simple_self_signed([]).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(ca.cert.der().clone()).unwrap();
+    let verifier = WebPkiClientVerifier::builder(Arc::new(roots))
+        .build()
+        .unwrap();
+
+    for is_http2 in [false, true] {
+        let config = ServerConfig::builder().with_client_cert_verifier(Arc::clone(&verifier));
+        let node = with_tls_backend(config, is_http2, |_| async {});
+
+        let response = connect(&node, "192.0.2.1").ask("POST /").await;
+        assert!(
+            response.contains("CertificateRequired"),
+            "{is_http2}: {response}"
+        );
+    }
 }
