@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | request | a response | a timeout; the client gives up; other backends answer while this one does not |
 //! | connection | the first byte from the backend | the client has sent data, and gives up |
-//! | UDP session | a reply | other backends reply while this one does not |
+//! | UDP session | a reply | no reply within a second, unless the protocol is one-way |
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -56,10 +56,8 @@ pub(crate) enum DatagramResult {
     Replied,
     /// The backend has answered with an ICMP error.
     Refused,
-    /// There has been no reply since this time.
-    Silent {
-        since: Instant,
-    },
+    /// There has been no reply in time.
+    Silent,
 }
 
 /// Derives the result of a connection from the bytes that pass it.
@@ -281,12 +279,8 @@ impl Attempt {
             DatagramResult::Refused => {
                 state.results.count(self.client, Some(address), Refused);
             }
-            // Silence is normal for a one-way protocol, where no backend replies.
-            DatagramResult::Silent { since } => {
-                if state.has_response_since(since) && state.is_silent_since(address, since) {
-                    count_stall(&mut state, self.client, address);
-                }
-            }
+            // The agent knows whether the service replies at all, and whether a policy has dropped the datagram.
+            DatagramResult::Silent => state.results.count(self.client, Some(address), Unanswered),
         }
     }
 

@@ -75,7 +75,6 @@ pub(super) struct State {
     open_requests: HashMap<IpAddr, u32>,
     /// The number of quick responses from all backends so far.
     quick_responses: u64,
-    last_response: Option<Instant>,
     /// By client and backend.
     allowances: HashMap<(IpAddr, SocketAddr), u32>,
     /// The keys whose allowance was 0 from the start. Other backends are on trial.
@@ -111,7 +110,6 @@ impl Caller {
             results: Results::default(),
             open_requests: HashMap::new(),
             quick_responses: 0,
-            last_response: None,
             allowances: HashMap::new(),
             ejections: HashSet::new(),
             allowances_expire_at: Instant::now(),
@@ -395,7 +393,6 @@ impl State {
 
     pub(super) fn note_response(&mut self, address: SocketAddr, sent_at: Option<Instant>) {
         let now = Instant::now();
-        self.last_response = Some(now);
         if sent_at.is_some_and(|sent_at| now < sent_at + SLOW_RESPONSE) {
             self.quick_responses += 1;
         }
@@ -410,11 +407,6 @@ impl State {
     pub(super) fn is_silent_since(&self, address: SocketAddr, since: Instant) -> bool {
         let backend = self.backends.get(&address);
         backend.is_some_and(|backend| backend.last_response < Some(since))
-    }
-
-    /// Whether any backend has responded since some time.
-    pub(super) fn has_response_since(&self, since: Instant) -> bool {
-        self.last_response >= Some(since)
     }
 
     pub(super) fn is_hanging(&self, address: SocketAddr, now: Instant) -> bool {

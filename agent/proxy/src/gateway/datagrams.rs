@@ -327,8 +327,8 @@ impl BackendPath {
                 () = self.started_waiting.notified() => {}
                 () = sleep_until(deadline) => {
                     let mut times = lock(&self.times);
-                    if let Some(since) = times.waiting_since.take() {
-                        self.attempt.count_datagrams(DatagramResult::Silent { since });
+                    if times.waiting_since.take().is_some() {
+                        self.attempt.count_datagrams(DatagramResult::Silent);
                     } else if times.last_use.elapsed() >= IDLE_TIMEOUT {
                         return client;
                     }
