@@ -25,15 +25,18 @@ use tracing::{debug, warn};
 
 use crate::balancer::{Attempt, Caller, DatagramResult, Directory, Service};
 use crate::routes::{LocalGateway, draw_backend};
-use crate::sockets::{Received, is_refusal, listen_as_gateway, receive, room_above};
+use crate::sockets::{
+    Received, client_network, is_refusal, listen_as_gateway, receive, room_above,
+};
 use crate::sync::lock;
 
 /// A session ends after this long without a datagram, as in Envoy.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// A backend counts as silent if a datagram has had no reply for this long.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The sessions of one listener. A Gateway has 4,536 ports for all its listeners.
+/// The sessions of one listener, and of all listeners of a Gateway. Each session needs one of the Gateway's 4,536 ports.
 const MAX_SESSIONS: usize = 1024;
+const MAX_SESSIONS_OF_GATEWAY: usize = 4096;
 const MAX_DATAGRAM_BYTES: usize = 64 << 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -207,7 +210,7 @@ impl Relay {
 
         let socket = bind((service.source, 0).into(), Type::DGRAM)?;
         // Like the quotas of connections, this leaves file descriptors for others.
-        if self.sessions.len() >= MAX_SESSIONS.min(room_above(&socket)) {
+        if self.sessions.len() >= self.max_sessions().min(room_above(&socket)) {
             self.make_room();
         }
         socket.connect(&attempt.backend().address.into())?;
@@ -231,6 +234,19 @@ impl Relay {
         })
     }
 
+    /// Returns this listener's share of the Gateway's ports.
+    fn max_sessions(&self) -> usize {
+        let udp_listeners = self
+            .directory
+            .routes()
+            .gateways()
+            .filter(|(ip, ..)| *ip == self.address.ip())
+            .flat_map(|(.., record)| &record.listeners)
+            .filter(|listener| listener.protocol == ListenerProtocol::Udp)
+            .count();
+        MAX_SESSIONS.min(MAX_SESSIONS_OF_GATEWAY / udp_listeners.max(1))
+    }
+
     fn find_service(&self) -> Option<Service> {
         let routes = self.directory.routes();
         let listener =
@@ -247,13 +263,15 @@ impl Relay {
     fn make_room(&mut self) {
         let mut sessions_by_client = HashMap::<_, usize>::new();
         for client in self.sessions.keys() {
-            *sessions_by_client.entry(client.ip()).or_default() += 1;
+            *sessions_by_client
+                .entry(client_network(client.ip()))
+                .or_default() += 1;
         }
 
         let victim = self.sessions.iter().max_by_key(|(client, session)| {
             let last_use = lock(&session.path.times).last_use;
             (
-                sessions_by_client[&client.ip()],
+                sessions_by_client[&client_network(client.ip())],
                 std::cmp::Reverse(last_use),
             )
         });
