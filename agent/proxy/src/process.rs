@@ -274,7 +274,7 @@ impl Proxy {
         .await;
         if has_successor {
             info!(
-                connections = self.workers.clean_up(),
+                connections = self.count_connections(),
                 "another proxy has taken over"
             );
         } else {
@@ -364,10 +364,10 @@ impl Proxy {
         Ok(TcpListener::from_std(listener.try_clone()?.into())?)
     }
 
-    /// Takes no more DNS queries and datagrams, and waits for the answers to the open queries.
+    /// Takes no more DNS queries, and waits for the answers to the open queries.
     async fn finish_queries(&mut self, limit: Duration) {
         self.dns_ports.clear();
-        self.datagram_routes = DatagramRoutes::default();
+        self.datagram_routes.pin_sessions();
         self.context.draining.cancel();
 
         // Held packets are the successor's business now. With a socket of its own, this proxy gets
@@ -393,7 +393,7 @@ impl Proxy {
         let start = Instant::now();
         let mut last_seen_alive = start;
 
-        while self.workers.clean_up() > 0 && start.elapsed() < drain_timeout {
+        while self.count_connections() > 0 && start.elapsed() < drain_timeout {
             if self.dns.is_alive() {
                 last_seen_alive = Instant::now();
                 // This proxy's own last sign of life has expired by now.
@@ -406,10 +406,15 @@ impl Proxy {
             self.observe_for(INTERVAL).await;
         }
 
-        let connections = self.workers.clean_up();
+        let connections = self.count_connections();
         if connections > 0 {
             info!(connections, "resetting the connections that are still open");
         }
+    }
+
+    /// Returns the number of open TCP connections and UDP sessions.
+    fn count_connections(&mut self) -> usize {
+        self.workers.clean_up() + self.datagram_routes.open_sessions()
     }
 
     /// Follows the identities in held packets for a while, without answering the packets.
@@ -593,6 +598,7 @@ impl Proxy {
     }
 
     fn hand_over(&mut self, stream: &UnixStream) {
+        self.datagram_routes.pin_sessions();
         self.dns.save_names();
         self.held_since_handover = listen_for_held_packets()
             .ok()

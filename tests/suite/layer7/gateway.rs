@@ -5,6 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -461,6 +462,117 @@ fn tls_tcp_and_udp_follow_their_routes() {
                 .is_ok_and(|len| buffer[..len] == *b"pong")
         });
     }
+}
+
+/// A Gateway with a UDP route. Each backend replies with its name and with the source address that it has seen.
+struct UdpGateway {
+    scene: Scene,
+    /// The backend with this name does not reply.
+    hanging_backend: Arc<OnceLock<String>>,
+}
+
+impl UdpGateway {
+    fn start(lab: &str) -> Option<Self> {
+        let scene = Scene::start(lab, Flags::default(), "")?;
+        let udp_route = route("UDPRoute", "udp", json!({}));
+        scene.mesh.a.apply("routes.yaml", &udp_route).unwrap();
+        scene.open_gateway(&[json!({"name": "udp", "port": 53, "protocol": "UDP"})]);
+        scene.wait_for_backends("b");
+
+        let hanging_backend = Arc::<OnceLock<String>>::default();
+        for pod in ["web-a1", "web-a2", "web-b1", "web-b2"] {
+            let bind = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT)).unwrap();
+            let server = scene.host(pod).inside(bind).unwrap();
+            let hanging_backend = Arc::clone(&hanging_backend);
+
+            thread::spawn(move || {
+                while let Ok((_, source)) = server.recv_from(&mut [0; 8]) {
+                    if hanging_backend.get().is_none_or(|name| name != pod) {
+                        let _ = server.send_to(format!("{pod} {source}").as_bytes(), source);
+                    }
+                }
+            });
+        }
+        Some(Self {
+            scene,
+            hanging_backend,
+        })
+    }
+
+    fn open_session(&self, address: SocketAddr) -> UdpSocket {
+        let bind = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).unwrap();
+        let client = self.scene.host(OUTSIDE).inside(bind).unwrap();
+
+        client.connect(address).unwrap();
+        client
+            .set_read_timeout(Some(Duration::from_secs(2)))
+            .unwrap();
+        client
+    }
+}
+
+/// Sends datagrams, one at a time, until there is a reply.
+fn next_reply(client: &UdpSocket) -> String {
+    wait_until("a reply to a datagram", || {
+        let mut reply = [0; 128];
+        client.send(b"ping")?;
+        let len = client.recv(&mut reply)?;
+        std::io::Result::Ok(String::from_utf8_lossy(&reply[..len]).into_owned())
+    })
+}
+
+#[test]
+fn udp_sessions_survive_an_upgrade_of_the_proxy() {
+    let Some(udp) = UdpGateway::start("gwudpup") else {
+        return;
+    };
+    let sessions = gateway(53).map(|address| udp.open_session(address));
+    let paths_before = sessions.each_ref().map(next_reply);
+
+    let _successors = ["a1", "a2"].map(|node| {
+        let successor = start_successor(&udp.scene.host(node), None, &[]).unwrap();
+        wait_until("the handover", || successor.log().contains("proxy started"));
+        successor
+    });
+
+    // This lasts until the old proxies have long begun to drain.
+    for _ in 0..30 {
+        assert_eq!(sessions.each_ref().map(next_reply), paths_before);
+        for address in gateway(53) {
+            next_reply(&udp.open_session(address));
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn the_only_udp_client_leaves_a_hanging_backend() {
+    let Some(udp) = UdpGateway::start("gwudphang") else {
+        return;
+    };
+    let session = udp.open_session(gateway(53)[0]);
+    let next_backend = || next_reply(&session).split(' ').next().unwrap().to_owned();
+
+    // Regular replies show outlier detection that the protocol is not one-way.
+    for _ in 0..10 {
+        next_backend();
+        thread::sleep(Duration::from_millis(500));
+    }
+
+    let hanging_backend = next_backend();
+    udp.hanging_backend.set(hanging_backend.clone()).unwrap();
+    assert_ne!(next_backend(), hanging_backend);
+
+    let address = udp
+        .scene
+        .mesh
+        .a
+        .pod(&hanging_backend)
+        .or_else(|_| udp.scene.mesh.b.pod(&hanging_backend));
+    udp.scene.expect(
+        "status a",
+        &format!("backend {}:{PORT} (UDP)", address.unwrap().address()),
+    );
 }
 
 #[test]

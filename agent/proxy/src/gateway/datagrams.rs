@@ -3,11 +3,14 @@
 //!
 //! A datagram is forwarded with a lower TTL, as by a router. Otherwise it would circle forever
 //! between Gateways that are each other's backends.
+//!
+//! In an upgrade, the successor's listener takes over the port. Before that, each open session is *pinned*: it gets a socket
+//! on the same port that is connected to its client. Linux prefers such a socket, so the session stays in the old proxy.
 
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -17,10 +20,11 @@ use landbridge_proxy_contract::listeners::bind;
 use socket2::{SockRef, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 use crate::balancer::{Attempt, Caller, DatagramResult, Directory, Service};
@@ -38,11 +42,19 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SESSIONS: usize = 1024;
 const MAX_SESSIONS_OF_GATEWAY: usize = 4096;
 const MAX_DATAGRAM_BYTES: usize = 64 << 10;
+/// The datagrams of pinned sessions that wait for their relay. If the queue is full, further datagrams stay in their sockets.
+const PINNED_QUEUE_LEN: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The tasks of the listeners. Dropping this ends them.
 #[derive(Default)]
-pub(crate) struct DatagramRoutes(HashMap<ListenerId, DropGuard>);
+pub(crate) struct DatagramRoutes {
+    tasks: HashMap<ListenerId, DropGuard>,
+    /// Each new value makes the listeners pin their sessions.
+    pin_requests: watch::Sender<()>,
+    /// Each session holds a reference.
+    session_counter: Arc<()>,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ListenerId {
@@ -58,6 +70,14 @@ struct Relay {
     sessions: HashMap<SocketAddr, Session>,
     /// One task for each session. It returns the session's client.
     reply_tasks: JoinSet<SocketAddr>,
+    pin_requests: watch::Receiver<()>,
+    session_counter: Weak<()>,
+}
+
+/// A datagram from the client of a pinned session.
+struct PinnedDatagram {
+    received: Received,
+    payload: Vec<u8>,
 }
 
 struct Session {
@@ -66,6 +86,9 @@ struct Session {
     /// The TTL that the socket has. It is 0 before the first datagram.
     ttl: u32,
     reply_task: AbortHandle,
+    /// Reads from the connected socket of a pinned session.
+    pinned_task: Option<AbortOnDropHandle<()>>,
+    _counted: Option<Arc<()>>,
 }
 
 /// What a session shares with the task that passes on its replies.
@@ -85,13 +108,22 @@ struct Times {
 }
 
 impl DatagramRoutes {
+    /// Keeps the open sessions in this process when a successor takes over the listeners.
+    pub(crate) fn pin_sessions(&self) {
+        self.pin_requests.send_replace(());
+    }
+
+    pub(crate) fn open_sessions(&self) -> usize {
+        Arc::strong_count(&self.session_counter) - 1
+    }
+
     /// Starts and ends tasks so that each listener has one. `spawn` runs a task on a worker.
     pub(crate) fn follow(
         &mut self,
         directory: &Arc<Directory>,
         mut spawn: impl FnMut(BoxFuture<'static, ()>),
     ) {
-        let mut previous_tasks = std::mem::take(&mut self.0);
+        let mut previous_tasks = std::mem::take(&mut self.tasks);
         let routes = directory.routes();
 
         for (ip, gateway, record) in routes.gateways() {
@@ -112,13 +144,15 @@ impl DatagramRoutes {
                         address,
                         sessions: HashMap::new(),
                         reply_tasks: JoinSet::new(),
+                        pin_requests: self.pin_requests.subscribe(),
+                        session_counter: Arc::downgrade(&self.session_counter),
                     };
                     let stop = CancellationToken::new();
                     let running = stop.clone().run_until_cancelled_owned(relay.run());
                     spawn(Box::pin(async { running.await.unwrap_or_default() }));
                     stop.drop_guard()
                 });
-                self.0.insert(id, task);
+                self.tasks.insert(id, task);
             }
         }
     }
@@ -128,16 +162,20 @@ impl Relay {
     async fn run(mut self) {
         let listener = Arc::new(self.listen().await);
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+        let (pinned_sender, mut pinned_datagrams) =
+            mpsc::channel::<PinnedDatagram>(PINNED_QUEUE_LEN);
 
         loop {
             tokio::select! {
                 received = receive(&listener, &mut buffer) => {
-                    if let Ok(received) = received
-                        && let Err(error) = self.forward(&listener, &received, &buffer[..received.len])
-                    {
-                        debug!(%error, client = %received.client, listener = %self.address, "datagram dropped");
+                    if let Ok(received) = received {
+                        self.forward_or_drop(&listener, &received, &buffer[..received.len]);
                     }
                 }
+                Some(datagram) = pinned_datagrams.recv() => {
+                    self.forward_or_drop(&listener, &datagram.received, &datagram.payload);
+                }
+                Ok(()) = self.pin_requests.changed() => self.pin_sessions(&pinned_sender),
                 Some(ended) = self.reply_tasks.join_next_with_id() => {
                     // The client may already have a newer session.
                     if let Ok((task, client)) = ended
@@ -164,6 +202,34 @@ impl Relay {
                 Err(_) => {}
             }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn pin_sessions(&mut self, queue: &mpsc::Sender<PinnedDatagram>) {
+        let interface = gateway_interface(self.gateway.endpoint.id);
+
+        for (&client, session) in &mut self.sessions {
+            if session.pinned_task.is_some() {
+                continue;
+            }
+
+            let connected = listen_as_gateway(self.address, &interface).and_then(|socket| {
+                SockRef::from(&socket).connect(&client.into())?;
+                Ok(socket)
+            });
+            match connected {
+                Ok(socket) => {
+                    let task = tokio::spawn(read_pinned(socket, queue.clone()));
+                    session.pinned_task = Some(AbortOnDropHandle::new(task));
+                }
+                Err(error) => debug!(%error, %client, "a UDP session will not survive an upgrade"),
+            }
+        }
+    }
+
+    fn forward_or_drop(&mut self, listener: &Arc<UdpSocket>, received: &Received, datagram: &[u8]) {
+        if let Err(error) = self.forward(listener, received, datagram) {
+            debug!(%error, client = %received.client, listener = %self.address, "datagram dropped");
         }
     }
 
@@ -231,6 +297,8 @@ impl Relay {
             caller: service.caller,
             ttl: 0,
             reply_task: self.reply_tasks.spawn(replies),
+            pinned_task: None,
+            _counted: self.session_counter.upgrade(),
         })
     }
 
@@ -277,6 +345,25 @@ impl Relay {
         });
         if let Some((&client, _)) = victim {
             self.sessions.remove(&client);
+        }
+    }
+}
+
+/// Passes the datagrams of a pinned session to its relay.
+async fn read_pinned(socket: UdpSocket, queue: mpsc::Sender<PinnedDatagram>) {
+    loop {
+        // An idle session needs no buffer. An error is an ICMP message about an earlier reply, and the socket still works.
+        if socket.peek_sender().await.is_err() {
+            continue;
+        }
+        let Ok(slot) = queue.reserve().await else {
+            return;
+        };
+
+        let mut payload = vec![0; MAX_DATAGRAM_BYTES];
+        if let Ok(received) = receive(&socket, &mut payload).await {
+            payload.truncate(received.len);
+            slot.send(PinnedDatagram { received, payload });
         }
     }
 }
