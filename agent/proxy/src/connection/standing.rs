@@ -196,10 +196,21 @@ impl Standing {
 
         // A new label should not break the connection. But the datapath only relays what the peer's
         // node claims, so the new identity must not allow more than the certificate has proven.
-        let proven_access = proven_access.as_ref()?;
+        let proven_access = proven_access.as_mut()?;
         let identity_bits = rules.settings.rules.identity_bits;
         let is_same_cluster =
             cluster_of(peer.identity(), identity_bits) == cluster_of(self.ends.peer, identity_bits);
+
+        // The rules of the proven identity exist only as long as some pod has that identity.
+        let proven_ends = Intercepted {
+            peer: peer.identity(),
+            ..self.ends
+        };
+        let current_proven_access = rules.for_new(&proven_ends, &self.selectors);
+        if current_proven_access.includes(&self.access) && !proven_access.includes(&self.access) {
+            *proven_access = Arc::new(current_proven_access);
+        }
+
         let is_proven = is_same_cluster && proven_access.includes(&self.access);
         (!is_proven).then_some(Cutoff::UnprovenIdentity)
     }

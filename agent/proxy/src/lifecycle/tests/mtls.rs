@@ -193,6 +193,18 @@ async fn a_tunnel_survives_a_new_label_and_the_release_of_the_old_identity() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_relabelled_client_survives_a_new_rule_that_also_allows_its_certificate() {
+    let rules = |path| [ADMIN, USER].map(|peer| Rule::paths(peer, path).with_mtls());
+    let pair = Pair::new(Web::default().listener(), &rules("/old"), ADMIN, ADMIN);
+    let mut client = pair.connect();
+    assert_eq!(client.status("GET /old").await, 200);
+
+    pair.relabel_client(USER);
+    pair.set_server_rules(&rules("/new"), &pair.domains);
+    assert_eq!(client.status("GET /new").await, 200);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_identity_gains_no_rights_without_its_certificate() {
     let rules = [
         Rule::open(ADMIN).with_mtls(),
