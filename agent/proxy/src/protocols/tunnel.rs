@@ -68,7 +68,10 @@ pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
             )?;
             tokio::try_join!(server_io.flush(), client_io.flush())?;
         }
-        copy_bidirectional_with_sizes(&mut client_io, &mut server_io, BUFFER_BYTES, BUFFER_BYTES)
+
+        // The server's direction is polled first. A server may reply and close during an upload, and the failed write must
+        // not discard that reply.
+        copy_bidirectional_with_sizes(&mut server_io, &mut client_io, BUFFER_BYTES, BUFFER_BYTES)
             .await
     };
 

@@ -338,3 +338,19 @@ async fn a_first_egress_rule_ends_a_connection_that_would_bypass_it() {
 
     assert!(client.is_reset().await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_last_reply_of_a_server_that_rejects_an_upload_arrives() {
+    let node = node(Listener::Accepts(Arc::new(|mut transport| {
+        tokio::spawn(async move {
+            sleep(Duration::from_secs(1)).await;
+            transport.write_all(b"too large").await
+        });
+    })));
+    allow(&node, &[Rule::open(USER)]);
+    let mut client = node.connect_ingress(USER);
+
+    let upload = vec![1; 1 << 20];
+    client.transport.write_all(&upload).await.unwrap_err();
+    assert_eq!(client.receive().await.unwrap(), "too large");
+}
