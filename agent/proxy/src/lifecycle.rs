@@ -15,6 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::Layer7Rules;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -25,7 +26,7 @@ use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_BYTES, FIRST_REQUEST_TIMEOUT, Side, kafka, tls, tunnel};
 use crate::routes::LocalGateway;
 use crate::rules::Access;
-use crate::transport::Transport;
+use crate::transport::{PeerState, Transport};
 
 /// A client of a balanced service that stays silent for this long is waiting for the server to
 /// speak first. Linkerd waits equally long.
@@ -129,7 +130,7 @@ async fn serve_with_server(
     let access = connection.access();
 
     if !access.lists.is_empty() {
-        timeout(FIRST_REQUEST_TIMEOUT, client.read_first(|_| true)).await??;
+        read_first_request(connection, &mut client, &mut server).await?;
 
         // A health check may only open and close the connection.
         if client.unread.is_empty() {
@@ -146,6 +147,29 @@ async fn serve_with_server(
         Protocol::Kafka => Box::pin(kafka::serve(connection, client, server)).await,
         Protocol::Tls => Box::pin(tls::serve(connection, client, server)).await,
         Protocol::Opaque => Box::pin(tunnel::serve_opaque(connection, client, server)).await,
+    }
+}
+
+/// Waits for the first bytes of the client.
+///
+/// Connection pools open connections long before they use them. So a pod may stay silent for as long as the server allows.
+/// External clients have many addresses, and could use up the server's quota in this way.
+async fn read_first_request(
+    connection: &Connection,
+    client: &mut Side,
+    server: &mut Side,
+) -> io::Result<()> {
+    loop {
+        let has_begun = !client.unread.is_empty();
+        if let Ok(read) = timeout(FIRST_REQUEST_TIMEOUT, client.read_first(|_| true)).await {
+            return read;
+        }
+
+        let ends = connection.ends();
+        let is_from_pod = !ends.is_ingress || is_allocated(ends.peer);
+        if has_begun || !is_from_pod || server.transport.peer_state() != PeerState::Open {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
     }
 }
 

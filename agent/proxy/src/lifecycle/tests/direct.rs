@@ -354,3 +354,27 @@ async fn the_last_reply_of_a_server_that_rejects_an_upload_arrives() {
     client.transport.write_all(&upload).await.unwrap_err();
     assert_eq!(client.receive().await.unwrap(), "too large");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_pod_may_keep_an_unused_connection_and_only_while_the_server_does() {
+    let closing = Listener::Accepts(Arc::new(drop));
+
+    for (peer, server, stays_open) in [
+        (USER, Web::default().listener(), true),
+        (USER, closing, false),
+        (
+            landbridge_bpf_maps::identity::WORLD,
+            Web::default().listener(),
+            false,
+        ),
+    ] {
+        let node = node(server);
+        allow(&node, &[Rule::paths(peer, "/")]);
+        let mut client = node.connect_ingress(peer);
+
+        assert_eq!(client.is_reset().await, !stays_open, "{peer}");
+        if stays_open {
+            assert_eq!(client.status("GET /").await, 200);
+        }
+    }
+}
