@@ -141,6 +141,23 @@ impl CrashLog {
         }
     }
 
+    /// Checks that no process in another container still serves the node. Startup probes call it, so that a rollout stops the
+    /// old pod only after the new pod has taken over.
+    ///
+    /// # Errors
+    /// If a live process in another PID namespace is the active one, or if the marker cannot be read.
+    pub fn check_takeover(&self) -> anyhow::Result<()> {
+        if let Some(marker) = if_exists(File::open(self.marker_path()))?
+            && is_locked(&marker)?
+            && RunId::read(&marker).is_some_and(|run| run.local_pid().is_none())
+        {
+            anyhow::bail!(
+                "the process of another container still serves the node; see the log of this container"
+            );
+        }
+        Ok(())
+    }
+
     /// Finishes the run of a live process in the PID namespace of the caller.
     ///
     /// The first process of a container calls it before it exits, because the kernel then kills all other processes there.
@@ -366,6 +383,34 @@ mod tests {
                 Respond => log.clear_hang(),
                 LeaveContainer => log.finish_run_in_this_container().unwrap(),
             }
+        }
+    }
+
+    #[test]
+    fn a_container_has_started_unless_another_container_still_serves() {
+        let cases: &[(&[Step], bool)] = &[
+            (&[], false),
+            (&[Start], true),
+            (&[Finish], true),
+            (&[Die], true),
+        ];
+
+        for (steps, has_started) in cases {
+            let folder = tempfile::tempdir().unwrap();
+            let log = CrashLog::new(folder.path());
+            log.check_takeover().unwrap();
+
+            let mut runs = vec![log.start_run()];
+            let in_other_container = RunId {
+                pid_namespace: 1,
+                ..RunId::now()
+            };
+            fs::write(log.marker_path(), in_other_container.to_string()).unwrap();
+
+            for step in *steps {
+                step.apply(&log, &mut runs);
+            }
+            assert_eq!(log.check_takeover().is_ok(), *has_started, "{steps:?}");
         }
     }
 

@@ -106,6 +106,9 @@ pub struct Args {
     /// Exit at once, with status 1 if the agent has marked this container's process as unresponsive
     #[arg(long)]
     liveness_probe: bool,
+    /// Exit at once, with status 1 if the proxy of another container still serves the node
+    #[arg(long, conflicts_with = "liveness_probe")]
+    startup_probe: bool,
     #[command(flatten)]
     pub log: LogArgs,
 }
@@ -152,6 +155,9 @@ struct StopSignal<'a> {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.liveness_probe {
         return CrashLog::new(&args.dir).check_liveness();
+    }
+    if args.startup_probe {
+        return CrashLog::new(&args.dir).check_takeover();
     }
 
     let folder = Folder(args.dir.clone());

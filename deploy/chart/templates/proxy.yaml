@@ -49,6 +49,12 @@ spec:
           command: [/usr/bin/landbridge-proxy, --supervised]
           env:
             - {name: LANDBRIDGE_PROXY_DRAIN_TIMEOUT, value: "{{ int .Values.proxy.drainTimeoutSeconds }}s"}
+          # The old pod must not be stopped before this one has taken over. Without a successor, it would reset its connections.
+          startupProbe:
+            exec: {command: [/usr/bin/landbridge-proxy, --startup-probe]}
+            periodSeconds: 2
+            timeoutSeconds: 60
+            failureThreshold: 30
           # The agent notices if a program of this pod hangs, but cannot kill it.
           livenessProbe:
             exec: {command: [/usr/bin/landbridge-proxy, --liveness-probe]}
