@@ -160,15 +160,22 @@ fn envoy_has_the_same_verdicts() {
         .b
         .apply("ingress.yaml", &policy("web", "ingress", &ports.collect()))
         .unwrap();
-    let (client, mut allowed) = (scene.host("client-a1"), 0);
+    for (port, _) in &listeners {
+        scene.serve("web-b1", *port);
+    }
+
+    let client = scene.host("client-a1");
+    let mut allowed = 0;
     scene.wait_for(
         "client-a1",
         (scene.pod("web-b1").address(), 9100).into(),
-        "GET /%",
+        "GET /|Host: one|Host: other",
         400,
     );
     for (port, rules) in &listeners {
-        scene.serve("web-b1", *port);
+        // Envoy normalizes every path. A rule without a path lets the proxy pass it unchanged.
+        let normalizes_paths = rules.iter().all(|rule| rule["path"].is_string());
+
         let [mut ours, mut envoy] = ["web-b1", "web-a2"].map(|pod| {
             wait_until(pod, || {
                 Client::connect(&client, SocketAddr::new(scene.pod(pod).address(), *port))
@@ -184,7 +191,7 @@ fn envoy_has_the_same_verdicts() {
                         .body
                         .lines()
                         .next()
-                        .filter(|_| response.status() == 200)
+                        .filter(|_| response.status() == 200 && normalizes_paths)
                         .map(str::to_owned),
                 )
             });
