@@ -204,7 +204,8 @@ fn a_backend_is_ejected_for_a_growing_time_and_returns_gently() {
 #[test]
 fn at_most_half_of_the_backends_are_ejected() {
     let mut node = Node::new(PassiveHealth::default());
-    node.step(CLIENT, &[1, 2, 3, 4].map(|number| (number, Refused, 9)));
+    node.step(CLIENT, &[1, 2, 3, 4].map(|number| (number, Unanswered, 9)));
+    node.pass(2, &Traffic::default());
     assert_eq!(node.report().ejected.len(), 2);
     let mut node = Node::new(PassiveHealth {
         eject_after: 0,
@@ -316,10 +317,35 @@ fn a_newer_failure_takes_the_place_of_a_stale_ejection() {
 }
 
 #[test]
+fn all_refusing_backends_stay_ejected_except_the_last_backend() {
+    for client in [CLIENT, BackendKey::NODE, BackendKey::OUTSIDE] {
+        for crash_interval in [0, 15, 50] {
+            let mut node = node_with_one_place();
+
+            for interval in 0..600 {
+                let refusals: Vec<_> = (1..=3)
+                    .filter(|&number| interval >= u32::from(number) * crash_interval)
+                    .filter(|&number| node.allowance(client, number) != Some(0))
+                    .map(|number| (number, Refused, 9))
+                    .collect();
+                node.step(client, &refusals);
+
+                if interval > 3 * crash_interval {
+                    assert_eq!(node.ejected_backends(), [1, 2, 3].map(tcp), "{interval}");
+                }
+            }
+
+            node.step(client, &[(4, Refused, 9)]);
+            assert!(node.ejected_backends().len() < 4);
+        }
+    }
+}
+
+#[test]
 fn a_fresh_ejection_keeps_its_place() {
     let mut node = node_with_one_place();
     node.step(CLIENT, &[(1, Refused, 9)]);
-    node.pass(9, &Traffic::default().with(CLIENT, tcp(2), &[(Refused, 9)]));
+    node.pass(9, &Traffic::default().server_errors(CLIENT, tcp(2), 9));
     assert_eq!(node.ejected_backends(), [tcp(1)]);
 }
 

@@ -152,7 +152,14 @@ impl Ejections {
 
     /// Ejects a backend for a client, if `max-ejected` has room or a stale ejection can make room.
     fn eject(&mut self, now: Instant, service: &CalledService, pair: Pair) {
-        if !self.make_room(now, service, pair) {
+        // A backend that fails its trial keeps its place. Otherwise two dead backends would keep replacing each other.
+        let may_exceed_limit = self.may_exceed_limit(now, service, pair);
+        let is_on_trial = self
+            .suspects
+            .get(&pair)
+            .is_some_and(|suspect| suspect.allowance(now).is_some());
+        let has_place = (is_on_trial && may_exceed_limit) || self.make_room(now, service, pair);
+        if !has_place && !may_exceed_limit {
             return;
         }
         if let Some(suspect) = self.suspects.get_mut(&pair) {
@@ -182,6 +189,20 @@ impl Ejections {
         }
     }
 
+    /// Whether a backend may be ejected beyond `max-ejected`, which it may if it refuses and is not the last backend.
+    ///
+    /// The limit keeps the load of struggling backends from overwhelming the others. A backend that refuses carries no load.
+    fn may_exceed_limit(&self, now: Instant, service: &CalledService, pair: Pair) -> bool {
+        let suspect = self.suspects.get(&pair);
+        let is_refusing = suspect.is_some_and(|suspect| suspect.cause == EjectionCause::Refused);
+
+        let mut ejected_pods = self.ejected_pods(now, pair);
+        ejected_pods.insert(pair.backend.address, now);
+        let leaves_a_backend = ejected_pods.len() < pods_in_service(service, pair);
+
+        is_refusing && leaves_a_backend && service.health.max_ejected_percent > 0
+    }
+
     /// Returns whether the backend of `pair` may be ejected. If the limit is reached, it ends the ejection with the oldest failure,
     /// provided that this failure is stale.
     fn make_room(&mut self, now: Instant, service: &CalledService, pair: Pair) -> bool {
@@ -200,7 +221,7 @@ impl Ejections {
             .collect();
         stale.sort_by_key(|(_, last_failure)| *last_failure);
 
-        // There can be more ejections than the limit if the service has shrunk.
+        // There can be more ejections than the limit if the service has shrunk, or if backends refuse.
         let Some(replaced) = stale.get(..=others.len() - limit) else {
             return false;
         };
