@@ -257,12 +257,17 @@ impl Attempt {
     pub(crate) fn count_failure(&self, fault: &Fault) {
         // A stall already counts as a failure, and a reset stream was cancelled on purpose.
         if !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
-            let backend = Some(self.backend.address);
-            self.caller
-                .state()
-                .results
-                .count(self.client, backend, Failed);
+            self.count_error_for_client();
         }
+    }
+
+    /// Reports that the client gets the error of this attempt, because no retry hides it.
+    pub(crate) fn count_error_for_client(&self) {
+        let backend = Some(self.backend.address);
+        self.caller
+            .state()
+            .results
+            .count(self.client, backend, Failed);
     }
 
     /// Reports the result of a UDP session's recent datagrams.

@@ -104,14 +104,13 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
 /// Says how many connections of a service have failed for their clients.
 fn describe_effect(report: &ServiceReport) -> String {
     let errors = &report.errors;
-    let not_accepted = errors.failed.max(errors.server_errors);
     let accepted = report
         .accepted
         .values()
         .fold(0, |sum: u64, count| sum.saturating_add(*count));
-    let all = not_accepted.saturating_add(accepted.max(errors.stalled));
+    let all = errors.failed.saturating_add(accepted.max(errors.stalled));
 
-    match not_accepted.saturating_add(errors.stalled) {
+    match errors.failed.saturating_add(errors.stalled) {
         0 => "second tries saved all connections".to_owned(),
         failed => format!("{failed} of {all} connections failed"),
     }

@@ -62,13 +62,11 @@ impl Health {
         sum
     }
 
-    /// The share of connections that have failed, stalled or got a server error. Only zero is rounded to 0 %.
+    /// The share of connections that have failed or stalled. Only zero is rounded to 0 %.
     pub(crate) fn failed_share(&self) -> String {
-        // A request whose backend closes the connection is in both counts.
-        let not_accepted = self.failed.max(self.server_errors);
         let accepted = self.accepted.values().sum::<u64>().max(self.stalled);
-        let bad = not_accepted + self.stalled;
-        let all = not_accepted + accepted;
+        let bad = self.failed + self.stalled;
+        let all = self.failed + accepted;
 
         match bad {
             _ if all == 0 => "-".to_owned(),

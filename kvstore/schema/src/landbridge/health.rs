@@ -267,7 +267,7 @@ pub struct ConnectErrors {
     pub unanswered: u64,
     /// Accepted connections whose client has sent data, and has given up without a response.
     pub stalled: u64,
-    /// Connections that no backend has accepted, so that their client has noticed.
+    /// Connections that no backend has accepted, and requests whose last attempt had a server error. Their client has noticed.
     pub failed: u64,
     /// Requests that a backend has answered with an error of its own, or not at all because it has closed the connection.
     #[serde(skip_serializing_if = "is_default")]

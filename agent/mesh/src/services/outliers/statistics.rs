@@ -122,7 +122,7 @@ impl Statistics {
             return matches!(pair.client, Client::External(_));
         }
 
-        // A request that makes the backend close the connection counts as a server error, and a second later as a failure.
+        // A server error that reaches the client also counts as a failure, a second later.
         self.recent
             .iter()
             .flat_map(|interval| &interval.by_client)

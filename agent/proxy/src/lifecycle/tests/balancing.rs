@@ -135,6 +135,18 @@ async fn long_polls_count_towards_the_limit_and_are_no_failures() {
     assert_eq!(node.take_results(ConnectResult::Stalled), []);
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_the_server_error_that_reaches_the_client_is_a_failure() {
+    let web = Web::default().listener();
+    let node = node(&[web.clone(), web.clone(), web]);
+    let mut service = frontend(&[1, 2, 3]);
+    service.settings.retry_codes = [500].into();
+    node.set_service(service, &[]);
+
+    assert_eq!(node.connect_balanced().status("GET /error").await, 500);
+    assert_eq!(node.take_results(ConnectResult::Failed).len(), 1);
+}
+
 /// Returns an open TCP tunnel and an open WebSocket to the first backend, each on its own node.
 async fn open_tunnels() -> Vec<(Node, Client)> {
     let websocket =

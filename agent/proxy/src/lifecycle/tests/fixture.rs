@@ -436,6 +436,7 @@ impl Web {
     /// - A path that ends with `/poll` gets no response, and its body is never read.
     /// - A path that ends with `/stream` gets a line a minute, without end.
     /// - `/download` gets data as fast as it is read, without end.
+    /// - `/error` gets the status 500.
     /// - `/read` gets its response after its whole body was read.
     /// - After an upgrade, the server sends back what it receives.
     /// - Any other request gets its own target in the header `target`.
@@ -468,6 +469,10 @@ impl Web {
             return Ok(response
                 .body(StreamBody::new(frames).boxed_unsync())
                 .unwrap());
+        }
+
+        if path == "/error" {
+            response = response.status(500);
         }
 
         if path == "/read" {

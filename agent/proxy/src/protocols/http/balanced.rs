@@ -232,6 +232,9 @@ impl Call<'_> {
         if has_retry_code && self.is_idempotent() && self.prepare_retry(&attempt, true) {
             return Next::Retry;
         }
+        if exchange.has_failed() {
+            attempt.count_error_for_client();
+        }
         exchange.attempt = Some(attempt);
 
         if Exchange::opens_tunnel(&self.request.parts.method, response.status()) {
