@@ -270,6 +270,24 @@ async fn a_response_without_a_length_tells_an_http_1_0_client_that_the_connectio
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_http_1_0_request_without_a_host_reaches_the_backend() {
+    let backends = [Web::http2(10).listener()];
+    let scene = Scene {
+        has_http2_backend: true,
+        ..Scene::http(&backends)
+    };
+    let node = scene.start();
+    let mut client = connect(&node, "192.0.2.1");
+
+    client.send("GET /healthz HTTP/1.0\r\n\r\n").await;
+    let response = client.receive().await.unwrap();
+    assert!(
+        response.contains(&format!("target: http://{GATEWAY}/healthz")),
+        "{response}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
     let backends = [Listener::Refuses, Listener::Silent, echo()];
     let scene = Scene {

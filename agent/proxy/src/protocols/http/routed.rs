@@ -133,6 +133,13 @@ impl Session {
         };
         let (entry, target) = match_target(table, &host, &head, parts)?;
 
+        // HTTP/1.0 needs no `Host`, and many health checks send none. But the backend may get a later version.
+        if head.host.is_empty()
+            && let Ok(address) = self.connection.destination.to_string().try_into()
+        {
+            parts.headers.insert(HOST, address);
+        }
+
         parts.uri = target.clone().into();
         Ok(Routing::Matched(entry.matched()))
     }
