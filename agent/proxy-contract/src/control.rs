@@ -151,6 +151,12 @@ impl Folder {
         self.0.join("certificates.json")
     }
 
+    /// The addresses of the pods in the mesh that have just got another identity, as a JSON array. The agent replaces the file
+    /// after the maps. It is only a hint: the proxy takes identities from packets.
+    pub fn relabelled_pods(&self) -> PathBuf {
+        self.0.join("relabelled-pods.json")
+    }
+
     /// The names that a proxy leaves to its successor.
     pub fn names(&self) -> PathBuf {
         self.0.join("names.json")

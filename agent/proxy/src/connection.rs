@@ -25,7 +25,7 @@ use crate::quota::Share;
 use crate::rules::{Access, Rules};
 use crate::sockets::Origin;
 use crate::sync::lock;
-use crate::transport::{Tap, Transport, tapped};
+use crate::transport::{ProbeTrigger, Tap, Transport, tapped};
 
 /// What all connections of the proxy share.
 pub(crate) struct Context {
@@ -47,6 +47,7 @@ pub(crate) struct Connection {
     pub(crate) draining: CancellationToken,
     state: Mutex<State>,
     peer_changed: Notify,
+    client_probe: Arc<ProbeTrigger>,
 }
 
 struct State {
@@ -174,6 +175,7 @@ impl Connection {
                 grants: Vec::new(),
             }),
             peer_changed: Notify::new(),
+            client_probe: Arc::default(),
         }
     }
 
@@ -194,6 +196,12 @@ impl Connection {
             state.review();
             self.peer_changed.notify_one();
         }
+    }
+
+    /// Makes the client of a direct connection send a packet. The datapath marks it with the current identity of the peer,
+    /// even if the peer is the server.
+    pub(crate) fn probe_client(&self) {
+        self.client_probe.fire();
     }
 
     /// Registers traffic for later checks, and returns the rights to authorize it with now.
@@ -250,7 +258,9 @@ impl Connection {
     }
 
     /// Authenticates the client if a rule requires mTLS of a server on this node.
-    pub(crate) async fn accept_client(&self, mut client: Transport) -> io::Result<Transport> {
+    pub(crate) async fn accept_client(&self, client: Transport) -> io::Result<Transport> {
+        let mut client = tapped(client, Arc::clone(&self.client_probe));
+
         if !self.ends().is_ingress {
             return Ok(client);
         }

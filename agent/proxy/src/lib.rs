@@ -47,6 +47,7 @@ mod events;
 mod authorization;
 
 mod quota;
+mod relabelled_peers;
 mod rules;
 
 mod followed_file;

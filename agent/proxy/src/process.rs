@@ -51,6 +51,7 @@ use crate::dns::{self, DnsProxy};
 use crate::followed_file::FollowedFile;
 use crate::gate::{Gate, HeldPacket};
 use crate::gateway::DatagramRoutes;
+use crate::relabelled_peers::RelabelledPeers;
 use crate::sockets::{self, Arrival, DatagramListener, room_above};
 use crate::transport;
 use crate::workers::Workers;
@@ -128,6 +129,8 @@ struct Proxy {
     dns: Rc<DnsProxy>,
     balancer: Balancer,
     certificates_file: FollowedFile,
+    relabelled_file: FollowedFile,
+    relabelled_peers: RelabelledPeers,
     datagram_routes: DatagramRoutes,
     dns_ports: BTreeMap<u16, DnsPort>,
     /// Ports whose error has already been logged.
@@ -191,6 +194,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
             gate,
             held_since_handover: None,
             certificates_file: FollowedFile::default(),
+            relabelled_file: FollowedFile::default(),
+            relabelled_peers: RelabelledPeers::default(),
             datagram_routes: DatagramRoutes::default(),
             dns_ports: BTreeMap::new(),
             failed_ports: Vec::new(),
@@ -439,6 +444,16 @@ impl Proxy {
         self.context.set_rules(&self.dns.rules());
         self.balancer.maintain();
         self.gate.clean_up();
+
+        if let Some(Ok(peers)) = self
+            .relabelled_file
+            .changed(|| self.folder.relabelled_pods())
+        {
+            self.relabelled_peers.add(peers);
+        }
+        if let Some(peers) = self.relabelled_peers.take_due(Instant::now()) {
+            self.workers.probe_peers(&peers);
+        }
 
         match self
             .certificates_file

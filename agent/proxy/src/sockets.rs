@@ -111,6 +111,15 @@ pub(crate) enum Arrival {
 }
 
 impl ConnectionId {
+    /// Returns the address of the other end, as seen from the pod whose rules apply.
+    pub(crate) const fn peer(&self) -> IpAddr {
+        if self.is_ingress {
+            self.client.ip()
+        } else {
+            self.server.ip()
+        }
+    }
+
     pub(crate) const fn of(ends: &Intercepted) -> Self {
         Self {
             client: ends.client,

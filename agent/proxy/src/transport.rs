@@ -6,19 +6,22 @@
 
 #[cfg(test)]
 pub(crate) mod memory;
+mod probe;
 mod shared;
 mod tap;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use socket2::SockRef;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
+pub(crate) use self::probe::ProbeTrigger;
 pub(crate) use self::shared::SharedTransport;
 pub(crate) use self::tap::{Tap, cut_unless_finished, cut_when, tapped};
 use crate::sockets::reset_on_close;
@@ -29,6 +32,9 @@ pub(crate) type Transport = Box<dyn Stream>;
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Returns whether the other side has closed the connection, even if unread data comes first.
     fn peer_state(&self) -> PeerState;
+
+    /// Sends a TCP keep-alive probe as soon as the connection has been idle for a second. Only a plain socket can do that.
+    fn send_probe(&self) {}
 
     /// Waits until a read may succeed, so that an idle connection needs no buffer.
     fn poll_readable(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -63,6 +69,13 @@ pub(crate) fn encrypted(stream: impl Into<TlsStream<Transport>>) -> Transport {
 }
 
 impl Stream for Tcp {
+    fn send_probe(&self) {
+        // Setting the idle time restarts the timer. Later probes keep their interval. After an error, the next regular
+        // probe has the same effect.
+        let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(1));
+        let _ = SockRef::from(&self.0).set_tcp_keepalive(&keepalive);
+    }
+
     fn peer_state(&self) -> PeerState {
         let mut watched = [PollFd::new(&self.0, PollFlags::RDHUP)];
         // After an error no event is set, and the caller asks again later.

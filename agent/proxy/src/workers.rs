@@ -1,8 +1,8 @@
 //! The worker threads, and the table of the connections that they serve.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
@@ -146,6 +146,17 @@ impl Workers {
         };
         connection.set_peer(ends.peer);
         true
+    }
+
+    /// Probes the connections with these peers.
+    pub(crate) fn probe_peers(&self, peers: &HashSet<IpAddr>) {
+        for (id, connection) in &self.connections {
+            if peers.contains(&id.peer())
+                && let Some(connection) = connection.upgrade()
+            {
+                connection.probe_client();
+            }
+        }
     }
 
     /// Forgets connections that have ended, and releases their memory. Returns how many are open.

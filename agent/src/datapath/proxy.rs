@@ -37,6 +37,8 @@ const START_INTERVAL: Duration = Duration::from_secs(5);
 const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
 /// If any proxy shows signs of life, the late proxy has this long to notice its successor and to drain its connections.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
+/// How long a relabelled pod stays in the file when further pods follow. The proxy reads the file ten times a second.
+const RELABELLING_MEMORY: Duration = Duration::from_secs(2);
 
 /// The reconciler's side of the proxy.
 pub(crate) struct ProxyKeeper {
@@ -52,6 +54,8 @@ pub(crate) struct ProxyKeeper {
     are_in_maps: bool,
     /// The [`Settings::pod_interfaces`] in the file.
     pod_interfaces: BTreeMap<IpAddr, u32>,
+    /// The content of [`Folder::relabelled_pods`], with the time of each change.
+    relabelled_pods: BTreeMap<IpAddr, Instant>,
     /// The services in their file. `None` until it is written.
     services: Option<BalancedServices>,
     /// Likewise.
@@ -169,6 +173,7 @@ impl ProxyKeeper {
             rules: None,
             are_in_maps: false,
             pod_interfaces: BTreeMap::new(),
+            relabelled_pods: BTreeMap::new(),
             services: None,
             routing: None,
             children,
@@ -216,6 +221,26 @@ impl ProxyKeeper {
             self.check();
         }
         true
+    }
+
+    /// Tells the proxy which pods have got another identity. If that fails, the proxy learns it from its next keep-alive probe.
+    pub(crate) fn publish_relabelled_pods(&mut self, addresses: &[IpAddr]) {
+        let has_rules = self
+            .rules
+            .as_ref()
+            .is_some_and(|rules| !rules.pods.is_empty());
+        if addresses.is_empty() || !has_rules {
+            return;
+        }
+
+        let now = Instant::now();
+        self.relabelled_pods
+            .retain(|_, changed_at| now < *changed_at + RELABELLING_MEMORY);
+        self.relabelled_pods
+            .extend(addresses.iter().map(|address| (*address, now)));
+
+        let recent: Vec<_> = self.relabelled_pods.keys().collect();
+        write_json(&self.folder.relabelled_pods(), &recent);
     }
 
     /// Returns its network namespace, and whether an earlier agent had another one.

@@ -661,6 +661,12 @@ impl Reconciler {
         };
 
         // 2. The maps.
+        let relabelled_pods: Vec<IpAddr> = pass
+            .writes
+            .iter()
+            .filter_map(|write| self.datapath.maps().relabelled_by(write))
+            .map(IpAddr::from)
+            .collect();
         let have_nodes_changed = pass.scope == PassScope::Everything || !pass.nodes.is_empty();
         let has_tunnel_ends = !have_nodes_changed || self.write_tunnel_ends();
         let has_maps = self.datapath.write_maps(&pass.writes) && has_tunnel_ends;
@@ -668,6 +674,8 @@ impl Reconciler {
         let Some(proxy) = &mut self.proxy else {
             return has_maps;
         };
+
+        proxy.publish_relabelled_pods(&relabelled_pods);
 
         // 3. The proxy may select only backends that the maps already have.
         let has_services = proxy.publish_services(&self.mesh, self.datapath.maps());

@@ -290,6 +290,55 @@ fn the_first_rule_of_a_client_ends_its_open_connections() {
 }
 
 #[test]
+fn idle_connections_follow_the_identity_of_their_remote_peer() {
+    // Shorter than the time until the first regular keep-alive probe, which would also reveal the identity.
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    let Some(scene) = Scene::start("l7idle", Flags::default(), "") else {
+        return;
+    };
+
+    // The pods of cluster a may use `/chat` only with peers whose namespace is not banned.
+    let anywhere = json!({"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"});
+    let not_banned =
+        json!({"key": "io.cilium.k8s.namespace.labels.banned", "operator": "DoesNotExist"});
+    for (app, direction, peers) in [
+        ("web", "ingress", "fromEndpoints"),
+        ("client", "egress", "toEndpoints"),
+    ] {
+        let rules = json!([
+            {peers: [{"matchExpressions": [anywhere]}], "toPorts": http(&json!([{"path": "/public"}]))},
+            {peers: [{"matchExpressions": [anywhere, not_banned]}], "toPorts": http(&json!([{"path": "/chat"}]))},
+        ]);
+        scene
+            .mesh
+            .a
+            .apply(direction, &policy_with(app, direction, &rules))
+            .unwrap();
+    }
+
+    let sockets = [("client-b1", "web-a1"), ("client-a1", "web-b1")].map(|(client, server)| {
+        scene.wait_for(client, scene.at(server), "GET /admin", 403);
+        let mut socket = scene.connect(client, scene.at(server));
+        let response = socket.ask("GET /chat|Connection: Upgrade|Upgrade: websocket");
+        assert_eq!(response.unwrap().status(), 101);
+        socket
+    });
+
+    // Of two manifests for one object, the first by name counts.
+    let banned = "{apiVersion: v1, kind: Namespace, metadata: {name: shop, labels: {banned: now}}}";
+    scene.mesh.b.apply("0-namespace.yaml", banned).unwrap();
+
+    for mut socket in sockets {
+        socket.0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+        assert_eq!(
+            socket.read().unwrap_err().kind(),
+            std::io::ErrorKind::ConnectionReset
+        );
+    }
+}
+
+#[test]
 fn audit_mode_and_open_ports_only_report() {
     let Some(scene) = Scene::start(
         "l7audit",

@@ -237,6 +237,7 @@ const PARTS: &[Part] = &[
             "layer7::trouble::audit_mode_and_open_ports_only_report",
             "layer7::trouble::bad_clients_hurt_no_others",
             "layer7::trouble::every_way_to_a_pod_passes_its_rules",
+            "layer7::trouble::idle_connections_follow_the_identity_of_their_remote_peer",
             "layer7::trouble::no_request_fails_while_agent_and_proxy_are_replaced",
             "layer7::trouble::the_first_rule_of_a_client_ends_its_open_connections",
         ],

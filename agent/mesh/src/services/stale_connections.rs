@@ -64,6 +64,15 @@ impl MapContents {
         }
     }
 
+    /// Returns the address whose identity a write changes, if any.
+    #[must_use]
+    pub fn relabelled_by(&self, write: &MapWrite) -> Option<Address> {
+        let MapWrite::UpsertIpcache(address, entry) = write else {
+            return None;
+        };
+        (self.ipcache.get(address)?.identity != entry.identity).then_some(*address)
+    }
+
     /// Looks up the frontend that a socket has called, like the BPF programs: a `NodePort` works at every
     /// node of this cluster.
     fn frontend(&self, called: &ServiceKey) -> Option<&ServiceSpec> {

@@ -101,6 +101,11 @@ impl<T: Tap> Stream for Tapped<T> {
     fn peer_state(&self) -> PeerState {
         self.inner.peer_state()
     }
+
+    fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(context)?;
+        self.inner.poll_readable(context)
+    }
 }
 
 impl<T: Tap> AsyncRead for Tapped<T> {
