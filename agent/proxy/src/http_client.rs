@@ -15,8 +15,9 @@ use crate::transport::Transport;
 
 /// Size limit for the headers of a message, and for one read of HTTP/1.
 pub(crate) const MAX_HEAD_BYTES: u32 = 64 << 10;
-/// Limit for the number of headers in an HTTP/1 message. hyper's default is 100.
-pub(crate) const MAX_HEADERS: usize = 512;
+/// Limit for the number of headers in an HTTP/1 message. hyper's default is 100. Beyond that, it allocates and fills 64 bytes
+/// for each possible header of every message, so a higher limit slows down all requests.
+pub(crate) const MAX_HEADERS: usize = 256;
 /// How much an HTTP/2 stream may queue for a side that does not read.
 pub(crate) const SEND_BUFFER_BYTES: usize = 32 << 10;
 
