@@ -29,6 +29,7 @@ use crate::mtls::HANDSHAKE_TIMEOUT;
 use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
 use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
+use crate::sync::when_woken;
 use crate::transport::encrypted;
 
 /// What the listener and the routes say about one connection. It is a copy, so that a long
@@ -75,7 +76,7 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         ended = serve_listener(&connection, port, client) => ended,
-        () = directory.gateway_removed(&gateway, connection.destination.ip()) => {
+        () = when_woken(directory.gateway_removed(&gateway, connection.destination.ip())) => {
             Err(io::Error::other("the Gateway was deleted"))
         }
     }

@@ -26,6 +26,7 @@ use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_BYTES, FIRST_REQUEST_TIMEOUT, Side, kafka, tls, tunnel};
 use crate::routes::LocalGateway;
 use crate::rules::Access;
+use crate::sync::when_woken;
 use crate::transport::{PeerState, Transport};
 
 /// A client of a balanced service that stays silent for this long is waiting for the server to
@@ -77,7 +78,7 @@ pub(crate) async fn serve(
 
     tokio::select! {
         biased;
-        cutoff = connection.supervise() => Err(cutoff.into()),
+        cutoff = when_woken(connection.supervise()) => Err(cutoff.into()),
         ended = serving => ended,
     }
 }

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{MAX_HEAD_BYTES, OutgoingBody, SEND_BUFFER_BYTES};
 use crate::dialer::{DialError, Dialer, Hop};
+use crate::sync::when_woken;
 use crate::transport::{Tap, Transport, cut_when, tapped};
 
 /// The client's connection preface, followed by an empty SETTINGS frame (RFC 9113, section 3.4).
@@ -215,7 +216,7 @@ impl<B: OutgoingBody> Connection<B> {
                 prober.server_froze(&task_status).await;
                 task_status.frozen.cancel();
             });
-            tokio::join!(serve, probe);
+            tokio::join!(serve, when_woken(probe));
         });
 
         Ok(Self { sender, status })

@@ -47,7 +47,7 @@ use crate::http_client::{
 };
 use crate::quota::Resource;
 use crate::routes::GatewayPort;
-use crate::sync::lock;
+use crate::sync::{lock, when_woken};
 use crate::transport::{PeerState, SharedTransport, Stream as _, Transport};
 
 /// The limits of a client's HTTP/2 connection. Envoy allows equally many streams.
@@ -268,12 +268,18 @@ impl Session {
     ) -> io::Result<()> {
         let mut served = pin!(served);
 
+        let should_close = when_woken(async {
+            tokio::select! {
+                biased;
+                () = self.server_closed() => false,
+                () = should_reconnect => false,
+                () = self.idle() => true,
+            }
+        });
         let is_idle = tokio::select! {
             biased;
             ended = &mut served => return ended.map_err(io::Error::other),
-            () = self.server_closed() => false,
-            () = should_reconnect => false,
-            () = self.idle() => true,
+            is_idle = should_close => is_idle,
         };
         shut_down(served.as_mut());
 

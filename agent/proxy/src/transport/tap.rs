@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{PeerState, Stream, Transport};
+use crate::sync::when_woken;
 
 /// Callbacks for the events of a transport. The tap is dropped together with the transport.
 pub(crate) trait Tap: Send + Unpin + 'static {
@@ -56,7 +57,7 @@ pub(crate) fn cut_when(
     inner: Transport,
     reason: impl Future<Output = &'static str> + Send + 'static,
 ) -> Transport {
-    tapped(inner, Cut::Waiting(Box::pin(reason)))
+    tapped(inner, Cut::Waiting(Box::pin(when_woken(reason))))
 }
 
 /// Like [`cut_when`], unless the peer has closed its side by then. A slow client can still read what the peer has sent.
@@ -64,7 +65,10 @@ pub(crate) fn cut_unless_finished(
     inner: Transport,
     reason: impl Future<Output = &'static str> + Send + 'static,
 ) -> Transport {
-    tapped(inner, CutUnlessFinished(Cut::Waiting(Box::pin(reason))))
+    tapped(
+        inner,
+        CutUnlessFinished(Cut::Waiting(Box::pin(when_woken(reason)))),
+    )
 }
 
 impl Tap for CutUnlessFinished {
