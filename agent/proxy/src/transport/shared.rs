@@ -54,6 +54,15 @@ impl SharedTransport {
     pub(crate) async fn shut_down(&self) {
         self.0.shut_down.wait().await;
     }
+
+    fn write_with<T>(&self, write: impl FnOnce(Pin<&mut Transport>) -> Poll<T>) -> Poll<T> {
+        let mut state = lock(&self.0.state);
+        let written = write(Pin::new(&mut state.transport));
+
+        state.has_moved_bytes = true;
+        state.is_write_blocked = written.is_pending();
+        written
+    }
 }
 
 impl Stream for SharedTransport {
@@ -83,12 +92,19 @@ impl AsyncWrite for SharedTransport {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let mut state = lock(&self.0.state);
-        let written = Pin::new(&mut state.transport).poll_write(context, bytes);
+        self.write_with(|transport| transport.poll_write(context, bytes))
+    }
 
-        state.has_moved_bytes = true;
-        state.is_write_blocked = written.is_pending();
-        written
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.write_with(|transport| transport.poll_write_vectored(context, parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        lock(&self.0.state).transport.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -241,6 +241,21 @@ impl AsyncWrite for ClientStream {
         Pin::new(&mut self.transport).poll_write(context, bytes)
     }
 
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let Protocol::Http1 { expects_head } = &mut self.protocol {
+            *expects_head = true;
+        }
+        Pin::new(&mut self.transport).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.transport.is_write_vectored()
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.transport).poll_flush(context)
     }
