@@ -8,6 +8,7 @@
 //!
 //! Each attempt is a flow of its own, with the backend as its destination.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,8 +152,9 @@ impl Call<'_> {
         }
         let body = Revocable::new(self.body.again(), exchange.revocation());
         let sending = self.send(&mut attempt, &hop, Request::from_parts(request.parts, body));
+        let sent = exchange.unless_revoked(pin!(sending)).await;
 
-        match exchange.unless_revoked(sending).await {
+        match sent {
             Some(Ok(response)) => {
                 self.handle_response(exchange, attempt, response, asks_for_tunnel)
             }

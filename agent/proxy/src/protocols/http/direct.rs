@@ -1,5 +1,6 @@
 //! Requests to the server that the client has called. The two connections end together.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
@@ -74,7 +75,8 @@ impl Session {
         let outgoing = Request::from_parts(parts, Revocable::new(body, exchange.revocation()));
         let mut stream_slot = None;
         let sending = upstream.send(&self, outgoing, &mut stream_slot);
-        let mut response = match exchange.unless_revoked(sending).await {
+        let sent = exchange.unless_revoked(pin!(sending)).await;
+        let mut response = match sent {
             Some(Ok(response)) => response,
             Some(Err(failure)) => return exchange.fail(failure),
             None => return Ok(exchange.refuse(&Refusal::Denied)),

@@ -209,7 +209,12 @@ impl Exchange {
     }
 
     /// Runs `sending` unless the request is revoked first, in which case the result is `None`.
-    pub(super) async fn unless_revoked<T>(&self, sending: impl Future<Output = T>) -> Option<T> {
+    ///
+    /// The future is borrowed, because an async function would hold a large argument twice.
+    pub(super) async fn unless_revoked<T>(
+        &self,
+        sending: Pin<&mut impl Future<Output = T>>,
+    ) -> Option<T> {
         let Some(grant) = &self.grant else {
             return Some(sending.await);
         };
