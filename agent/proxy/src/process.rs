@@ -414,6 +414,8 @@ impl Proxy {
             }
 
             self.follow_agent();
+            self.datagram_routes
+                .end_removed_listeners(&self.context.directory);
             self.observe_for(INTERVAL).await;
         }
 

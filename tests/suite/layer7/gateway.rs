@@ -543,6 +543,18 @@ fn udp_sessions_survive_an_upgrade_of_the_proxy() {
         }
         thread::sleep(Duration::from_millis(100));
     }
+
+    // The route keeps its backends, but the sessions lose their port.
+    udp.scene
+        .open_gateway(&[json!({"name": "udp", "port": 54, "protocol": "UDP"})]);
+    for session in sessions {
+        wait_until("the session to end with its listener", || {
+            session
+                .send(b"ping")
+                .and_then(|_| session.recv(&mut [0; 128]))
+                .is_err()
+        });
+    }
 }
 
 #[test]

@@ -113,6 +113,22 @@ impl DatagramRoutes {
         self.pin_requests.send_replace(());
     }
 
+    /// Ends the listeners that were removed, with their sessions. A draining proxy calls this instead of
+    /// [`DatagramRoutes::follow`], because a new listener would take its port from the successor.
+    pub(crate) fn end_removed_listeners(&mut self, directory: &Directory) {
+        let routes = directory.routes();
+
+        self.tasks.retain(|id, _| {
+            routes.gateway_at(id.address.ip()).is_some_and(|gateway| {
+                let udp_port = (id.address.port(), true);
+                routes
+                    .tables()
+                    .listener(&gateway.name, udp_port, "")
+                    .is_some()
+            })
+        });
+    }
+
     pub(crate) fn open_sessions(&self) -> usize {
         Arc::strong_count(&self.session_counter) - 1
     }
@@ -274,7 +290,13 @@ impl Relay {
             .select(client.ip(), &[])
             .ok_or_else(no_backend)?;
 
-        let socket = bind((service.source, 0).into(), Type::DGRAM)?;
+        // A draining proxy may still have many of the ports. The room that is made then serves the next datagram.
+        let socket = bind((service.source, 0).into(), Type::DGRAM).inspect_err(|error| {
+            if error.kind() == io::ErrorKind::AddrInUse {
+                self.make_room();
+            }
+        })?;
+
         // Like the quotas of connections, this leaves file descriptors for others.
         if self.sessions.len() >= self.max_sessions().min(room_above(&socket)) {
             self.make_room();
