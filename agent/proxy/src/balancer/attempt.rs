@@ -48,6 +48,7 @@ pub(crate) struct Attempt {
     /// Whether the request has a connection. Only then can the backend stall.
     is_connected: AtomicBool,
     has_counted_stall: bool,
+    is_waiting_for_certificate: bool,
 }
 
 /// What has become of the datagrams that a UDP session has sent.
@@ -86,6 +87,7 @@ impl Attempt {
             sent_at: None,
             is_connected: AtomicBool::new(false),
             has_counted_stall: false,
+            is_waiting_for_certificate: false,
         }
     }
 
@@ -159,7 +161,9 @@ impl Attempt {
         can_move: impl Fn() -> bool,
         on_http2: &(dyn Fn(&Arc<Http2Status>) + Sync),
     ) -> Result<Response<Incoming>, Fault> {
+        self.is_waiting_for_certificate = true;
         dialer.prepare(hop).await;
+        self.is_waiting_for_certificate = false;
 
         let sent_at = Instant::now();
         self.sent_at = Some(sent_at);
@@ -230,8 +234,7 @@ impl Attempt {
     pub(crate) fn count_fault(&mut self, fault: &Fault) {
         let address = self.backend.address;
         let mut state = self.caller.state();
-        let sent_at = self.sent_at.take();
-        if let Some(sent_at) = sent_at {
+        if let Some(sent_at) = self.sent_at.take() {
             state.abandon_wait(address, sent_at);
         }
 
@@ -242,8 +245,7 @@ impl Attempt {
             Fault::Dial(DialError::Unanswered) | Fault::Unreachable => {
                 state.results.count(self.client, Some(address), Unanswered);
             }
-            // The request was still waiting for the certificate of its client.
-            Fault::Timeout if sent_at.is_none() => {}
+            Fault::Timeout if self.is_waiting_for_certificate => {}
             Fault::Timeout if !self.has_counted_stall => self.count_silence(&mut state),
             Fault::Died | Fault::Invalid => state.results.count_server_error(self.client, address),
             Fault::Dial(DialError::NoCertificate(_) | DialError::Exhausted)
@@ -256,7 +258,7 @@ impl Attempt {
     /// Reports that no attempt follows, so that the client sees this fault.
     pub(crate) fn count_failure(&self, fault: &Fault) {
         // A stall already counts as a failure, and a reset stream was cancelled on purpose.
-        if !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
+        if self.is_waiting_for_certificate || !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
             self.count_error_for_client();
         }
     }

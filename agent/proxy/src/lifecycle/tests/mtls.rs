@@ -387,3 +387,18 @@ async fn a_server_that_rejects_the_certificate_of_the_client_counts_as_refusing(
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_times_out_before_its_certificate_arrives_is_a_failure() {
+    let node = Pair::new(echo(), &[], USER, USER).client_node;
+    node.context
+        .dialer
+        .authenticator
+        .set_certificates(&Svids::new());
+    let mut service = frontend(&[1]);
+    service.settings.timeout_millis = 1000;
+    node.set_service(service, &[]);
+
+    assert_eq!(node.connect_balanced().status("GET /").await, 504);
+    assert_eq!(node.take_results(ConnectResult::Failed).len(), 1);
+}
