@@ -261,6 +261,36 @@ fn stalls_count_once_the_service_has_responded() {
 }
 
 #[test]
+fn one_failure_after_its_trial_ejects_a_backend_unless_it_has_recovered() {
+    let idle = Traffic::default();
+    let accepted = Traffic::default().with(CLIENT, tcp(1), &[(Accepted, 1)]);
+    let served = Traffic::default().served(CLIENT, tcp(1), 1);
+
+    for (cause, during_trial, is_ejected_again) in [
+        (Stalled, &idle, true),
+        (Stalled, &accepted, true),
+        (Stalled, &served, false),
+        (Refused, &idle, true),
+        (Refused, &accepted, false),
+    ] {
+        let mut node = Node::new(PassiveHealth::default());
+        node.pass(1, &served);
+        node.step(CLIENT, &[(1, cause, 9)]);
+        node.wait_for_change();
+
+        node.pass(14, during_trial);
+        assert_eq!(node.allowance(CLIENT, 1), None);
+
+        node.step(CLIENT, &[(1, cause, 1)]);
+        assert_eq!(
+            node.allowance(CLIENT, 1).is_some(),
+            is_ejected_again,
+            "{cause:?}"
+        );
+    }
+}
+
+#[test]
 fn a_limit_leaves_what_open_connections_do_not_use() {
     let mut node = Node::new(PassiveHealth {
         max_connections: 10,

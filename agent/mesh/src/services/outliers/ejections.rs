@@ -9,6 +9,9 @@
 //!                                                    2, 4, 8, … connections a second
 //! ```
 //!
+//! A backend that has not proven its recovery by the end of its trial stays on probation: it gets its full share, but its first
+//! failure ejects it again. At low rates, or with long client timeouts, the trial ends before its first result.
+//!
 //! The state that all external clients share counts every refusal, because a client cannot make a backend refuse. A client can
 //! cause all other failures with its own requests. Of those, the shared state counts at most two for each host, and needs three
 //! hosts.
@@ -73,6 +76,8 @@ struct Suspect {
     ejections: u32,
     /// When the last ejection ends and the trial begins.
     returns_at: Option<Instant>,
+    /// Whether the backend has had a success since its last ejection. After stalls, only a response counts.
+    has_recovered: bool,
 }
 
 /// The results since failures have outnumbered successes.
@@ -90,6 +95,8 @@ struct Streak {
 struct Evidence {
     /// Accepted connections minus stalled connections, which were counted as accepted before.
     successes: i64,
+    /// See [`Outcome::is_served`].
+    is_served: bool,
     errors: ConnectErrors,
     /// For the shared state: the errors other than refusals, by external host. They are not part of `errors`.
     errors_of_hosts: Vec<(Client, ConnectErrors)>,
@@ -323,6 +330,7 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
                 .entry(pair.with_client(Client::AllExternal))
                 .or_default();
             shared.successes += successes;
+            shared.is_served |= outcome.is_served;
             shared.errors.refused += outcome.errors.refused;
 
             let has_address = pair.client != Client::AllExternal;
@@ -335,6 +343,7 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
         if pair.client != Client::AllExternal {
             let own = Evidence {
                 successes,
+                is_served: outcome.is_served,
                 errors: own_errors,
                 errors_of_hosts: Vec::new(),
                 is_denied: outcome.is_denied,
@@ -374,6 +383,7 @@ impl Suspect {
             is_denied: false,
             ejections: 0,
             returns_at: None,
+            has_recovered: false,
         }
     }
 
@@ -386,6 +396,10 @@ impl Suspect {
         if now >= self.last_failure + PATIENCE {
             self.streak = Streak::default();
         }
+
+        // The kernel of a hanging backend still accepts connections.
+        let accepts_again = self.cause != EjectionCause::Stalled && evidence.successes > 0;
+        self.has_recovered |= evidence.is_served || accepts_again;
 
         let mut errors = evidence.errors;
         let mut failures = count_failures(&errors);
@@ -407,15 +421,21 @@ impl Suspect {
         }
 
         // On trial, the backend accepts more and more connections before the first ones stall.
-        let stalls_on_trial = self.allowance(now).is_some() && errors.stalled > 0;
+        let stalls_on_trial = self.is_on_probation(now) && errors.stalled > 0;
         if self.streak.successes >= self.streak.failures && !stalls_on_trial {
             self.streak = Streak::default();
         }
         count_failures(&errors) > 0
     }
 
+    /// Whether a single failure ejects the backend again. This includes its trial.
+    fn is_on_probation(&self, now: Instant) -> bool {
+        let has_just_returned = self.returns_at.is_some_and(|at| now < at + PATIENCE);
+        self.allowance(now).is_some() || (has_just_returned && !self.has_recovered)
+    }
+
     fn is_outlier(&self, now: Instant, client: Client, eject_after: u32) -> bool {
-        let (min_failures, min_hosts) = if self.allowance(now).is_some() {
+        let (min_failures, min_hosts) = if self.is_on_probation(now) {
             (1, MIN_HOSTS_ON_TRIAL)
         } else {
             (u64::from(eject_after), MIN_HOSTS)
@@ -433,6 +453,7 @@ impl Suspect {
             .saturating_mul(self.ejections)
             .min(MAX_EJECTION.max(base_time));
         self.returns_at = Some(now + time);
+        self.has_recovered = false;
         self.streak = Streak::default();
     }
 
