@@ -365,8 +365,8 @@ impl Tour {
         let three = format!(
             "apiserver.replicas={NODES},clustermesh.apiserver.service.type=LoadBalancer,loadBalancer.pool={{{BALANCER}/32}}"
         );
-        // Changes the pods of the agents and of the three apiservers.
-        let all = "resources.requests.cpu=20m,apiserver.resources.requests.cpu=20m";
+        // Changes the pods of the agents, of the proxies and of the three apiservers.
+        let all = "resources.requests.cpu=20m,apiserver.resources.requests.cpu=20m,proxy.drainTimeoutSeconds=28800";
         for changes in [three.as_str(), all] {
             self.clusterctl(&["upgrade", "--context", "a", "--wait", "--set", changes])?;
         }
