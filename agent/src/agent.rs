@@ -64,6 +64,7 @@ use crate::store::certificate::workloads::WorkloadCertificateKeeper;
 use crate::store::certificate::{CertificateRenewal, CertificateSource, CertificateState};
 use crate::store::direct_peers::{self, DirectPeers};
 use crate::store::feeds::{self, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use crate::store::journal::{Journal, JournalWriter};
 use crate::store::{apiservers, node_gateways};
 
 /// Longest wait for the record of a new node.
@@ -80,6 +81,7 @@ pub struct Agent {
     client: KvClient,
     store_events: mpsc::Sender<StoreEvent>,
     direct_peers: Option<DirectPeers>,
+    journal_writer: JournalWriter,
     reconciler: Reconciler,
     view: NodeView,
     prober: HealthProber,
@@ -251,6 +253,7 @@ impl Agent {
         let (proxy, handover) = proxy.inspect_err(failed).ok().unzip();
 
         let (mut store_events, events_to_apply) = mpsc::channel(EVENT_QUEUE_LEN);
+        let journal_writer = JournalWriter::insert(&mut store_events, journal(&config));
         direct_peers::remove_credentials(&config.state_dir);
         let direct_peers = config.has_direct_peers.then(|| {
             DirectPeers::insert(&mut store_events, local_node(&config), &config.state_dir)
@@ -401,6 +404,7 @@ impl Agent {
             tunnel_protocol: config.ports.tunnel_protocol,
             drained_connections,
             unread_peers: direct_peers.as_ref().map(DirectPeers::problems),
+            journal_problem: journal_writer.problem(),
             encryption,
             edge: EdgeReport {
                 needs_xdp: config.edge.acceleration == Acceleration::Native,
@@ -434,6 +438,7 @@ impl Agent {
             client,
             store_events,
             direct_peers,
+            journal_writer,
             reconciler,
             sockets,
             drained_sockets,
@@ -474,13 +479,20 @@ impl Agent {
         let mut tasks = Tasks::new();
         let stop = tasks.stop_token();
         for number in 0..PREFIXES.len() {
-            let feed = feeds::run(self.client.clone(), number, self.store_events.clone());
+            let journal = self.journal_writer.journal().clone();
+            let feed = feeds::run(
+                self.client.clone(),
+                number,
+                journal,
+                self.store_events.clone(),
+            );
             tasks.spawn_cancellable("feed", async move {
                 feed.await;
                 Ok(())
             });
         }
         drop(self.store_events);
+        tasks.spawn_cancellable("journal", self.journal_writer.run());
         if let Some(direct_peers) = self.direct_peers {
             tasks.spawn_cancellable("direct peers", direct_peers.run());
         }
@@ -584,6 +596,16 @@ impl Agent {
         tasks.spawn("reconciler", async move { Ok(Box::pin(reconciler).await?) });
         tasks.run_until(shutdown).await
     }
+}
+
+fn journal(config: &Config) -> Journal {
+    let owner = format!(
+        "{}/{}/{}",
+        config.cluster,
+        config.cluster_id.get(),
+        config.node
+    );
+    Journal::new(&config.socket.with_file_name(""), &owner)
 }
 
 fn helper_crashes(config: &Config) -> HelperCrashes {

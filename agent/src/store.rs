@@ -4,4 +4,5 @@ pub(crate) mod apiservers;
 pub(crate) mod certificate;
 pub(crate) mod direct_peers;
 pub(crate) mod feeds;
+pub(crate) mod journal;
 pub(crate) mod node_gateways;

@@ -191,17 +191,21 @@ impl Endpoints {
     /// Answers the pending requests whose condition holds. Forgets those whose caller has gone.
     ///
     /// Call it after a pass, or when no pass is necessary.
-    pub(crate) fn answer_pending(&mut self, mesh: &Mesh, datapath: &DatapathWriter) {
+    pub(crate) fn answer_pending(
+        &mut self,
+        mesh: &Mesh,
+        datapath: &DatapathWriter,
+        has_read_store: bool,
+    ) {
         for request in std::mem::take(&mut self.pending) {
             match request {
                 PendingRequest::Allocate(_, reply) if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
-                // Wait for all records, because the `PodCIDR` may have changed.
+                // Wait for all records of the store, because the `PodCIDR` and the policies may have changed.
                 PendingRequest::Allocate(new, reply) => {
-                    match mesh
-                        .pod(&new.pod)
-                        .filter(|found| mesh.is_complete() && has_uid(found, &new.uid))
-                    {
+                    match mesh.pod(&new.pod).filter(|found| {
+                        has_read_store && mesh.is_complete() && has_uid(found, &new.uid)
+                    }) {
                         Some(published) => {
                             drop(reply.send(self.allocate(new, published, datapath)));
                         }

@@ -10,8 +10,8 @@
 //!
 //! - One task owns mesh, endpoints and datapath. It handles one event at a time, and then makes a pass if
 //!   necessary.
-//! - The first pass waits until every feed has sent a complete list, so that an agent without its store keeps
-//!   the maps that it took over. One change needs no store: an endpoint that is gone leaves the maps at once.
+//! - The first pass waits until every feed has sent all its records, from the store or from the previous agent's journal. Without
+//!   either, the agent keeps the maps that it took over. One change needs no records: an endpoint that is gone leaves the maps at once.
 //! - If maps were taken over, the first pass also waits for the probes. Otherwise it would send traffic to
 //!   dead nodes.
 //! - Store events are handled in batches, and passes take at most half of the time. A flood of events makes
@@ -37,7 +37,7 @@ use landbridge_bpf_loader::{Datapath, DatapathError};
 use landbridge_daemon::chain;
 use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
-use landbridge_kvstore_client::{FeedEvent, Write};
+use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::{
     FailoverReport, IpPrefix, Keyspace, NamespacedName, NodeGateways, WireGuardKind,
 };
@@ -298,11 +298,7 @@ impl Reconciler {
                 }
                 _ = inputs.store_events.recv_many(&mut batch, BATCH_LEN), if !feeds_ended => {
                     for event in batch.drain(..) {
-                        match event {
-                            StoreEvent::Feed(feed, event) => self.handle_store_event(feed, event),
-                            StoreEvent::Direct(Write::Put { key, value }) => self.apply_record(&key, Some(&value)),
-                            StoreEvent::Direct(Write::Delete { key }) => self.apply_record(&key, None),
-                        }
+                        self.handle_store_event(event);
                     }
                     self.notice_pod_cidr();
                     false
@@ -323,11 +319,17 @@ impl Reconciler {
                 self.pass().await;
             } else if is_urgent {
                 // The maps may already have what the request waits for.
-                self.endpoints.answer_pending(&self.mesh, &self.datapath);
+                self.answer_endpoint_requests();
             }
             self.report_gateways();
             self.publish_status();
         }
+    }
+
+    fn answer_endpoint_requests(&mut self) {
+        let has_read_store = self.progress.has_read_store();
+        self.endpoints
+            .answer_pending(&self.mesh, &self.datapath, has_read_store);
     }
 
     fn state(&self) -> NodeState<'_> {
@@ -374,8 +376,28 @@ impl Reconciler {
         ))
     }
 
-    fn handle_store_event(&mut self, feed: usize, event: FeedEvent) {
-        if let FeedEvent::Interrupted { error } = &event {
+    fn handle_store_event(&mut self, event: StoreEvent) {
+        if let Some(change) = event.change() {
+            self.apply_record(change.key, change.value);
+        }
+
+        match event {
+            StoreEvent::Feed(feed, event) => self.note_progress(feed, &event),
+            StoreEvent::Restored(feed) => {
+                self.is_dirty = true;
+                if self.progress.completed(feed, Instant::now()) {
+                    warn!(
+                        "store does not respond, using the records that the previous agent saved"
+                    );
+                    self.first_read_completed();
+                }
+            }
+            StoreEvent::Direct(_) | StoreEvent::Saved { .. } => {}
+        }
+    }
+
+    fn note_progress(&mut self, feed: usize, event: &FeedEvent) {
+        if let FeedEvent::Interrupted { error } = event {
             if self.progress.disconnected(feed) {
                 let (prefix, error) = (PREFIXES[feed], chain(error));
                 warn!(
@@ -390,16 +412,11 @@ impl Reconciler {
         }
         let now = Instant::now();
         match event {
-            FeedEvent::Upsert(entry) => {
-                self.apply_record(&entry.key, Some(&entry.value));
-                self.progress.advance(feed, entry.mod_revision, now);
+            FeedEvent::Upsert(entry) => self.progress.advance(feed, entry.mod_revision, now),
+            FeedEvent::Delete { revision, .. } | FeedEvent::Progress { revision } => {
+                self.progress.advance(feed, *revision, now);
             }
-            FeedEvent::Delete { key, revision } => {
-                self.apply_record(&key, None);
-                self.progress.advance(feed, revision, now);
-            }
-            FeedEvent::Progress { revision } => self.progress.advance(feed, revision, now),
-            FeedEvent::Synced { revision } => {
+            &FeedEvent::Synced { revision } => {
                 self.is_dirty = true;
                 if self.progress.synced(feed, revision, now) {
                     info!(revision, "store read completely");
@@ -437,7 +454,10 @@ impl Reconciler {
     /// Refuses new pods while the node has another `PodCIDR` than the agent uses. Returns that range.
     fn notice_pod_cidr(&mut self) -> Option<IpPrefix> {
         let current = self.endpoints.network().cidr()?;
-        let node = self.mesh.own_node().filter(|_| self.mesh.is_complete());
+        let node = self
+            .mesh
+            .own_node()
+            .filter(|_| self.mesh.is_complete() && self.progress.has_read_store());
         let next = node.and_then(|node| current.replacement(&node.pod_cidrs().collect::<Vec<_>>()));
         if self.endpoints.set_next_cidr(next)
             && let Some(published) = next
@@ -589,7 +609,7 @@ impl Reconciler {
             self.write_all_routes().await;
             PassScope::Parts
         };
-        self.endpoints.answer_pending(&self.mesh, &self.datapath);
+        self.answer_endpoint_requests();
         if scope == PassScope::Everything {
             heap::trim();
         }

@@ -79,6 +79,8 @@ pub(crate) struct ReportSources {
     pub(crate) addresses: watch::Receiver<AddressStatus>,
     /// Why this node cannot read the stores of peers. `None` if it should not.
     pub(crate) unread_peers: Option<watch::Receiver<Vec<String>>>,
+    /// Why the records cannot be saved for the next agent.
+    pub(crate) journal_problem: watch::Receiver<Option<String>>,
     pub(crate) aborted_connections: watch::Receiver<u64>,
     pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
     pub(crate) encryption: watch::Receiver<EncryptionReport>,
@@ -268,6 +270,7 @@ impl ReportSources {
 
         let mut problems = status.problems.to_vec();
         problems.extend(self.unread_peers.iter().flat_map(latest));
+        problems.extend(latest(&self.journal_problem));
         problems.extend(workloads.problem);
         problems.extend(prefilter.problems.into_iter().take(MAX_PREFILTER_PROBLEMS));
 
@@ -554,6 +557,7 @@ mod tests {
             crashes: HelperCrashes::new(folder.path(), folder.path()),
             addresses: busy_channel(),
             unread_peers: Some(busy_channel()),
+            journal_problem: busy_channel(),
             aborted_connections: busy_channel(),
             drained_connections: busy_channel(),
             encryption: busy_channel(),

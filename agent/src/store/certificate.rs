@@ -20,7 +20,7 @@ use landbridge_api::certificates::v1::SignAgentCertificateRequest;
 use landbridge_api::certificates::v1::certificates_client::CertificatesClient;
 use landbridge_kvstore_client::{KvClient, TlsFiles};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tracing::{info, warn};
 
@@ -42,6 +42,9 @@ const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the wait is logged.
 const FIRST_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Longest wait at the start if the node has a certificate that is not due for renewal.
+const OPTIONAL_RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,6 +65,22 @@ impl CertificateSource {
     /// # Errors
     /// If the node has no certificate after two minutes.
     pub(crate) async fn obtain(&self, store: &KvClient) -> anyhow::Result<()> {
+        // The node does no failover until this returns, so a usable certificate is not worth a long wait.
+        let is_usable = ClientCertificate::read(&self.files)
+            .is_ok_and(|current| !current.is_due(SystemTime::now()));
+        if !is_usable {
+            return self.renew_patiently(store).await;
+        }
+
+        timeout(OPTIONAL_RENEWAL_TIMEOUT, self.renew_patiently(store))
+            .await
+            .unwrap_or_else(|_| {
+                warn!("no apiserver responds, using the existing certificate");
+                Ok(())
+            })
+    }
+
+    async fn renew_patiently(&self, store: &KvClient) -> anyhow::Result<()> {
         let begin = Instant::now();
         let mut next_log = begin;
         while let Err(error) = self.renew(store).await {

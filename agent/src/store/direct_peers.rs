@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use landbridge_agent_mesh::LocalNode;
-use landbridge_kvstore_client::{ClientError, ClientOptions, FeedEvent, KvClient, TlsFiles, Write};
+use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles, Write};
 use landbridge_kvstore_peers::admission::{AdmissionRules, admit_drains};
 use landbridge_kvstore_peers::mirror::Mirror;
 use landbridge_kvstore_peers::node_owners::NodeOwners;
@@ -35,7 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use self::copies::{Copies, Update};
-use super::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use super::feeds::{Change, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 use crate::host::files::replace;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,7 +57,7 @@ pub(crate) struct DirectPeers {
     reconciler: mpsc::Sender<StoreEvent>,
     problems: watch::Sender<Vec<String>>,
     copies: Copies,
-    synced_feeds: BTreeSet<usize>,
+    complete_feeds: BTreeSet<usize>,
     records: BTreeMap<ClusterName, DirectPeer>,
     own_addresses: Option<Addresses>,
     has_new_records: bool,
@@ -100,7 +100,7 @@ impl DirectPeers {
             reconciler: std::mem::replace(queue, sender),
             problems: watch::Sender::default(),
             copies: Copies::default(),
-            synced_feeds: BTreeSet::new(),
+            complete_feeds: BTreeSet::new(),
             records: BTreeMap::new(),
             own_addresses: None,
             has_new_records: false,
@@ -143,21 +143,17 @@ impl DirectPeers {
 
     /// Keeps the records that are meant for this task.
     fn note(&mut self, event: &StoreEvent) {
-        let (key, value) = match event {
-            StoreEvent::Feed(_, FeedEvent::Upsert(record)) => (&record.key, Some(&record.value)),
-            StoreEvent::Feed(_, FeedEvent::Delete { key, .. }) => (key, None),
-            StoreEvent::Feed(feed, FeedEvent::Synced { .. }) => {
-                self.synced_feeds.insert(*feed);
-                return;
-            }
-            _ => return,
+        self.complete_feeds.extend(event.completed_feed());
+        let Some(Change { key, value }) = event.change() else {
+            return;
         };
+
         if let Some(name) = DirectPeer::name_in(key) {
             match value.and_then(|value| DirectPeer::decode(key, value).ok()) {
                 Some(record) => self.records.insert(name, record),
                 None => self.records.remove(&name),
             };
-        } else if key.starts_with("landbridge/local/") && *key == Addresses::key().to_string() {
+        } else if key.starts_with("landbridge/local/") && key == Addresses::key().to_string() {
             self.own_addresses = value.and_then(|value| Addresses::decode(key, value).ok());
         } else {
             return;
@@ -170,7 +166,7 @@ impl DirectPeers {
         &mut self,
         queue: &mpsc::Sender<(ClusterName, Update)>,
     ) -> anyhow::Result<Vec<StoreEvent>> {
-        if self.synced_feeds.len() < PREFIXES.len() {
+        if self.complete_feeds.len() < PREFIXES.len() {
             return Ok(Vec::new());
         }
         let mut is_outdated = std::mem::take(&mut self.has_new_records);

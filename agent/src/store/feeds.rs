@@ -1,16 +1,23 @@
 //! Feeds: list-then-watch streams of the store prefixes that the agent reads.
 //!
 //! Each feed is a task. When the reconciler's queue is full, the feed waits, which slows down the store's
-//! stream.
+//! stream. If the store does not deliver the first list, the feed starts with the records in the [journal](super::journal).
 
+mod first_list;
 mod kept_records;
 
 use std::future::pending;
+use std::time::Duration;
 
-use landbridge_kvstore_client::{FeedEvent, KvClient, Write};
+use landbridge_kvstore_client::{Feed, FeedEvent, KvClient, Write};
 use tokio::sync::mpsc;
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep_until};
+use tracing::warn;
 
+use self::first_list::FirstList;
 use self::kept_records::KeptRecords;
+use super::journal::Journal;
 
 /// Health reports of other nodes are missing on purpose: each node probes the others itself.
 pub(crate) const PREFIXES: [&str; 6] = [
@@ -25,6 +32,9 @@ pub(crate) const PREFIXES: [&str; 6] = [
 /// Store events that wait for the reconciler. When the queue is full, the feeds wait.
 pub(crate) const EVENT_QUEUE_LEN: usize = 4096;
 
+/// A feed uses the saved records if its first list makes no progress for this long.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A change of the records that the agent uses.
 #[derive(Debug)]
 pub(crate) enum StoreEvent {
@@ -32,18 +42,136 @@ pub(crate) enum StoreEvent {
     Feed(usize, FeedEvent),
     /// From the store of a peer, with the key that its copy has.
     Direct(Write),
+    /// A record that the previous agent has saved.
+    Saved { key: String, value: Vec<u8> },
+    /// The feed with this index has sent all its saved records.
+    Restored(usize),
+}
+
+/// The record that a [`StoreEvent`] changes.
+pub(crate) struct Change<'a> {
+    pub(crate) key: &'a str,
+    /// `None` if the record is deleted.
+    pub(crate) value: Option<&'a [u8]>,
+}
+
+/// The task of one feed.
+struct FeedTask {
+    /// The index of the feed in [`PREFIXES`].
+    number: usize,
+    feed: Feed,
+    kept: KeptRecords,
+    events: mpsc::Sender<StoreEvent>,
+}
+
+impl StoreEvent {
+    pub(crate) fn change(&self) -> Option<Change<'_>> {
+        match self {
+            Self::Feed(_, FeedEvent::Upsert(record)) => Some(Change {
+                key: &record.key,
+                value: Some(&record.value),
+            }),
+            Self::Direct(Write::Put { key, value }) | Self::Saved { key, value } => Some(Change {
+                key,
+                value: Some(value),
+            }),
+            Self::Feed(_, FeedEvent::Delete { key, .. }) | Self::Direct(Write::Delete { key }) => {
+                Some(Change { key, value: None })
+            }
+            Self::Feed(..) | Self::Restored(_) => None,
+        }
+    }
+
+    /// Returns the index of the feed if this event says that it has sent all its records, from the store or from the journal.
+    pub(crate) const fn completed_feed(&self) -> Option<usize> {
+        match self {
+            Self::Feed(feed, FeedEvent::Synced { .. }) | Self::Restored(feed) => Some(*feed),
+            _ => None,
+        }
+    }
 }
 
 /// Sends the events of feed `number` to the reconciler.
-pub(crate) async fn run(client: KvClient, number: usize, events: mpsc::Sender<StoreEvent>) {
-    let mut feed = client.feed(PREFIXES[number]);
-    let mut kept = KeptRecords::default();
-    while let Some(event) = feed.next().await {
-        for event in kept.filter(event) {
-            if events.send(StoreEvent::Feed(number, event)).await.is_err() {
-                // The reconciler has ended. Its error has to be the first that the agent sees.
-                return pending().await;
+pub(crate) async fn run(
+    client: KvClient,
+    number: usize,
+    journal: Journal,
+    events: mpsc::Sender<StoreEvent>,
+) {
+    let mut task = FeedTask {
+        number,
+        feed: client.feed(PREFIXES[number]),
+        kept: KeptRecords::default(),
+        events,
+    };
+
+    task.read_first_list(&journal).await;
+    while let Some(event) = task.feed.next().await {
+        task.forward(event).await;
+    }
+}
+
+impl FeedTask {
+    async fn read_first_list(&mut self, journal: &Journal) {
+        let mut list = FirstList::default();
+        let mut deadline = Instant::now() + SILENCE_TIMEOUT;
+        let mut has_tried_journal = false;
+
+        loop {
+            let event = tokio::select! {
+                biased;
+                event = self.feed.next() => event,
+                () = sleep_until(deadline), if !has_tried_journal => {
+                    has_tried_journal = true;
+                    self.restore(journal, &mut list).await;
+                    continue;
+                }
+            };
+            let Some(event) = event else { return };
+            let is_record = matches!(event, FeedEvent::Upsert(_));
+            let is_last = matches!(event, FeedEvent::Synced { .. });
+
+            for deletion in list.observe(&event) {
+                self.forward(deletion).await;
             }
+            self.forward(event).await;
+
+            if is_last {
+                return;
+            }
+            if is_record {
+                deadline = Instant::now() + SILENCE_TIMEOUT;
+            }
+        }
+    }
+
+    async fn restore(&self, journal: &Journal, list: &mut FirstList) {
+        let prefix = PREFIXES[self.number];
+        let saved = match block_in_place(|| journal.read(prefix)) {
+            Ok(Some(saved)) => saved,
+            Ok(None) => return,
+            Err(error) => {
+                warn!(prefix, path = %journal.path().display(), %error, "cannot read the saved records, waiting for the store");
+                return;
+            }
+        };
+
+        for (key, value) in list.restore(saved) {
+            self.send(StoreEvent::Saved { key, value }).await;
+        }
+        self.send(StoreEvent::Restored(self.number)).await;
+    }
+
+    async fn forward(&mut self, event: FeedEvent) {
+        for event in self.kept.filter(event) {
+            self.send(StoreEvent::Feed(self.number, event)).await;
+        }
+    }
+
+    async fn send(&self, event: StoreEvent) {
+        if self.events.send(event).await.is_err() {
+            // The reconciler has ended. Its error has to be the first that the agent sees.
+            pending::<()>().await;
         }
     }
 }

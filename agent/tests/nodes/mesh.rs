@@ -8,8 +8,9 @@ use landbridge_kvstore_schema::{
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Direction, wait_until};
 
+use crate::outside::sh;
 use crate::ping_pong::PingPong;
-use crate::world::{World, v4};
+use crate::world::{Agent, World, v4};
 
 /// Drop reasons of packets that a pod's kernel sends by itself, such as IPv6 router solicitations: invalid
 /// source and unsupported protocol in Cilium's numbers.
@@ -139,6 +140,40 @@ fn traffic_continues_while_agents_and_store_are_down() {
 }
 
 #[test]
+fn an_agent_uses_saved_records_until_the_store_returns() {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        return;
+    }
+    let mut world = World::start("journal");
+    let mut agent = world.start_agent("a1");
+    let has_route = |agent: &Agent| agent.routes().contains("10.1.7.0/24");
+
+    // The agent learns this from its watch, not from its first list.
+    wait_until("the first list", || agent.routes().contains("10.1.2.0/24"));
+    world.publish_node("a2", "10.1.7.0/24");
+    wait_until("the route to a2", || has_route(&agent));
+
+    agent.process.kill().unwrap();
+    world.delete("cilium/state/nodes/v1/a/a2");
+    world.etcd.process.kill().unwrap();
+
+    // The second restart uses a journal that was written without the store.
+    for _ in 0..2 {
+        agent.process.kill().unwrap();
+        sh(&agent.node, "ip route delete 10.1.7.0/24");
+        agent.process.restart().unwrap();
+        wait_until("the route from the saved record", || has_route(&agent));
+    }
+
+    world.etcd.restart().unwrap();
+    wait_until("the saved record to be deleted", || !has_route(&agent));
+}
+
+#[test]
 fn nodes_report_reachability_over_the_path_of_pod_traffic() {
     if !met(&[
         Requirement::Namespaces,
@@ -149,7 +184,7 @@ fn nodes_report_reachability_over_the_path_of_pod_traffic() {
     }
     let world = World::start("health");
     // As on a hardened node. The datapath replies to probes, so its stack does not have to.
-    crate::outside::sh(
+    sh(
         &world.host("a2"),
         "echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all",
     );

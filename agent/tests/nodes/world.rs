@@ -120,6 +120,10 @@ impl World {
             .unwrap();
     }
 
+    pub(crate) fn delete(&self, key: &str) {
+        assert_eq!(self.etcdctl(&["del", key]).unwrap(), b"1\n", "{key}");
+    }
+
     /// Returns the value of a key, if it exists.
     pub(crate) fn get(&self, key: &str) -> Option<Vec<u8>> {
         let value = self.etcdctl(&["get", "--print-value-only", key]).unwrap();

@@ -5,6 +5,8 @@
 //!                                   └── maps were taken over ─► Probing ─ probes, or 3 s ──► Running
 //! ```
 //!
+//! A feed that has sent the saved records of the previous agent also ends `Reading`, although it has no position in the store.
+//!
 //! Pure: time is an argument.
 
 use std::collections::BTreeSet;
@@ -22,6 +24,8 @@ pub(super) struct StoreProgress {
     feeds: [Option<Position>; PREFIXES.len()],
     /// Feeds without a connection to the store.
     disconnected: BTreeSet<usize>,
+    /// Feeds that have sent all their records, from the store or from the journal.
+    complete: BTreeSet<usize>,
     phase: Phase,
 }
 
@@ -51,6 +55,7 @@ impl StoreProgress {
         Self {
             feeds: [None; PREFIXES.len()],
             disconnected: BTreeSet::new(),
+            complete: BTreeSet::new(),
             phase,
         }
     }
@@ -81,10 +86,17 @@ impl StoreProgress {
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
         // Not the maximum: a store that was restored from a backup continues at an earlier revision.
         self.feeds[feed] = Some(Position { revision, at: now });
+        self.completed(feed, now)
+    }
+
+    /// Records that a feed has sent all its records. Returns true if it was the last feed to do so for the first time.
+    pub(super) fn completed(&mut self, feed: usize, now: Instant) -> bool {
+        self.complete.insert(feed);
+
         let Phase::Reading { took_over } = self.phase else {
             return false;
         };
-        if self.feeds.iter().any(Option::is_none) {
+        if self.complete.len() < PREFIXES.len() {
             return false;
         }
         self.phase = if took_over {
@@ -130,6 +142,11 @@ impl StoreProgress {
     /// Returns whether passes may write maps.
     pub(super) fn is_running(&self) -> bool {
         self.phase == Phase::Running
+    }
+
+    /// Returns whether all records come from the store, and none from the journal.
+    pub(super) fn has_read_store(&self) -> bool {
+        self.feeds.iter().all(Option::is_some)
     }
 
     pub(super) fn synced_feeds(&self) -> usize {

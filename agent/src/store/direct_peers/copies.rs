@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use landbridge_kvstore_client::{FeedEvent, Write};
 use landbridge_kvstore_schema::{ClusterName, Drains, cluster_of_config_key};
 
-use crate::store::feeds::StoreEvent;
+use crate::store::feeds::{Change, StoreEvent};
 
 const CACHE_PREFIX: &str = "cilium/cache/";
 
@@ -54,17 +54,8 @@ impl Copies {
 
     /// Returns the events to apply instead of one of the local store.
     pub(super) fn filter(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
-        let (feed, key, value, revision) = match &event {
-            StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => (
-                *feed,
-                &record.key,
-                Some(&record.value[..]),
-                record.mod_revision,
-            ),
-            StoreEvent::Feed(feed, FeedEvent::Delete { key, revision }) => {
-                (*feed, key, None, *revision)
-            }
-            _ => return vec![event],
+        let Some(Change { key, value }) = event.change() else {
+            return vec![event];
         };
         if let Ok(cluster) = cluster_of_config_key(key.as_bytes()) {
             if value.is_some() {
@@ -100,9 +91,19 @@ impl Copies {
         if copy.applied.get(key).map(Vec::as_slice) == value {
             copy.held.remove(key);
         } else {
-            copy.held.insert(key.clone(), value.map(<[u8]>::to_vec));
+            copy.held.insert(key.to_owned(), value.map(<[u8]>::to_vec));
         }
-        vec![StoreEvent::Feed(feed, FeedEvent::Progress { revision })]
+
+        // The reconciler still has to learn how far the feed has come.
+        let progress =
+            |feed, revision| vec![StoreEvent::Feed(feed, FeedEvent::Progress { revision })];
+        match event {
+            StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => {
+                progress(feed, record.mod_revision)
+            }
+            StoreEvent::Feed(feed, FeedEvent::Delete { revision, .. }) => progress(feed, revision),
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the events for what the node has read itself.
@@ -209,16 +210,14 @@ mod tests {
             step: impl FnOnce(&mut Copies, &ClusterName) -> Vec<StoreEvent>,
         ) -> String {
             for event in step(&mut self.0, &"lyon".parse().unwrap()) {
-                match event {
-                    StoreEvent::Feed(_, FeedEvent::Upsert(record)) => self
+                let Some(Change { key, value }) = event.change() else {
+                    continue;
+                };
+                match value {
+                    Some(value) => self
                         .1
-                        .insert(record.key, String::from_utf8(record.value.into()).unwrap()),
-                    StoreEvent::Direct(Write::Put { key, value }) => {
-                        self.1.insert(key, String::from_utf8(value).unwrap())
-                    }
-                    StoreEvent::Feed(_, FeedEvent::Delete { key, .. })
-                    | StoreEvent::Direct(Write::Delete { key }) => self.1.remove(&key),
-                    StoreEvent::Feed(..) => None,
+                        .insert(key.to_owned(), String::from_utf8(value.to_vec()).unwrap()),
+                    None => self.1.remove(key),
                 };
             }
             let nodes = self

@@ -1,0 +1,198 @@
+//! Saves the records that the agent applies, so that the next agent can work without the store.
+//!
+//! ```text
+//! feeds ─► direct peers ─► JournalWriter ─► reconciler
+//!   ▲                           │
+//!   └── if the store is silent ─┴─ the journal
+//! ```
+//!
+//! - A change is in the journal before the reconciler gets it. So the journal is never older than the BPF maps, and a restart cannot
+//!   bring back an earlier policy. For the same reason, a journal that cannot be written is deleted.
+//! - The journal is always complete. The first list goes to a draft, which replaces the previous agent's journal when all feeds
+//!   have their records. The maps do not change before that.
+//! - The journal is beside the agent's socket, which is normally in memory, because records include the TLS keys of Gateways. Like the
+//!   maps, it is valid until the node reboots.
+
+mod file;
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::io;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::block_in_place;
+use tracing::warn;
+
+pub(crate) use self::file::Journal;
+
+use self::file::OpenJournal;
+use super::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+
+/// The task that writes the journal. It is the last one before the reconciler.
+pub(crate) struct JournalWriter {
+    journal: Journal,
+    events: mpsc::Receiver<StoreEvent>,
+    reconciler: mpsc::Sender<StoreEvent>,
+    problem: watch::Sender<Option<String>>,
+}
+
+impl JournalWriter {
+    /// Takes over the queue of the reconciler, and replaces `queue` by the queue of this task.
+    pub(crate) fn insert(queue: &mut mpsc::Sender<StoreEvent>, journal: Journal) -> Self {
+        let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
+
+        Self {
+            journal,
+            events,
+            reconciler: std::mem::replace(queue, sender),
+            problem: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) const fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Returns a receiver of the reason why the node has no journal.
+    pub(crate) fn problem(&self) -> watch::Receiver<Option<String>> {
+        self.problem.subscribe()
+    }
+
+    /// Saves and forwards events until the future is dropped.
+    pub(crate) async fn run(mut self) -> anyhow::Result<()> {
+        let mut file = block_in_place(|| self.journal.create_draft());
+        let mut complete_feeds = BTreeSet::new();
+        let mut batch = Vec::new();
+
+        while self.events.recv_many(&mut batch, EVENT_QUEUE_LEN).await > 0 {
+            complete_feeds.extend(batch.iter().filter_map(StoreEvent::completed_feed));
+            let is_complete = complete_feeds.len() == PREFIXES.len();
+
+            file = file.and_then(|file| block_in_place(|| save(file, &batch, is_complete)));
+
+            // Until all feeds are complete, the previous journal is still valid, and feeds may need it.
+            if is_complete && let Err(error) = &file {
+                self.give_up(error);
+            }
+
+            for event in batch.drain(..) {
+                if self.reconciler.send(event).await.is_err() {
+                    // The reconciler has ended. Its error has to be the first that the agent sees.
+                    return pending().await;
+                }
+            }
+        }
+        pending().await
+    }
+
+    /// Deletes the journal, which would become outdated, and reports the reason once.
+    fn give_up(&self, error: &io::Error) {
+        if self.problem.borrow().is_some() {
+            return;
+        }
+        block_in_place(|| self.journal.remove());
+
+        let problem = format!(
+            "cannot save the records in {} ({error}), so the node would not fail over after an agent restart without the \
+             store: make room there, then restart the agent",
+            self.journal.path().display()
+        );
+        warn!(problem, "problem found");
+        self.problem.send_replace(Some(problem));
+    }
+}
+
+fn save(
+    mut file: OpenJournal,
+    events: &[StoreEvent],
+    is_complete: bool,
+) -> io::Result<OpenJournal> {
+    for change in events.iter().filter_map(StoreEvent::change) {
+        file.append(change.key, change.value)?;
+    }
+
+    if is_complete {
+        file.commit()?;
+    }
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tokio_util::task::AbortOnDropHandle;
+
+    use super::*;
+
+    /// The two ends of a running [`JournalWriter`].
+    struct Pipeline {
+        feeds: mpsc::Sender<StoreEvent>,
+        reconciler: mpsc::Receiver<StoreEvent>,
+        problem: watch::Receiver<Option<String>>,
+        _task: AbortOnDropHandle<anyhow::Result<()>>,
+    }
+
+    impl Pipeline {
+        fn start(journal: &Journal) -> Self {
+            let (mut feeds, reconciler) = mpsc::channel(1);
+            let writer = JournalWriter::insert(&mut feeds, journal.clone());
+
+            Self {
+                feeds,
+                reconciler,
+                problem: writer.problem(),
+                _task: AbortOnDropHandle::new(tokio::spawn(writer.run())),
+            }
+        }
+
+        async fn pass(&mut self, event: StoreEvent) {
+            self.feeds.send(event).await.unwrap();
+            self.reconciler.recv().await.unwrap();
+        }
+
+        async fn put(&mut self, key: &str) {
+            let key = key.to_owned();
+            let value = Vec::new();
+            self.pass(StoreEvent::Saved { key, value }).await;
+        }
+
+        async fn complete(&mut self) {
+            for feed in 0..PREFIXES.len() {
+                self.pass(StoreEvent::Restored(feed)).await;
+            }
+        }
+    }
+
+    fn keys(journal: &Journal) -> Option<Vec<String>> {
+        Some(journal.read("").unwrap()?.into_keys().collect())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_journal_is_complete_and_current_or_does_not_exist() {
+        let folder = tempfile::tempdir().unwrap();
+        let journal = Journal::new(folder.path(), "a/a1");
+
+        let mut first_agent = Pipeline::start(&journal);
+        first_agent.put("listed").await;
+        assert_eq!(keys(&journal), None);
+        first_agent.complete().await;
+        first_agent.put("watched").await;
+        assert_eq!(keys(&journal).unwrap(), ["listed", "watched"]);
+
+        let mut second_agent = Pipeline::start(&journal);
+        second_agent.put("new").await;
+        assert_eq!(keys(&journal).unwrap(), ["listed", "watched"]);
+        second_agent.complete().await;
+        assert_eq!(keys(&journal).unwrap(), ["new"]);
+
+        // The third agent cannot create its draft.
+        fs::create_dir(journal.draft_path()).unwrap();
+        let mut third_agent = Pipeline::start(&journal);
+        third_agent.put("unsaved").await;
+        assert_eq!(keys(&journal).unwrap(), ["new"]);
+        third_agent.complete().await;
+        assert_eq!(keys(&journal), None);
+        assert!(third_agent.problem.borrow().is_some());
+    }
+}
