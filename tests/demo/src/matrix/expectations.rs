@@ -120,7 +120,11 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             reason: "The backend accepts the request, so only the missing response shows that it hangs.",
         },
 
-        Fault::CutOffCluster | Fault::Partition | Fault::OneWayPartition | Fault::DeadApiserver => {
+        Fault::CutOffCluster
+        | Fault::Partition
+        | Fault::OneWayPartition
+        | Fault::DeadApiserver
+        | Fault::CutOffWithoutStore => {
             if has_retries {
                 recovers(
                     RETRY_DEADLINE,
@@ -148,7 +152,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             LOSS_DEADLINE,
             "The health probes need several losses to tell a lossy path from a single lost packet.",
         ),
-        Fault::HangingWireguard => recovers(
+        Fault::HangingWireguard | Fault::HangingWireguardWithoutStore => recovers(
             EJECTION_DEADLINE,
             "No packet reaches another cluster until the agent has replaced the process.",
         ),
@@ -168,10 +172,14 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "Datagrams are dropped until both nodes know the labels of the new identity.",
         ),
 
-        Fault::CrashedProxy | Fault::HangingProxy if client.uses_client_proxy() => recovers(
-            RESTART_DEADLINE,
-            "Requests in the proxy are lost, and new ones need the next proxy.",
-        ),
+        Fault::CrashedProxy | Fault::CrashedProxyWithoutStore | Fault::HangingProxy
+            if client.uses_client_proxy() =>
+        {
+            recovers(
+                RESTART_DEADLINE,
+                "Requests in the proxy are lost, and new ones need the next proxy.",
+            )
+        }
         Fault::LostCertificates if client.policy == Policy::Mtls => recovers(
             RETRY_DEADLINE,
             "A connection that the node has just accepted cannot complete its handshake.",
@@ -200,6 +208,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
+        | Fault::CrashedProxyWithoutStore
         | Fault::HangingProxy
         | Fault::LostCertificates
         | Fault::DeadServerProxy
@@ -241,6 +250,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::Partition
         | Fault::OneWayPartition
         | Fault::DeadApiserver
+        | Fault::CutOffWithoutStore
         | Fault::RebootedNode => {
             if is_only_forwarded {
                 interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
@@ -261,7 +271,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "The connection is reset if its node does not answer the health probes for 5 s.",
         ),
         Fault::LossyLink => interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS),
-        Fault::HangingWireguard => interrupted(
+        Fault::HangingWireguard | Fault::HangingWireguardWithoutStore => interrupted(
             &[B, C],
             Ending::PossibleError,
             "The connection is reset if replacing the process takes more than 5 s.",
@@ -282,7 +292,10 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "The policy no longer allows the request, the stream or the tunnel.",
         ),
 
-        Fault::CrashedProxy | Fault::HangingProxy | Fault::DeadClientProxy
+        Fault::CrashedProxy
+        | Fault::CrashedProxyWithoutStore
+        | Fault::HangingProxy
+        | Fault::DeadClientProxy
             if client.uses_client_proxy() =>
         {
             interrupted(&[A, B, C], Ending::Error, PROXY_IS_GONE)
@@ -298,6 +311,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
+        | Fault::CrashedProxyWithoutStore
         | Fault::HangingProxy
         | Fault::LostCertificates
         | Fault::DeadServerProxy
@@ -341,7 +355,10 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             }
         }
         Fault::LossyLink => node_problem(&["M0312", "b1"], &[B]),
-        Fault::DeadApiserver => Diagnosis {
+        Fault::DeadApiserver
+        | Fault::CutOffWithoutStore
+        | Fault::CrashedProxyWithoutStore
+        | Fault::HangingWireguardWithoutStore => Diagnosis {
             is_blind: true,
             ..node_problem(&["does not respond"], &[B])
         },

@@ -1,11 +1,13 @@
 //! The faults: the columns of the matrix.
 
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use std::{fmt, fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
-use landbridge_lab::{Impairment, Share};
+use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::clients::{Backend, Client};
@@ -23,6 +25,8 @@ const FLAP_PERIOD: Duration = Duration::from_secs(4);
 const FIRST_CRASH: Duration = Duration::from_secs(20);
 /// How long a rebooting node is down. Other nodes give up on it after 5 s.
 const REBOOT: Duration = Duration::from_secs(8);
+/// Where an agent serves `/readyz`.
+const AGENT_STATUS_ADDRESS: &str = "127.0.0.1:9879";
 
 /// Something that happens while all clients are running. The doc comments are also the text of `docs/guarantees.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -51,6 +55,12 @@ pub enum Fault {
     LossyLink,
     /// The apiserver of cluster a is dead, and then the uplink of cluster b is cut
     DeadApiserver,
+    /// The agent of the clients' node restarts while its apiserver is dead, and then the uplink of cluster b is cut
+    CutOffWithoutStore,
+    /// The agent of the clients' node restarts while its apiserver is dead, and then the proxy of that node is killed
+    CrashedProxyWithoutStore,
+    /// The agent of the clients' node restarts while its apiserver is dead, and then the WireGuard process of that node is stopped
+    HangingWireguardWithoutStore,
     /// Cluster b is drained
     Drain,
     /// The client pod loses its label `role: admin`, and so gets a new identity
@@ -138,6 +148,18 @@ impl Fault {
                 scene.cluster_mut(Backend::A).kill_replica(CLIENT_NODE)?;
                 impair_uplink(scene, Impairment::CUT)?;
             }
+            Self::CutOffWithoutStore => {
+                restart_agent_without_store(scene)?;
+                Self::CutOffCluster.inject(scene)?;
+            }
+            Self::CrashedProxyWithoutStore => {
+                restart_agent_without_store(scene)?;
+                Self::CrashedProxy.inject(scene)?;
+            }
+            Self::HangingWireguardWithoutStore => {
+                restart_agent_without_store(scene)?;
+                Self::HangingWireguard.inject(scene)?;
+            }
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
@@ -194,7 +216,10 @@ impl Fault {
             Self::HangingBackend => scene.backend_pod(Backend::C)?.resume()?,
             Self::CutOffCluster | Self::FlappingLink | Self::LossyLink => restore_uplink(scene)?,
             Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "delete")?,
-            Self::DeadApiserver => {
+            Self::DeadApiserver
+            | Self::CutOffWithoutStore
+            | Self::CrashedProxyWithoutStore
+            | Self::HangingWireguardWithoutStore => {
                 restore_uplink(scene)?;
                 scene.cluster_mut(Backend::A).restart_apiserver()?;
             }
@@ -268,6 +293,28 @@ fn remove_certificates(scene: &Scene, node: &str) -> Result<()> {
 
     fs::write(&empty_file, "{}")?;
     Ok(fs::rename(empty_file, folder.join("certificates.json"))?)
+}
+
+fn restart_agent_without_store(scene: &mut Scene) -> Result<()> {
+    let cluster = scene.cluster_mut(Backend::A);
+    cluster.kill_replica(CLIENT_NODE)?;
+    cluster.restart_agent(0)?;
+
+    let node = scene.lab.host(CLIENT_NODE)?;
+    try_wait_until(
+        "the agent to write its maps without the store",
+        WAIT_TIMEOUT,
+        || matches!(node.inside(agent_readiness), Ok(Ok(checks)) if checks.contains("[+]datapath ok")),
+    )?;
+    Ok(())
+}
+
+/// Returns the readiness checks of the agent in this network namespace.
+fn agent_readiness() -> io::Result<String> {
+    let mut stream = TcpStream::connect(AGENT_STATUS_ADDRESS)?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    stream.write_all(b"GET /readyz?verbose HTTP/1.0\r\n\r\n")?;
+    io::read_to_string(stream)
 }
 
 fn kill_agent_and_proxy(scene: &Scene, node: &str) -> Result<()> {
