@@ -25,6 +25,7 @@ mod published_names;
 mod publisher;
 mod records;
 mod references;
+mod replaced_nodes;
 mod services;
 mod session;
 mod state;

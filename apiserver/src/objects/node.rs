@@ -25,6 +25,8 @@ pub struct Node {
     pub ignored_cidrs: Vec<IpPrefix>,
     /// A cloud has set the condition `NetworkUnavailable`, so that the node gets no pods.
     pub is_network_unavailable: bool,
+    /// The condition `Ready` is `Unknown`, which means that the kubelet has stopped reporting.
+    pub is_lost: bool,
     /// Changes with each boot. Empty if not known.
     pub boot_id: String,
     /// From its annotation.

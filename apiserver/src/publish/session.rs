@@ -15,9 +15,9 @@ use landbridge_kvstore_client::{
 };
 use landbridge_kvstore_schema::{
     Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey,
-    LandbridgeRecord as _, NamespacedName, NodeGateways, NodeKeys, NumericIdentity, ObjectName,
-    RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, rfc3339,
-    service_address_prefix,
+    LandbridgeRecord as _, NamespacedName, NodeGateways, NodeKeys, NodeReport, NumericIdentity,
+    ObjectName, RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
+    pod_cidr_prefix, rfc3339, service_address_prefix,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
@@ -33,6 +33,7 @@ use super::publication::Publication;
 use super::published_names::PublishedNames;
 use super::publisher::Timing;
 use super::records::ClusterFacts;
+use super::replaced_nodes::ReplacedNodes;
 use super::state::PublisherState;
 use crate::objects::control_plane::{Allocations, complete};
 use crate::objects::{LatestObjects, Objects};
@@ -60,6 +61,8 @@ const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two passes for the keys of nodes, or for records of peers.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the publisher checks which of the nodes with the same address has an agent.
+const RIVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of identities that are created in parallel.
 const MAX_PARALLEL_CREATIONS: usize = 64;
 
@@ -72,6 +75,7 @@ pub(super) struct Session<'a> {
     publication: Publication,
     imports: ImportedServices,
     gateways: Gateways,
+    replaced_nodes: ReplacedNodes,
     allocations: Allocations,
     /// Why some pods have no identity.
     exhausted: Option<String>,
@@ -97,6 +101,7 @@ impl<'a> Session<'a> {
             publication,
             imports,
             gateways,
+            replaced_nodes: ReplacedNodes::default(),
             allocations,
             exhausted: None,
             revision: 0,
@@ -153,13 +158,17 @@ impl<'a> Session<'a> {
             .unwrap_or_default();
         let mut earlier = Some((published, Brake::default()));
         drop(found);
-        let [mut resyncs, mut heartbeats] =
-            [self.timing.resync_interval, self.timing.heartbeat_interval].map(|period| {
-                let mut ticks = interval(period);
-                ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                ticks.reset();
-                ticks
-            });
+        let [mut resyncs, mut heartbeats, mut rival_checks] = [
+            self.timing.resync_interval,
+            self.timing.heartbeat_interval,
+            RIVAL_CHECK_INTERVAL,
+        ]
+        .map(|period| {
+            let mut ticks = interval(period);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticks.reset();
+            ticks
+        });
         loop {
             self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat)
                 .await?;
@@ -200,6 +209,11 @@ impl<'a> Session<'a> {
                         break;
                     }
                     _ = heartbeats.tick() => self.write_heartbeat(&heartbeat).await?,
+                    _ = rival_checks.tick() => {
+                        if self.find_replaced_nodes().await? {
+                            break;
+                        }
+                    }
                     Some(event) = node_keys.next() => has_new_keys |= match event {
                         FeedEvent::Upsert(found) => self.publication.set_node_keys(&found.key, Some(&found.value)),
                         FeedEvent::Delete { key, .. } => self.publication.set_node_keys(&key, None),
@@ -367,6 +381,19 @@ impl<'a> Session<'a> {
         Some((number, identity.ok()?.labels().clone()))
     }
 
+    /// Decides which of the nodes with the same address are published. Returns whether that has changed.
+    async fn find_replaced_nodes(&mut self) -> Result<bool, ClientError> {
+        let mut with_agent = BTreeSet::new();
+        for node in self.replaced_nodes.rivals() {
+            let report = self.client.get(&NodeReport::key(node).to_string()).await?;
+            if report.is_some() {
+                with_agent.insert(node.clone());
+            }
+        }
+
+        Ok(self.replaced_nodes.decide(&with_agent))
+    }
+
     async fn reconcile(
         &mut self,
         mesh: &mut PeerExports,
@@ -376,7 +403,12 @@ impl<'a> Session<'a> {
         let Some(declared) = self.objects.borrow_and_update().clone() else {
             return Ok(()); // the source could not read them yet
         };
+        if self.replaced_nodes.set_nodes(&declared.nodes) {
+            self.find_replaced_nodes().await?;
+        }
+
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
+        self.replaced_nodes.remove_from(&mut declared);
         compute(|| self.gateways.add_services(&mut declared, self.facts));
         let (mut objects, allocations, mut problems) = if declared.has_control_plane {
             (declared, Allocations::default(), Vec::new())
@@ -410,6 +442,7 @@ impl<'a> Session<'a> {
         if !orphans.is_empty() {
             self.client.apply(orphans).await?;
         }
+        problems.extend(self.replaced_nodes.problems());
         problems.extend(gateways.problems(now));
         self.publication.set_gateways(&gateways.plan);
         self.allocations = allocations.clone();

@@ -70,18 +70,21 @@ impl Node {
             pod_cidr6,
             assigned_cidrs: pod_cidrs(&assigned).unwrap_or_default(),
             ignored_cidrs: Vec::new(),
-            is_network_unavailable: status.conditions.iter().flatten().any(|condition| {
-                (
-                    condition.condition_type.as_deref(),
-                    condition.status.as_deref(),
-                ) == (Some("NetworkUnavailable"), Some("True"))
-            }),
+            is_network_unavailable: has_condition(&status, "NetworkUnavailable", "True"),
+            is_lost: has_condition(&status, "Ready", "Unknown"),
             boot_id: status
                 .node_info
                 .and_then(|info| info.boot_id)
                 .unwrap_or_default(),
         }))
     }
+}
+
+fn has_condition(status: &types::NodeStatus, condition_type: &str, value: &str) -> bool {
+    status.conditions.iter().flatten().any(|condition| {
+        condition.condition_type.as_deref() == Some(condition_type)
+            && condition.status.as_deref() == Some(value)
+    })
 }
 
 fn public_address(text: &str) -> Result<SocketAddr, FieldError> {

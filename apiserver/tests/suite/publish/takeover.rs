@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use landbridge_apiserver::objects::{Object, Objects};
 use landbridge_apiserver::publish::{Publisher, PublisherHandle, PublisherState, Timing};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
-use landbridge_kvstore_schema::{HEARTBEAT, PUBLISHER_LOCK};
+use landbridge_kvstore_schema::{HEARTBEAT, NodeReport, PUBLISHER_LOCK};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Etcd, wait_until_async};
 use tokio::sync::watch;
@@ -410,3 +410,57 @@ async fn incomplete_objects_delete_nothing() {
     .await;
     second.stop().await;
 }
+
+#[tokio::test]
+async fn a_dead_node_and_its_pods_are_withdrawn_when_a_new_agent_reports_from_its_address() {
+    if !met(&[Requirement::Etcd]) {
+        return;
+    }
+    let etcd = Etcd::start(&[]).unwrap();
+    let store = client(&etcd);
+    let mut replica = Replica::start(&etcd, objects(NODES_WITH_ONE_ADDRESS));
+
+    let mentions_of_old_pod_cidr = async || {
+        let records = store.list("cilium/state/").await.unwrap().key_values;
+        let values = records
+            .iter()
+            .map(|record| String::from_utf8_lossy(&record.value));
+        values.filter(|value| value.contains("10.2.1.")).count()
+    };
+    replica.until_synced().await;
+    assert_eq!(mentions_of_old_pod_cidr().await, 3, "node, pod and service");
+
+    let report = NodeReport::key(&"new".parse().unwrap()).to_string();
+    store.put(&report, "{}", None).await.unwrap();
+    let state = replica.until(|state| !state.problems.is_empty()).await;
+
+    assert!(
+        state.problems[0].contains("node old and its pods are left out, because node new"),
+        "{state:?}"
+    );
+    assert_eq!(mentions_of_old_pod_cidr().await, 0);
+    assert!(
+        store
+            .get("cilium/state/nodes/v1/b/new")
+            .await
+            .unwrap()
+            .is_some()
+    );
+    replica.stop().await;
+}
+
+const NODES_WITH_ONE_ADDRESS: &str = "
+{apiVersion: v1, kind: Node, metadata: {name: old}, spec: {podCIDR: 10.2.1.0/24},
+ status: {addresses: [{type: InternalIP, address: 172.30.2.1}]}}
+---
+{apiVersion: v1, kind: Node, metadata: {name: new}, spec: {podCIDR: 10.2.9.0/24},
+ status: {addresses: [{type: InternalIP, address: 172.30.2.1}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: web, namespace: shop}, spec: {nodeName: old}, status: {podIP: 10.2.1.3}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop, annotations: {service.cilium.io/global: 'true'}},
+ spec: {ports: [{port: 80}]}}
+---
+{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: web, namespace: shop, labels: {kubernetes.io/service-name: web}},
+ addressType: IPv4, ports: [{port: 80}], endpoints: [{addresses: [10.2.1.3], nodeName: old}]}
+";

@@ -1,0 +1,278 @@
+//! Finds dead Node objects whose IP address a new node has taken over. Pure.
+//!
+//! Clouds reuse the address of a terminated machine, while its Node object stays until somebody deletes it. Agents give an address to
+//! only one node, so the dead node is not published, and neither are its pods. Among the nodes with one address, these rules decide:
+//!
+//! 1. A node whose agent reports is alive. It replaces the nodes whose agents do not, and is never replaced.
+//! 2. If no agent reports, a node that Kubernetes has lost gives way to one that it has not lost.
+//! 3. Otherwise a node that has taken the address over keeps it, so that a restart of its agent changes nothing.
+//! 4. Otherwise all the nodes are published, because the store admits only the agents of published nodes.
+//!
+//! Two live nodes can share a secondary address, such as a virtual IP. So for such an address, only a lost node is replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{AddressType, ObjectName};
+
+use crate::objects::{Node, ObjectMap, Objects};
+
+#[derive(Default)]
+pub(super) struct ReplacedNodes {
+    /// The nodes from which `rivals` was computed.
+    nodes: ObjectMap<ObjectName, Node>,
+    /// The internal addresses that several nodes have, with these nodes.
+    rivals: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
+    /// The rivals that have had no agent at some time since they became rivals.
+    seen_without_agent: BTreeSet<ObjectName>,
+    replaced: BTreeMap<ObjectName, Replacement>,
+}
+
+#[derive(PartialEq, Eq)]
+struct Replacement {
+    successor: ObjectName,
+    address: IpAddr,
+    /// Whether the successor's agent was seen to start. A report that was there all the time may be the last one of the dead node.
+    is_takeover: bool,
+}
+
+/// The evidence that a node is alive. Earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Liveness {
+    has_agent: bool,
+    has_kubelet: bool,
+    has_kept_address: bool,
+}
+
+impl ReplacedNodes {
+    /// Returns whether the nodes may have changed, so that a new decision is needed.
+    pub(super) fn set_nodes(&mut self, nodes: &ObjectMap<ObjectName, Node>) -> bool {
+        if self.nodes.ptr_eq(nodes) {
+            return false;
+        }
+        self.nodes = nodes.clone();
+
+        self.rivals.clear();
+        for node in nodes.values() {
+            for address in &node.addresses {
+                if address.address_type == AddressType::InternalIp {
+                    self.rivals
+                        .entry(address.ip)
+                        .or_default()
+                        .insert(node.name.clone());
+                }
+            }
+        }
+        self.rivals.retain(|_, names| names.len() > 1);
+        true
+    }
+
+    /// Returns the nodes that share an address with another node.
+    pub(super) fn rivals(&self) -> BTreeSet<&ObjectName> {
+        self.rivals.values().flatten().collect()
+    }
+
+    /// Decides which nodes are replaced, given the rivals whose agents report. Returns whether the decision has changed.
+    pub(super) fn decide(&mut self, with_agent: &BTreeSet<ObjectName>) -> bool {
+        let rivals = self.rivals().into_iter().cloned();
+        self.seen_without_agent = rivals
+            .filter(|name| self.seen_without_agent.contains(name) || !with_agent.contains(name))
+            .collect();
+
+        let liveness = |name: &ObjectName| Liveness {
+            has_agent: with_agent.contains(name),
+            has_kubelet: !self.nodes[name].is_lost,
+            has_kept_address: self
+                .replaced
+                .get(name)
+                .is_none_or(|replacement| !replacement.is_takeover),
+        };
+
+        let mut replaced = BTreeMap::new();
+        for (address, names) in &self.rivals {
+            let Some(best) = names.iter().max_by_key(|name| liveness(name)) else {
+                continue;
+            };
+            let has_new_agent = with_agent.contains(best) && self.seen_without_agent.contains(best);
+            let is_primary = |name: &ObjectName| self.nodes[name].internal_ip() == Some(*address);
+
+            for name in names.difference(with_agent) {
+                let may_be_dead =
+                    self.nodes[name].is_lost || (is_primary(name) && is_primary(best));
+                if !may_be_dead || liveness(name) == liveness(best) {
+                    continue;
+                }
+
+                let replacement = Replacement {
+                    successor: best.clone(),
+                    address: *address,
+                    is_takeover: has_new_agent || !liveness(name).has_kept_address,
+                };
+                replaced.entry(name.clone()).or_insert(replacement);
+            }
+        }
+
+        std::mem::replace(&mut self.replaced, replaced) != self.replaced
+    }
+
+    /// Removes the replaced nodes, their pods and their endpoints.
+    pub(super) fn remove_from(&self, objects: &mut Objects) {
+        if self.replaced.is_empty() {
+            return;
+        }
+        let is_replaced =
+            |node: Option<&ObjectName>| node.is_some_and(|node| self.replaced.contains_key(node));
+
+        for name in self.replaced.keys() {
+            objects.nodes.remove(name);
+        }
+
+        for (name, pod) in &objects.pods.clone() {
+            if is_replaced(pod.node.as_ref()) {
+                objects.pods.remove(name);
+            }
+        }
+
+        for (name, slice) in &objects.endpoint_slices.clone() {
+            let remaining = slice
+                .endpoints
+                .iter()
+                .filter(|endpoint| !is_replaced(endpoint.node.as_ref()));
+            if remaining.clone().count() < slice.endpoints.len() {
+                Arc::make_mut(&mut objects.endpoint_slices[name]).endpoints =
+                    remaining.cloned().collect();
+            }
+        }
+    }
+
+    /// Returns one sentence for each replaced node.
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        self.replaced.iter().map(|(name, Replacement { successor, address, .. })| {
+            format!(
+                "node {name} and its pods are left out, because node {successor} uses its address {address}; delete the Node \
+                 {name} if its machine is gone, or give it another address"
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(name: &str, ready: &str) -> (ObjectName, Arc<Node>) {
+        let manifest = json!({
+            "metadata": {"name": name},
+            "status": {
+                "addresses": [{"type": "InternalIP", "address": "172.30.2.1"}],
+                "conditions": [{"type": "Ready", "status": ready}],
+            },
+        });
+        let node =
+            Node::from_kubernetes(serde_json::from_value(manifest).unwrap(), &mut Vec::new());
+        (name.parse().unwrap(), Arc::new(node.unwrap().unwrap()))
+    }
+
+    #[test]
+    fn a_shared_secondary_address_replaces_only_a_lost_node() {
+        for (old_ready, is_replaced) in [("True", false), ("Unknown", true)] {
+            let (old_name, mut old_node) = node("old", old_ready);
+            let mut primary = old_node.addresses[0].clone();
+            primary.ip = [172, 30, 2, 7].into();
+            Arc::make_mut(&mut old_node).addresses.insert(0, primary);
+
+            let mut replaced = ReplacedNodes::default();
+            replaced.set_nodes(
+                &[(old_name, old_node), node("new", "True")]
+                    .into_iter()
+                    .collect(),
+            );
+            assert_eq!(
+                replaced.decide(&["new".parse().unwrap()].into()),
+                is_replaced
+            );
+        }
+    }
+
+    #[test]
+    fn the_live_node_gets_the_address() {
+        /// The condition `Ready` of the old node, the nodes with an agent, and the nodes that should be published.
+        type Step = (&'static str, &'static str, &'static str);
+
+        let cases: &[(&str, &[Step])] = &[
+            (
+                "the old node is lost",
+                &[("Unknown", "", "new"), ("Unknown", "new", "new")],
+            ),
+            (
+                "the old node has shut down",
+                &[("False", "", "new old"), ("False", "new", "new")],
+            ),
+            (
+                "the last report of the old node has not expired",
+                &[
+                    ("True", "old", "old"),
+                    ("True", "", "new old"),
+                    ("True", "new", "new"),
+                ],
+            ),
+            (
+                "the new agent restarts",
+                &[
+                    ("True", "", "new old"),
+                    ("True", "new", "new"),
+                    ("True", "", "new"),
+                    ("True", "", "new"),
+                ],
+            ),
+            (
+                "the new node is a mistake, and the old agent restarts",
+                &[
+                    ("True", "old", "old"),
+                    ("True", "", "new old"),
+                    ("True", "old", "old"),
+                ],
+            ),
+            (
+                "only the kubelet of the old node is dead",
+                &[("Unknown", "old", "old")],
+            ),
+            (
+                "both nodes are alive",
+                &[
+                    ("True", "new old", "new old"),
+                    ("Unknown", "new old", "new old"),
+                ],
+            ),
+            (
+                "the old node returns before a new agent starts",
+                &[("Unknown", "", "new"), ("True", "", "new old")],
+            ),
+        ];
+
+        for (case, steps) in cases {
+            let mut replaced = ReplacedNodes::default();
+
+            for (old_ready, with_agent, expected) in *steps {
+                // A new node is not ready until its agent has installed the CNI plugin.
+                let mut objects = Objects::default();
+                objects
+                    .nodes
+                    .extend([node("old", old_ready), node("new", "False")]);
+                let with_agent = with_agent
+                    .split_whitespace()
+                    .map(|name| name.parse().unwrap());
+
+                replaced.set_nodes(&objects.nodes);
+                replaced.decide(&with_agent.collect());
+                replaced.remove_from(&mut objects);
+
+                let published: Vec<_> = objects.nodes.keys().map(ObjectName::as_str).collect();
+                assert_eq!(published.join(" "), *expected, "{case}");
+            }
+        }
+    }
+}
