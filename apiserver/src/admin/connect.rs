@@ -31,7 +31,9 @@ use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::config::ObjectSource;
 use crate::objects::addresses::{Ipam, local_addresses, url_host};
-use crate::peers::compatibility::{ClusterDescription, LocalCluster, conflicts, network_conflict};
+use crate::peers::compatibility::{
+    ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict,
+};
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::pki::user::User;
 use crate::pki::{Certificate, Pki};
@@ -196,6 +198,14 @@ impl AdminContext {
         let mut known = self.list_records::<Peer>(&Peer::prefix()).await?;
         self.update_node_addresses(&mut known).await?;
         let mut found = conflicts(&self.local_cluster()?, &known, &peer);
+
+        let needs_replacement =
+            request.dry_run && request.may_replace && found.iter().any(Conflict::is_other_cluster);
+        if needs_replacement {
+            known.remove(&peer.name);
+            found.retain(|conflict| !conflict.is_other_cluster());
+        }
+
         found.extend(network_conflict([&self.describe(now).await?, description]));
         if !found.is_empty() {
             return Err(AdminError::Conflicts(found));
@@ -210,6 +220,7 @@ impl AdminContext {
         let node_cidrs = kept.map_or_else(|| trust.node_cidrs(&peer), Ok)?;
         let response = AddPeerResponse {
             revision: 0,
+            needs_replacement,
             node_cidrs: node_cidrs.iter().map(ToString::to_string).collect(),
         };
         if request.dry_run {

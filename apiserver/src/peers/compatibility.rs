@@ -133,6 +133,13 @@ pub enum Conflict {
     SelfOverlap { peer: ClusterName, cidrs: String },
 }
 
+impl Conflict {
+    /// Whether the peer is not the cluster that is connected under its name, for example because it was rebuilt.
+    pub const fn is_other_cluster(&self) -> bool {
+        matches!(self, Self::IdChanged { .. } | Self::CaChanged { .. })
+    }
+}
+
 /// Returns all reasons against connecting `peer`.
 ///
 /// `peer` may be connected already. Then its ID and CA must be the same; its addresses and endpoints may be

@@ -13,6 +13,7 @@ mod api;
 mod apply;
 mod cilium;
 mod encryption;
+mod outdated;
 mod preflight;
 mod verify;
 
@@ -40,6 +41,7 @@ use self::api::{Api, Invited};
 pub(crate) use self::apply::Apply;
 pub(crate) use self::cilium::{Cilium, CiliumOptions};
 pub(crate) use self::encryption::Encryption;
+use self::outdated::Consent;
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::node_cidrs::listed;
@@ -71,6 +73,9 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs. Only
 /// `clusterctl node-cidrs` changes where they may have nodes.
 ///
+/// If a cluster was rebuilt, or only one cluster still has the other as its peer, the command asks before it replaces the old
+/// connection. That connection does not come back if a later step fails.
+///
 /// A cluster on Kubernetes has the name of its context in the kubeconfig. One of two clusters may run Cilium instead of Landbridge.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -95,6 +100,9 @@ pub(crate) struct Connect {
     /// Check that the clusters can be connected, without changes
     #[arg(long)]
     dry_run: bool,
+    /// Replace the old connection to a rebuilt cluster without asking
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     contexts: Contexts,
     #[command(flatten)]
@@ -142,6 +150,11 @@ impl Connect {
                 share_flows,
                 encryption,
                 dry_run,
+                consent: if self.yes {
+                    Consent::Given
+                } else {
+                    Consent::Ask
+                },
                 progress: Progress::Steps,
             };
             if let [near, far] = &sides[..] {
@@ -254,6 +267,7 @@ pub(crate) async fn join(
             share_flows: None,
             encryption: Some(encryption),
             dry_run,
+            consent: Consent::Impossible,
             progress: Progress::Steps,
         },
     )
@@ -279,6 +293,7 @@ struct Options {
     /// `None` leaves connected clusters as they are.
     encryption: Option<Encryption>,
     dry_run: bool,
+    consent: Consent,
     progress: Progress,
 }
 
@@ -353,7 +368,7 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     let (start, progress) = (Instant::now(), options.progress);
     ensure!(!near.shared.is_interrupted.get(), "interrupted");
     progress.step("Preflight")?;
-    let is_connected = preflight::check(&near.description, &far.description)?;
+    let are_peers = preflight::check(&near.description, &far.description)?;
     let has_cilium = near.is_cilium() || far.is_cilium();
     if has_cilium {
         preflight::check_cilium(
@@ -361,15 +376,22 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
             options.encryption,
             options.share_flows,
         )?;
-    } else {
-        options.encryption = options
-            .encryption
-            .or((!is_connected).then_some(Encryption::On));
+    }
+
+    let at_near = near.add_peer(&far.description, None).await?;
+    let at_far = far.add_peer(&near.description, None).await?;
+    let outdated_reason =
+        outdated::reason(&near, &far, &at_near).or_else(|| outdated::reason(&far, &near, &at_far));
+    let is_connected = are_peers && outdated_reason.is_none();
+
+    if !is_connected && !has_cilium {
+        options.encryption.get_or_insert(Encryption::On);
     }
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
     preflight::check_flows([&near.description, &far.description], options.share_flows)?;
-    let of_far = near.add_peer(&far.description, None).await?.node_cidrs;
-    let of_near = far.add_peer(&near.description, None).await?.node_cidrs;
+
+    let of_far = at_near.node_cidrs;
+    let of_near = at_far.node_cidrs;
     let (a, b) = (&near.description, &far.description);
     progress.success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
@@ -400,12 +422,19 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
         progress.success(format_args!("clocks differ by {}", millis(skew)))?;
     }
+    if let Some(reason) = &outdated_reason {
+        outdated::confirm(reason, options)?;
+    }
     if options.dry_run {
         return progress.result(format_args!(
             "clusters {near} and {far} can be connected; nothing was changed"
         ));
     }
 
+    if outdated_reason.is_some() {
+        disconnect(&near, &far).await?;
+        progress.success(format_args!("removed the old connection"))?;
+    }
     if is_connected && !has_cilium {
         encryption::switch([&near, &far], options).await?;
     }
@@ -420,7 +449,7 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
                 error.context("the clusters stay connected, but not everything was renewed")
             );
         }
-        undo(&mut near, &mut far).await;
+        undo(&mut near, &mut far, outdated_reason.is_some()).await;
         return Err(error);
     }
     progress.result(format_args!(
@@ -617,13 +646,29 @@ async fn wait_for<T>(
     }
 }
 
+async fn disconnect(near: &Side, far: &Side) -> anyhow::Result<()> {
+    for (own, peer) in [(near, far), (far, near)] {
+        let removed = own
+            .api
+            .remove_peer(RemovePeerRequest {
+                peer: peer.description.name.clone(),
+            })
+            .await;
+        removed
+            .map_err(|status| own.api.error(&status))
+            .with_context(|| format!("cannot disconnect {near} and {far}"))?;
+    }
+    Ok(())
+}
+
 /// Removes the new peers. A cluster that does not respond now removes its peer later, because it is not
 /// confirmed.
-async fn undo(near: &mut Side, far: &mut Side) {
+async fn undo(near: &mut Side, far: &mut Side, had_old_connection: bool) {
     let names = (near.description.name.clone(), far.description.name.clone());
     for (side, peer) in [(near, names.1), (far, names.0)] {
         let shown = escaped(&peer);
         match side.undo_add_peer(&peer).await {
+            Ok(true) if had_old_connection => eprintln!("cluster {side} has no peer {shown} now"),
             Ok(true) => eprintln!("cluster {side} is unchanged"),
             Ok(false) => {
                 eprintln!(
@@ -729,6 +774,7 @@ impl Side {
                 .context("the timeout is too long")?,
             dry_run,
             encrypt,
+            may_replace: dry_run,
         };
         let added = self.api.add_peer(request).await;
         added.map_err(|status| self.api.error(&status))

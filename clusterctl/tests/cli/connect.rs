@@ -110,6 +110,20 @@ impl Clusters {
         last.wait().unwrap();
     }
 
+    /// Replaces the cluster that was started last by a new one with the same name.
+    fn rebuild_last(mut self, cluster: &str, id: u32, pod_cidr: &str) -> Self {
+        self.stop_last();
+        fs::remove_dir_all(self.data(cluster)).unwrap();
+        fs::remove_dir_all(self.manifests(cluster)).unwrap();
+
+        // The start would add the context a second time.
+        let path = self.folder.path().join("clusterctl.yaml");
+        let config = fs::read(&path).unwrap();
+        let clusters = self.start(cluster, id, pod_cidr);
+        fs::write(path, config).unwrap();
+        clusters
+    }
+
     pub(crate) fn data(&self, cluster: &str) -> PathBuf {
         self.folder.path().join(cluster)
     }
@@ -245,7 +259,7 @@ pub(crate) fn call<T>(
 pub(crate) fn interrupt_connect(clusters: &Clusters, before_the_signal: impl FnOnce()) -> String {
     let mut command = Command::new(CLUSTERCTL);
     command
-        .args(["connect", "a", "b", "--config"])
+        .args(["connect", "a", "b", "--yes", "--config"])
         .arg(clusters.folder.path().join("clusterctl.yaml"));
     let mut connect = command
         .stdout(Stdio::piped())
@@ -267,6 +281,21 @@ pub(crate) fn interrupt_connect(clusters: &Clusters, before_the_signal: impl FnO
     String::from_utf8(output.stderr).unwrap()
 }
 
+/// Connects a and b, although they have no paths to verify. Returns the errors of the interrupted command.
+fn connect_without_nodes(clusters: &Clusters) -> String {
+    interrupt_connect(clusters, || {
+        for (cluster, peer) in [("a", "b"), ("b", "a")] {
+            let request = ConfirmPeerRequest {
+                peer: peer.to_owned(),
+                allow_flows: None,
+            };
+            call(clusters, cluster, async |mut api| {
+                api.confirm_peer(request).await
+            });
+        }
+    })
+}
+
 #[test]
 fn an_interrupted_connect_is_undone_unless_it_was_confirmed_meanwhile() {
     let clusters = Clusters::new()
@@ -280,18 +309,7 @@ fn an_interrupted_connect_is_undone_unless_it_was_confirmed_meanwhile() {
     );
     assert_eq!(["a", "b"].map(|cluster| clusters.state(cluster)), before);
 
-    let errors = interrupt_connect(&clusters, || {
-        for (cluster, peer) in [("a", "b"), ("b", "a")] {
-            let peer = peer.to_owned();
-            call(&clusters, cluster, async |mut api| {
-                api.confirm_peer(ConfirmPeerRequest {
-                    peer,
-                    allow_flows: None,
-                })
-                .await
-            });
-        }
-    });
+    let errors = connect_without_nodes(&clusters);
     assert!(errors.contains("cluster a keeps its peer b"), "{errors}");
     for (cluster, peer) in [("a", "b"), ("b", "a")] {
         let (peers, _) = clusters.state(cluster);
@@ -308,18 +326,7 @@ fn a_peer_that_is_down_is_removed_only_by_its_own_name() {
     let mut clusters = Clusters::new()
         .start("a", 1, "10.1.0.0/16")
         .start("b", 2, "10.2.0.0/16");
-    interrupt_connect(&clusters, || {
-        for (cluster, peer) in [("a", "b"), ("b", "a")] {
-            let peer = peer.to_owned();
-            call(&clusters, cluster, async |mut api| {
-                api.confirm_peer(ConfirmPeerRequest {
-                    peer,
-                    allow_flows: None,
-                })
-                .await
-            });
-        }
-    });
+    connect_without_nodes(&clusters);
     clusters.add_context("far-away", "b");
     clusters.stop_last();
     let error = clusters.fail(&["disconnect", "a", "far-away"]);
@@ -355,4 +362,42 @@ fn a_connect_without_verification_is_undone() {
         error.contains("no agent of cluster a reports") && error.contains("cluster a is unchanged"),
         "{error}"
     );
+}
+
+#[test]
+fn a_rebuilt_cluster_is_connected_in_one_step_after_a_confirmation() {
+    let mut clusters = Clusters::new()
+        .start("a", 1, "10.1.0.0/16")
+        .start("b", 2, "10.2.0.0/16");
+    let dry_run = |clusters: &Clusters| {
+        let output = clusters.clusterctl(&["connect", "a", "b", "--dry-run", "--yes"]);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    connect_without_nodes(&clusters);
+
+    for (id, pod_cidr) in [(2, "10.2.0.0/16"), (7, "10.2.0.0/16"), (7, "10.9.0.0/16")] {
+        clusters = clusters.rebuild_last("b", id, pod_cidr);
+
+        let error = clusters.fail(&["connect", "b", "a"]);
+        assert!(
+            error.contains("an earlier cluster b") && error.contains("--yes"),
+            "{error}"
+        );
+        assert!(dry_run(&clusters).contains("an earlier cluster b"));
+        assert_eq!(
+            clusters.fail(&["connect", "a", "b"]),
+            error,
+            "nothing has changed"
+        );
+
+        connect_without_nodes(&clusters);
+        assert!(!dry_run(&clusters).contains("an earlier cluster b"));
+    }
+
+    // The old connection stays if the new cluster does not fit.
+    clusters = clusters.rebuild_last("b", 8, "10.1.0.0/16");
+    let error = clusters.fail(&["connect", "a", "b", "--yes"]);
+    assert!(error.contains("overlaps"), "{error}");
+    assert_eq!(clusters.state("a").0[0]["name"], "b");
 }

@@ -198,6 +198,7 @@ impl Cluster {
     ) -> Result<i64, Status> {
         let request = AddPeerRequest {
             encrypt: false,
+            may_replace: false,
             certificate: self.certificate_from(peer).await,
             peer: Some(peer.describe().await),
             confirm_within_seconds: timeout_seconds,

@@ -146,6 +146,7 @@ async fn an_invited_cluster_connects_once() {
 
     let add = |peer, certificate| AddPeerRequest {
         encrypt: false,
+        may_replace: false,
         peer: Some(peer),
         certificate,
         confirm_within_seconds: 60,

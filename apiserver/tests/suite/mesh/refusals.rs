@@ -24,6 +24,7 @@ async fn add(
 ) -> Status {
     let request = AddPeerRequest {
         encrypt: false,
+        may_replace: false,
         peer: Some(peer),
         certificate: certificate.to_owned(),
         confirm_within_seconds: 60,

@@ -284,6 +284,7 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
         .into_inner();
     let request = AddPeerRequest {
         encrypt: false,
+        may_replace: false,
         certificate: signed.certificate,
         peer: Some(lyon.describe().await),
         confirm_within_seconds: 60,
@@ -379,6 +380,7 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     lyon.admin.sign_certificate(request).await.unwrap();
     let add = |certificate, peer| AddPeerRequest {
         encrypt: false,
+        may_replace: false,
         certificate,
         peer,
         confirm_within_seconds: 600,

@@ -13,12 +13,11 @@ use std::process::ExitCode;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use futures_util::future::try_join_all;
-use landbridge_api::admin::RemovePeerRequest;
 use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line};
 use serde_json::json;
 
 use self::plan::{Action, Difference, Mesh, Settings};
-use super::{Options, Progress, Side, connect_all, parse_timeout};
+use super::{Consent, Options, Progress, Side, connect_all, disconnect, parse_timeout};
 use crate::client::contexts::Contexts;
 use crate::commands::disconnect::needs_peer;
 use crate::{PROBLEMS, REFUSED, runtime};
@@ -93,7 +92,7 @@ impl Apply {
             for difference in &differences {
                 progress.result(format_args!("{}", escaped(&difference.to_string())))?;
             }
-            if !self.change(&mesh, sides, &differences, progress).await? {
+            if !self.change(&mesh, &sides, &differences, progress).await? {
                 eprintln!(
                     "these clusters stay connected; start backends elsewhere, or use --force"
                 );
@@ -116,7 +115,7 @@ impl Apply {
     async fn change(
         &self,
         mesh: &Mesh,
-        mut sides: Vec<Side>,
+        sides: &[Side],
         differences: &[Difference],
         progress: Progress,
     ) -> anyhow::Result<bool> {
@@ -126,16 +125,6 @@ impl Apply {
                 .filter(move |difference| difference.action == action)
                 .map(|difference| difference.pair)
         };
-        for [one, other] in with(Action::Repair) {
-            if !self.dry_run {
-                disconnect(&sides[one], &sides[other]).await?;
-            }
-            for (own, peer) in [(one, other), (other, one)]
-                .map(|(own, peer)| (own, sides[peer].description.name.clone()))
-            {
-                sides[own].description.peers.retain(|known| *known != peer);
-            }
-        }
         let pairs = [Action::Connect, Action::Repair, Action::Change]
             .into_iter()
             .flat_map(with)
@@ -149,6 +138,13 @@ impl Apply {
                 } else {
                     progress
                 };
+                // The printed plan has announced each repair.
+                let is_repair = with(Action::Repair).any(|repaired| repaired == pair);
+                let consent = if is_repair {
+                    Consent::Given
+                } else {
+                    Consent::Ask
+                };
                 (
                     &sides[pair[0]],
                     &sides[pair[1]],
@@ -157,6 +153,7 @@ impl Apply {
                         share_flows,
                         encryption,
                         dry_run: self.dry_run,
+                        consent,
                         progress,
                     },
                 )
@@ -195,21 +192,6 @@ fn check_names(mesh: &Mesh, sides: &[Side]) -> anyhow::Result<()> {
                 "{other} and {listed} both lead to a cluster with the name {side}: list each cluster once"
             );
         }
-    }
-    Ok(())
-}
-
-async fn disconnect(near: &Side, far: &Side) -> anyhow::Result<()> {
-    for (own, peer) in [(near, far), (far, near)] {
-        let removed = own
-            .api
-            .remove_peer(RemovePeerRequest {
-                peer: peer.description.name.clone(),
-            })
-            .await;
-        removed
-            .map_err(|status| own.api.error(&status))
-            .with_context(|| format!("cannot disconnect {near} and {far}"))?;
     }
     Ok(())
 }

@@ -38,27 +38,7 @@ pub(super) fn check(
             near.id
         );
     }
-    match (
-        near.peers.contains(&far.name),
-        far.peers.contains(&near.name),
-    ) {
-        (false, false) => Ok(false),
-        (true, true) => Ok(true),
-        (near_has_peer, _) => {
-            let (one, other) = if near_has_peer {
-                (near, far)
-            } else {
-                (far, near)
-            };
-            bail!(
-                "cluster {} has the peer {}, but not the other way round: run `clusterctl disconnect {} {}` first",
-                one.name,
-                other.name,
-                near.name,
-                far.name
-            )
-        }
-    }
+    Ok(near.peers.contains(&far.name) && far.peers.contains(&near.name))
 }
 
 /// Checks that both clusters can encrypt, if they have to.
@@ -227,17 +207,11 @@ mod tests {
     }
 
     #[test]
-    fn clusters_that_are_connected_on_one_side_are_refused_with_the_next_command() {
+    fn clusters_are_connected_only_if_each_has_the_other_as_its_peer() {
         let (mut a, mut b) = (cluster("a", 1), cluster("b", 2));
         a.peers.push("b".to_owned());
-        assert!(
-            refusal(&a, &b).contains("clusterctl disconnect a b"),
-            "only one side is connected"
-        );
-        assert!(
-            refusal(&b, &a).contains("cluster a has the peer b"),
-            "in any order"
-        );
+        assert!(!check(&a, &b).unwrap() && !check(&b, &a).unwrap());
+
         b.peers.push("a".to_owned());
         assert!(check(&a, &b).unwrap(), "the connection is renewed");
     }

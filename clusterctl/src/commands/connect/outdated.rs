@@ -1,0 +1,64 @@
+//! Replaces a connection that cannot work any more, because a cluster was rebuilt or has removed its peer.
+
+use anyhow::{bail, ensure};
+use landbridge_api::admin::AddPeerResponse;
+use landbridge_output::Mark;
+
+use super::{Options, Progress, Side};
+use crate::terminal::confirmation::ask;
+
+/// Whether an outdated connection may be replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Consent {
+    Given,
+    Ask,
+    /// An invite never changes an existing peer.
+    Impossible,
+}
+
+/// Returns why the record that `own` has of `peer` is outdated, if it is. `dry_run` is the response of `own` about that peer.
+pub(super) fn reason(own: &Side, peer: &Side, dry_run: &AddPeerResponse) -> Option<String> {
+    let has_peer = |own: &Side, peer: &Side| own.description.peers.contains(&peer.description.name);
+
+    if dry_run.needs_replacement {
+        Some(format!(
+            "cluster {own} is connected to an earlier cluster {peer} with another CA or ID"
+        ))
+    } else if has_peer(own, peer) && !has_peer(peer, own) {
+        Some(format!(
+            "cluster {own} has the peer {peer}, but not the other way round"
+        ))
+    } else {
+        None
+    }
+}
+
+/// Makes sure that the user wants to replace the connection. The new cluster gets all the access that policies grant to its name.
+///
+/// # Errors
+/// If the user declines or cannot be asked.
+pub(super) fn confirm(reason: &str, options: Options) -> anyhow::Result<()> {
+    if options.consent == Consent::Impossible {
+        bail!(
+            "{reason}, and an invite cannot change that: run `clusterctl disconnect --force` in that cluster first"
+        );
+    }
+    options.progress.result(format_args!(
+        "  {} {reason}; traffic between the clusters stops until they are connected again",
+        Mark::Warning
+    ))?;
+
+    // Several pairs are connected at the same time, so their questions would be mixed up.
+    let is_only_pair = options.progress == Progress::Steps;
+    let is_only_report = options.dry_run && options.progress != Progress::Nothing;
+    if options.consent == Consent::Given || is_only_report {
+        return Ok(());
+    }
+
+    let is_confirmed = is_only_pair && ask("Replace the old connection?")? == Some(true);
+    ensure!(
+        is_confirmed,
+        "{reason}; nothing was changed. Run `clusterctl connect` with --yes to disconnect the old peer and connect the clusters again"
+    );
+    Ok(())
+}
