@@ -342,7 +342,7 @@ impl Agent {
             fault_requests,
             queries,
             health: health.clone(),
-            address_changes: Notifications::of_addresses()?,
+            network_changes: Notifications::subscribe()?,
             announced: addresses.clone(),
             wireguard,
         };

@@ -36,8 +36,9 @@ use self::keys::KeyFiles;
 use self::routes::TunnelRoutes;
 use crate::datapath::reconciler::NewWireGuard;
 use crate::health::Health;
-use crate::host::netlink::{Netlink, NetlinkError, Notifications};
+use crate::host::netlink::{Netlink, NetlinkError, NetworkChange, Notifications};
 use crate::host::node_network::WIREGUARD_INTERFACE;
+use crate::host::repair_schedule::RepairSchedule;
 
 /// How often the device is read and compared while nothing happens.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,6 +63,7 @@ pub(crate) struct Encryptor {
     inputs: Inputs,
     netlink: Netlink,
     notifications: Notifications,
+    repairs: RepairSchedule,
     keys: KeyFiles,
     opener: DeviceOpener,
     device: Option<Device>,
@@ -99,7 +101,8 @@ impl Encryptor {
             this,
             inputs,
             netlink: Netlink::connect()?,
-            notifications: Notifications::of_links_and_rules()?,
+            notifications: Notifications::subscribe()?,
+            repairs: RepairSchedule::default(),
             peers: Peers::new(keys.endpoints().clone()),
             keys,
             routes: TunnelRoutes::new(settings.tunnel_port),
@@ -128,6 +131,9 @@ impl Encryptor {
                     Instant::now(),
                     self.inputs.plans.borrow_and_update().clone(),
                 );
+                if self.repairs.take_due(begin) {
+                    self.next_audit = begin;
+                }
                 let plan = match plan {
                     Some(plan) => {
                         self.step(&plan).await;
@@ -170,6 +176,7 @@ impl Encryptor {
             attempt.filter(|_| retry.is_none()),
             retry,
             question,
+            self.repairs.due(),
             is_fast.then(|| now + FAST_INTERVAL),
         ];
         let mut due = due
@@ -186,7 +193,14 @@ impl Encryptor {
                         due = now;
                     }
                 }
-                () = self.notifications.changed() => due = if self.is_clean { due } else { now },
+                change = self.notifications.changed() => {
+                    if self.is_clean || matches!(change, NetworkChange::Neighbour(_)) {
+                        continue;
+                    }
+                    // Every step checks the interface and the rules, but only a repair lists the routes.
+                    let repair = self.repairs.request(Instant::now());
+                    due = if change == NetworkChange::Setting { now } else { due.min(repair) };
+                }
                 (from, message) = self.checks.receive() => {
                     let Some((node, _)) = plan.required().find(|(_, node)| node.router == Some(from)) else { continue };
                     match (message, &mut self.rotation) {
@@ -322,8 +336,10 @@ impl Encryptor {
             );
         }
         if is_audit || self.device.is_none() {
-            self.next_audit = Instant::now() + IDLE_INTERVAL * 2;
+            let begin = Instant::now();
+            self.next_audit = begin + IDLE_INTERVAL * 2;
             self.routes.reload(&self.netlink).await?;
+            self.repairs.finished(begin, Instant::now());
             block_in_place(|| self.keys.save_endpoints(self.peers.learned()));
         }
         // An error here must not keep a removed node in the device.

@@ -9,6 +9,7 @@ pub(crate) mod node_network;
 pub(crate) mod pod_cidr;
 pub(crate) mod pod_network;
 pub(crate) mod proxy_namespace;
+pub(crate) mod repair_schedule;
 pub(crate) mod routes;
 pub(crate) mod sysctl;
 pub(crate) mod tun;

@@ -39,7 +39,8 @@ use self::table::UnknownEndpoint;
 use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
 use crate::datapath::writer::DatapathWriter;
 use crate::host::netlink::Netlink;
-use crate::host::pod_network::PodNetwork;
+use crate::host::node_network::NodeNetworkError;
+use crate::host::pod_network::{PodNetwork, set_up_host_side};
 use crate::host::proxy_namespace::PROXY_INTERFACE;
 
 pub(crate) struct Endpoints {
@@ -428,6 +429,52 @@ impl Endpoints {
             self.release(&record.attachment, &record.host_interface, datapath)?;
         }
         Ok(())
+    }
+
+    /// Sets the host interfaces of pods up again, if another program has set them down or has removed their neighbour entries.
+    ///
+    /// # Errors
+    /// The first request that the kernel has refused.
+    pub(crate) async fn repair_interfaces(&self) -> Result<(), NodeNetworkError> {
+        // Behind another CNI, the interfaces belong to that CNI.
+        let Some(cidr) = self.network().cidr() else {
+            return Ok(());
+        };
+        let neighbour_counts = self.netlink.count_permanent_neighbours().await?;
+        let mut outcome = Ok(());
+
+        for record in self.table.iter() {
+            let (Some(activation), Some(index)) =
+                (&record.activation, self.interfaces.get(&record.attachment))
+            else {
+                continue;
+            };
+            let addresses: Vec<_> = cidr.of_each_family(record.address).collect();
+
+            // An interface that is set down also loses its neighbour entries.
+            let is_intact = neighbour_counts
+                .get(index)
+                .is_some_and(|count| *count >= addresses.len());
+            if is_intact
+                || self
+                    .netlink
+                    .interface(&record.host_interface)
+                    .await?
+                    .is_none()
+            {
+                continue;
+            }
+
+            warn!(pod = %record.pod(), interface = record.host_interface, "interface of an endpoint was changed, setting it up again");
+            let repaired = set_up_host_side(
+                &self.netlink,
+                &record.host_interface,
+                &addresses,
+                activation.pod_mac,
+            );
+            outcome = outcome.and(repaired.await);
+        }
+        outcome
     }
 
     /// Deletes an endpoint if the previous agent ended during its ADD. Only older versions save such endpoints.

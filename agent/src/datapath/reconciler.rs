@@ -21,6 +21,7 @@ mod desired_routes;
 mod faults;
 mod gateways;
 mod progress;
+mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -57,6 +58,7 @@ use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::{Health, TargetAddresses, Targets};
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, Routing, Uplinks};
+use crate::host::repair_schedule::RepairSchedule;
 use crate::host::routes::{Route, RouteTable};
 use crate::store::feeds::{PREFIXES, StoreEvent};
 
@@ -83,6 +85,7 @@ pub(crate) struct Reconciler {
     endpoints: Endpoints,
     datapath: DatapathWriter,
     progress: StoreProgress,
+    repairs: RepairSchedule,
     /// The last results of the probes.
     reachability: Arc<Reachability>,
     /// Faults that drills inject at this node.
@@ -139,7 +142,7 @@ pub(crate) struct Inputs {
     pub(crate) queries: mpsc::Receiver<Query>,
     /// Results of the probes.
     pub(crate) health: watch::Receiver<Health>,
-    pub(crate) address_changes: Notifications,
+    pub(crate) network_changes: Notifications,
     pub(crate) announced: watch::Receiver<AddressStatus>,
     pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
 }
@@ -227,6 +230,7 @@ impl Reconciler {
             endpoints,
             datapath,
             progress: StoreProgress::new(took_over),
+            repairs: RepairSchedule::default(),
             reachability: Arc::default(),
             faults: Faults::default(),
             proxy: node.proxy,
@@ -292,10 +296,6 @@ impl Reconciler {
                     self.is_dirty = true;
                     true
                 }
-                () = inputs.address_changes.changed() => {
-                    self.check_addresses().await?;
-                    true
-                }
                 _ = inputs.store_events.recv_many(&mut batch, BATCH_LEN), if !feeds_ended => {
                     for event in batch.drain(..) {
                         self.handle_store_event(event);
@@ -303,12 +303,16 @@ impl Reconciler {
                     self.notice_pod_cidr();
                     false
                 }
+                change = inputs.network_changes.changed() => self.handle_network_change(change).await?,
                 _ = audit.tick() => {
                     self.audit().await?;
                     false
                 }
                 () = sleep_until(wake_at) => false,
             };
+            if self.repairs.take_due(Instant::now().into()) {
+                self.repair_network().await?;
+            }
             self.remove_expired_faults().await;
             self.proxy.iter_mut().for_each(ProxyKeeper::check);
             let is_urgent = self.datapath.use_larger_maps() || is_urgent;
@@ -354,6 +358,7 @@ impl Reconciler {
         let proxy = self.proxy.as_ref().and_then(ProxyKeeper::next_check);
         let times = [
             self.progress.deadline(),
+            self.repairs.due().map(Instant::from),
             proxy,
             growth,
             next_pass,
@@ -519,19 +524,15 @@ impl Reconciler {
         has_changed || has_settled
     }
 
-    /// Looks for changes by other programs: deleted interfaces, missing routes, kernel parameters.
+    /// Runs the periodic checks. They include a repair, because the kernel does not report every change.
     ///
     /// # Errors
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
-        self.datapath.check_overlay().await?;
-        self.datapath
-            .check_kernel_parameters(self.endpoints.network().has_ipv6());
         self.datapath.make_room_for_sockets();
         self.datapath
             .check_queues(self.endpoints.is_any_paced())
             .await;
-        self.check_addresses().await?;
         self.check_pod_cidr()?;
         let checked = self
             .endpoints
@@ -546,17 +547,11 @@ impl Reconciler {
                 "endpoints not compared with interfaces"
             );
         }
-        match self.datapath.reload_routes().await {
-            Ok(())
-                if self.all_routes() != *self.datapath.routes() || self.mesh.has_old_problems() =>
-            {
-                self.is_dirty = true;
-                self.mesh.recompute();
-            }
-            Ok(()) => {}
-            Err(error) => warn!(error = chain(&error), "routes not checked"),
+        if self.mesh.has_old_problems() {
+            self.is_dirty = true;
+            self.mesh.recompute();
         }
-        Ok(())
+        self.repair_network().await
     }
 
     /// Reads the addresses of the node, which other programs may change.

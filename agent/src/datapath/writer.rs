@@ -24,9 +24,9 @@ use self::maps::Maps;
 use crate::datapath::endpoints::record::{Attachment, EndpointRecord};
 use crate::datapath::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
 use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
-use crate::host::node_network::{
-    NodeNetwork, OVERLAY_INTERFACE, Uplinks, WIREGUARD_INTERFACE, set_kernel_parameters,
-};
+use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks, WIREGUARD_INTERFACE};
+use crate::host::pod_network::PodNetwork;
+use crate::host::proxy_namespace::PROXY_INTERFACE;
 use crate::host::routes::{self, Route, RouteTable};
 use crate::host::sysctl::set_ipv6;
 
@@ -70,6 +70,8 @@ pub(crate) struct DatapathStats {
 pub(crate) enum NetworkChanged {
     #[error("interface {OVERLAY_INTERFACE} is gone")]
     Overlay,
+    #[error("interface {PROXY_INTERFACE} is gone")]
+    Proxy,
     #[error("the uplinks of the node are {0} now")]
     Uplinks(Uplinks),
     #[error("the PodCIDR of the node is {0} now")]
@@ -315,34 +317,47 @@ impl DatapathWriter {
         Ok(())
     }
 
-    /// Checks the overlay interface, and sets it up if another program has set it down.
+    /// Restores the kernel parameters and the overlay interface, if another program has changed them.
     ///
     /// # Errors
-    /// [`NetworkChanged::Overlay`]: only a new setup creates it again.
-    pub(crate) async fn check_overlay(&self) -> Result<(), NetworkChanged> {
-        match self.netlink.interface(OVERLAY_INTERFACE).await {
+    /// [`NetworkChanged::Overlay`]: only a new setup creates that interface again.
+    pub(crate) async fn repair_network(&self, pods: PodNetwork) -> Result<(), NetworkChanged> {
+        let repaired = match self.netlink.interface(OVERLAY_INTERFACE).await {
             Ok(Some(overlay)) if overlay.index == self.network.overlay => {
-                if !overlay.up && self.netlink.set_up(overlay.index, None).await.is_ok() {
-                    warn!(
-                        interface = OVERLAY_INTERFACE,
-                        "interface was down, set up again"
-                    );
-                }
-                Ok(())
+                self.network
+                    .repair(&self.netlink, &overlay, &self.uplinks, pods)
+                    .await
             }
-            Ok(_) => Err(NetworkChanged::Overlay),
-            Err(error) => {
-                warn!(error = chain(&error), "overlay interface not checked");
-                Ok(())
-            }
+            Ok(_) => return Err(NetworkChanged::Overlay),
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error) = repaired {
+            warn!(error = chain(&error), "node network not repaired");
         }
+        Ok(())
     }
 
-    /// Sets kernel parameters again that another program has changed, such as `sysctl --system`.
-    pub(crate) fn check_kernel_parameters(&self, has_ipv6: bool) {
-        if let Err(error) = set_kernel_parameters(&self.uplinks, has_ipv6) {
-            warn!(error = chain(&error), "kernel parameters not set");
+    /// Sets the interface to the proxy up, if another program has set it down. Call it only if the node has a proxy.
+    ///
+    /// # Errors
+    /// [`NetworkChanged::Proxy`]: only a new setup creates that interface again.
+    pub(crate) async fn repair_proxy_interface(&self) -> Result<(), NetworkChanged> {
+        let repaired = match self.netlink.interface(PROXY_INTERFACE).await {
+            Ok(Some(interface)) if interface.up => Ok(()),
+            Ok(Some(interface)) => {
+                warn!(
+                    interface = PROXY_INTERFACE,
+                    "interface was down, setting it up again"
+                );
+                self.netlink.set_up(interface.index, None).await
+            }
+            Ok(None) => return Err(NetworkChanged::Proxy),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = repaired {
+            warn!(error = chain(&error), "interface to the proxy not repaired");
         }
+        Ok(())
     }
 
     /// Returns the addresses of the node, except those for itself and for its pods; `None` if the kernel does not return

@@ -6,6 +6,7 @@ mod proxy_neighbours;
 mod rate_limit;
 mod wireguard;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -17,7 +18,8 @@ use rtnetlink::packet_route::link::{
     InfoData, InfoGeneve, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
     LinkMessage,
 };
-use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
+use rtnetlink::packet_route::neighbour::NeighbourState;
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{
     AddressMessageBuilder, Error as KernelError, Handle, LinkGeneve, LinkMessageBuilder,
@@ -27,8 +29,11 @@ use rustix::io::Errno;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::fair_queue::FairQueueError;
-pub(crate) use self::notifications::Notifications;
+pub(crate) use self::notifications::{NetworkChange, Notifications};
 pub(crate) use self::wireguard::KernelWireGuard;
+
+/// Marks the routes and proxy neighbours of this agent. Neither `/etc/iproute2/rt_protos` nor routing daemons use this number.
+pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x4c);
 
 /// A MAC address.
 pub(crate) type Mac = [u8; 6];
@@ -386,6 +391,25 @@ impl Netlink {
         request.execute().await.map_err(failed(format!(
             "add neighbour {address} to interface {index}"
         )))
+    }
+
+    /// Counts the permanent neighbour entries of each interface, by its index.
+    pub(crate) async fn count_permanent_neighbours(
+        &self,
+    ) -> Result<BTreeMap<u32, usize>, NetlinkError> {
+        let mut entries = self.handle.neighbours().get().execute();
+        let mut counts = BTreeMap::new();
+
+        while let Some(entry) = entries
+            .try_next()
+            .await
+            .map_err(failed("list neighbours"))?
+        {
+            if entry.header.state == NeighbourState::Permanent {
+                *counts.entry(entry.header.ifindex).or_default() += 1;
+            }
+        }
+        Ok(counts)
     }
 
     /// Returns all routes of both address families.

@@ -137,10 +137,35 @@ impl NodeNetwork {
             overlay_mtu4: mtu - OVERLAY_OVERHEAD,
         })
     }
+
+    /// Restores the kernel parameters, and the state and addresses of the overlay interface.
+    ///
+    /// # Errors
+    /// A step that the kernel has refused.
+    pub(crate) async fn repair(
+        self,
+        netlink: &Netlink,
+        overlay: &Interface,
+        uplinks: &Uplinks,
+        pods: PodNetwork,
+    ) -> Result<(), NodeNetworkError> {
+        if !overlay.up || overlay.mtu != self.link_mtu() {
+            warn!(
+                interface = OVERLAY_INTERFACE,
+                "interface was down or had another MTU, setting it up again"
+            );
+            netlink.set_up(overlay.index, Some(self.link_mtu())).await?;
+        }
+
+        let has_parameters = set_kernel_parameters(uplinks, pods.has_ipv6());
+        let has_family = sysctl::set_ipv6(OVERLAY_INTERFACE, pods.has_ipv6());
+        set_addresses(netlink, overlay.index, pods).await?;
+        Ok(has_parameters.and(has_family)?)
+    }
 }
 
 /// Sets the kernel parameters that forwarding needs, unless they have the right value.
-pub(crate) fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), SysctlError> {
+fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), SysctlError> {
     sysctl::allow_forwarding()?;
     sysctl::accept_asymmetric_routes(OVERLAY_INTERFACE)?;
     for uplink in uplinks
@@ -155,7 +180,13 @@ pub(crate) fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result
     if has_ipv6 {
         sysctl::allow_forwarding6()?;
     }
-    Ok(())
+
+    // This comes last. Enabling IPv6 forwarding anywhere removes the default routes of all interfaces that would ignore routers then.
+    let names = uplinks.iter().map(|uplink| uplink.name.as_str());
+    names
+        .chain([OVERLAY_INTERFACE])
+        .filter(|name| sysctl::has_interface(name))
+        .try_for_each(|name| sysctl::allow_forwarding_at(name, has_ipv6))
 }
 
 /// Logs a warning for each further interface through which packets leave the node.

@@ -16,14 +16,10 @@ use landbridge_kvstore_schema::IpPrefix;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
-    RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType,
 };
 
-use crate::host::netlink::{Netlink, NetlinkError};
-
-/// Used neither by `/etc/iproute2/rt_protos` nor by routing daemons.
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x4c);
+use crate::host::netlink::{Netlink, NetlinkError, PROTOCOL};
 
 /// The table of all routes to pods.
 pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
@@ -246,6 +242,7 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 mod tests {
     use landbridge_kvstore_schema::{Ipv4Prefix, Ipv6Prefix};
     use proptest::prelude::*;
+    use rtnetlink::packet_route::route::RouteProtocol;
 
     use super::*;
 

@@ -29,6 +29,22 @@ pub(crate) fn allow_forwarding() -> Result<(), SysctlError> {
     set(&setting("ip_forward"), 1, |now| now == 1)
 }
 
+/// Enables forwarding for the packets that arrive at one interface. Network managers set that for each interface.
+pub(crate) fn allow_forwarding_at(interface: &str, has_ipv6: bool) -> Result<(), SysctlError> {
+    set(
+        &setting("conf").join(interface).join("forwarding"),
+        1,
+        |now| now == 1,
+    )?;
+
+    // An interface with a small MTU has no IPv6.
+    let forwarding6 = setting6(interface, "forwarding");
+    if has_ipv6 && forwarding6.exists() {
+        set(&forwarding6, 1, |now| now != 0)?;
+    }
+    Ok(())
+}
+
 /// Whether the interface exists.
 pub(crate) fn has_interface(interface: &str) -> bool {
     reverse_path(interface).exists()

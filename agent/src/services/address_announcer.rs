@@ -22,7 +22,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
@@ -31,8 +31,8 @@ use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::Backoff;
 use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until};
-use tracing::{info, warn};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
+use tracing::{debug, info, warn};
 
 use self::arp::ArpSocket;
 use self::ndp::NdpSocket;
@@ -43,6 +43,9 @@ use crate::host::sysctl;
 
 /// Packets that are read before something else is done, so that a flood of them does not delay it.
 const BATCH_LEN: usize = 64;
+/// How often a node with addresses checks that the kernel still answers for them. The kernel sends no notification when a proxy
+/// neighbour is removed.
+const REPAIR_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct AddressAnnouncer {
     netlink: Netlink,
@@ -120,6 +123,10 @@ impl AddressAnnouncer {
         let (links, own) = self.open_links().await?;
         let mut claims = AddressClaims::new(Instant::now(), own, held);
         self.set_wanted(&mut claims, &links).await;
+
+        let mut repairs = interval(REPAIR_INTERVAL);
+        repairs.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let deadline = claims.next_deadline();
             tokio::select! {
@@ -129,6 +136,12 @@ impl AddressAnnouncer {
                         return std::future::pending().await;
                     }
                     self.set_wanted(&mut claims, &links).await;
+                }
+                _ = repairs.tick() => {
+                    if let Err(error) = self.repair(&claims.held()).await {
+                        // The next check of each address fails in the same way, and logs a warning.
+                        debug!(error = chain(&*error), "proxy neighbours not repaired");
+                    }
                 }
                 readable = any_readable(&links) => {
                     readable.context("cannot read ARP and NDP packets")?;
@@ -149,6 +162,31 @@ impl AddressAnnouncer {
                 conflicts,
             });
         }
+    }
+
+    /// Restores the kernel parameters and proxy neighbours that another program has removed, as systemd-networkd does.
+    async fn repair(&self, held: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
+        if held.is_empty() {
+            return Ok(());
+        }
+        let entries: BTreeSet<_> = self.netlink.proxy_neighbours().await?.into_iter().collect();
+
+        for uplink in self
+            .uplinks
+            .iter()
+            .filter(|uplink| sysctl::has_interface(&uplink.name))
+        {
+            sysctl::answer_for_proxy_neighbours(&uplink.name)?;
+
+            for &address in held {
+                if !entries.contains(&(uplink.index, address)) {
+                    self.netlink
+                        .add_proxy_neighbour(uplink.index, address)
+                        .await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn publish(&self, status: AddressStatus) {

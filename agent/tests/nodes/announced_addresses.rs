@@ -135,7 +135,7 @@ fn the_address_of_another_machine_is_not_taken() {
 }
 
 /// Returns the addresses for which the kernel of a node answers.
-fn held(agent: &Agent) -> BTreeSet<IpAddr> {
+pub(crate) fn held(agent: &Agent) -> BTreeSet<IpAddr> {
     let list = |family| {
         agent
             .node
@@ -152,7 +152,7 @@ fn held(agent: &Agent) -> BTreeSet<IpAddr> {
 }
 
 /// Publishes a service with a backend on each node.
-fn publish_service(world: &World, backends: [IpAddr; 2], announced: &BTreeSet<IpAddr>) {
+pub(crate) fn publish_service(world: &World, backends: [IpAddr; 2], announced: &BTreeSet<IpAddr>) {
     let (protocol, name) = (Protocol::Tcp, String::new());
     let backend = LocalBackend {
         node: None,

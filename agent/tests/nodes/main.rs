@@ -14,6 +14,7 @@ mod notices;
 mod outside;
 mod ping_pong;
 mod policy;
+mod repair;
 mod sctp;
 mod sockets;
 mod uplinks;

@@ -1,48 +1,191 @@
 //! Notices changes of the node's network.
+//!
+//! A notification is only a hint to look again, so nothing but its headers is read. That keeps the cost low on a node where a
+//! routing daemon changes thousands of routes. The numbers are those of `linux/rtnetlink.h`.
 
 use std::future::pending;
+use std::io;
 
-use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
-use rtnetlink::{MulticastGroup, new_multicast_connection};
-use tokio_util::task::AbortOnDropHandle;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_core::NLM_F_REPLACE;
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, TokioSocket};
+use rustix::io::Errno;
+use tracing::warn;
 
-use super::NetlinkError;
+use super::{NetlinkError, PROTOCOL};
+
+const GROUPS: [MulticastGroup; 10] = [
+    MulticastGroup::Link,
+    MulticastGroup::Neigh,
+    MulticastGroup::Ipv4Ifaddr,
+    MulticastGroup::Ipv6Ifaddr,
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv6Route,
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv6Rule,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Netconf,
+];
+
+const RTM_NEWLINK: u16 = 16;
+const RTM_DELLINK: u16 = 17;
+const RTM_NEWADDR: u16 = 20;
+const RTM_DELADDR: u16 = 21;
+const RTM_NEWROUTE: u16 = 24;
+const RTM_DELROUTE: u16 = 25;
+const RTM_DELNEIGH: u16 = 29;
+const RTM_DELRULE: u16 = 33;
+const RTM_NEWNETCONF: u16 = 80;
+
+/// The size of `struct nlmsghdr`.
+const HEADER_BYTES: usize = 16;
 
 /// Notifications of the kernel.
-pub(crate) struct Notifications {
-    messages: BoxStream<'static, ()>,
-    _connection: AbortOnDropHandle<()>,
+pub(crate) struct Notifications(TokioSocket);
+
+/// What may have changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NetworkChange {
+    /// An address of an interface. The kernel silently removes the IPv4 routes that have a removed address as their source.
+    Address,
+    /// A route of this agent, or a default route.
+    Route,
+    /// A neighbour entry of the interface with this index is gone.
+    Neighbour(u32),
+    /// An interface, a routing rule or a kernel parameter.
+    Setting,
 }
 
 impl Notifications {
-    /// Notices new and removed addresses. Connects in the network namespace of the calling thread.
-    pub(crate) fn of_addresses() -> Result<Self, NetlinkError> {
-        Self::of(&[MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr])
+    /// Subscribes in the network namespace of the calling thread.
+    pub(crate) fn subscribe() -> Result<Self, NetlinkError> {
+        let open = || -> io::Result<Self> {
+            let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+            socket.socket_mut().bind_auto()?;
+            for group in GROUPS {
+                socket.socket_mut().add_membership(group as u32)?;
+            }
+            Ok(Self(socket))
+        };
+        open().map_err(|source| NetlinkError::new("watch the network", source))
     }
 
-    /// Notices changed interfaces and routing rules instead.
-    pub(crate) fn of_links_and_rules() -> Result<Self, NetlinkError> {
-        Self::of(&[
-            MulticastGroup::Link,
-            MulticastGroup::Ipv4Rule,
-            MulticastGroup::Ipv6Rule,
-        ])
+    /// Waits for the next change. It is cancel safe.
+    pub(crate) async fn changed(&mut self) -> NetworkChange {
+        loop {
+            match self.0.recv_from_full().await {
+                Ok((message, _)) => {
+                    if let Some(change) = NetworkChange::of_message(&message) {
+                        return change;
+                    }
+                }
+                // Notifications were lost. The repair that follows checks everything.
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => {
+                    return NetworkChange::Route;
+                }
+                Err(error) => {
+                    warn!(%error, "cannot read the kernel's notifications");
+                    return pending().await;
+                }
+            }
+        }
     }
+}
 
-    fn of(groups: &[MulticastGroup]) -> Result<Self, NetlinkError> {
-        let (connection, _, messages) = new_multicast_connection(groups)
-            .map_err(|source| NetlinkError::new("watch the network", source))?;
-        Ok(Self {
-            messages: messages.map(drop).boxed(),
-            _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
-        })
+impl NetworkChange {
+    /// Returns `None` if the message cannot concern the agent.
+    fn of_message(message: &[u8]) -> Option<Self> {
+        let (header, payload) = message.split_first_chunk::<HEADER_BYTES>()?;
+        let message_type = u16::from_ne_bytes([header[4], header[5]]);
+        let flags = u16::from_ne_bytes([header[6], header[7]]);
+
+        match message_type {
+            RTM_NEWADDR | RTM_DELADDR => Some(Self::Address),
+            RTM_DELNEIGH => {
+                // The interface follows the family and its padding in `struct ndmsg`.
+                let interface = *payload.get(4..)?.first_chunk()?;
+                Some(Self::Neighbour(u32::from_ne_bytes(interface)))
+            }
+            RTM_NEWLINK | RTM_DELLINK | RTM_DELRULE | RTM_NEWNETCONF => Some(Self::Setting),
+            RTM_NEWROUTE | RTM_DELROUTE => {
+                // The first fields of `struct rtmsg`.
+                let [_family, prefix_len, _source_len, _tos, _table, protocol] =
+                    *payload.first_chunk()?;
+
+                let is_default = prefix_len == 0;
+                let is_own_deleted = message_type == RTM_DELROUTE && protocol == u8::from(PROTOCOL);
+                let may_replace_own = flags & NLM_F_REPLACE != 0;
+                (is_default || is_own_deleted || may_replace_own).then_some(Self::Route)
+            }
+            _ => None,
+        }
     }
+}
 
-    /// Waits for the next change. Never returns if the kernel ends the connection.
-    pub(crate) async fn changed(&mut self) {
-        if self.messages.next().await.is_none() {
-            pending::<()>().await;
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use landbridge_lab::requirement::{Requirement, met};
+    use landbridge_lab::{Lab, LabName, LabSpec};
+    use tokio::runtime::Runtime;
+    use tokio::time::timeout;
+
+    use super::NetworkChange::{Address, Neighbour, Route, Setting};
+    use super::*;
+
+    #[test]
+    fn the_kernel_reports_each_kind_of_damage() {
+        if !met(&[Requirement::Namespaces]) {
+            return;
+        }
+        let spec = LabSpec::new(LabName::unique("notify").unwrap()).with_clusters(1, 1, 0);
+        let lab = Lab::start(spec).unwrap();
+        let node = lab.host("a1").unwrap();
+        let runtime = Runtime::new().unwrap();
+        let run = |line: &str| {
+            assert!(
+                node.run("sh", ["-ec", line]).unwrap().status.success(),
+                "{line}"
+            );
+        };
+
+        run(
+            "ip route add 10.9.0.0/24 dev eth0 proto 76; ip route add fd09::/64 dev eth0 proto 76
+             ip -4 rule add priority 76 lookup 7; ip -6 rule add priority 76 lookup 7
+             ip neighbour add 10.9.0.1 dev eth0 lladdr 02:00:00:00:00:01
+             cd /proc/sys/net; echo 1 > ipv4/ip_forward; echo 1 > ipv6/conf/eth0/proxy_ndp",
+        );
+
+        let link = node.run("ip", ["link", "show", "eth0"]).unwrap().stdout;
+        let uplink = String::from_utf8_lossy(&link)
+            .split_once(':')
+            .unwrap()
+            .0
+            .parse()
+            .unwrap();
+
+        for (damage, expected) in [
+            ("ip route replace 10.9.0.0/24 dev lo proto 76", Route),
+            ("ip -4 route flush proto 76", Route),
+            ("ip -6 route flush proto 76", Route),
+            ("ip -4 rule delete priority 76", Setting),
+            ("ip -6 rule delete priority 76", Setting),
+            ("ip neighbour delete 10.9.0.1 dev eth0", Neighbour(uplink)),
+            ("echo 0 > /proc/sys/net/ipv4/ip_forward", Setting),
+            ("echo 0 > /proc/sys/net/ipv6/conf/eth0/proxy_ndp", Setting),
+            ("ip -4 address flush dev eth0", Address),
+            ("ip link set eth0 down", Setting),
+        ] {
+            let subscribe = || runtime.block_on(async { Notifications::subscribe() });
+            let mut notifications = node.inside(subscribe).unwrap().unwrap();
+            run(damage);
+
+            let notified = async { while notifications.changed().await != expected {} };
+            let waited =
+                runtime.block_on(async { timeout(Duration::from_secs(30), notified).await });
+            assert!(waited.is_ok(), "{damage}");
         }
     }
 }

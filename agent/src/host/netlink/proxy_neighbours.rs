@@ -7,13 +7,9 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::packet_route::route::RouteProtocol;
 use rustix::io::Errno;
 
-use super::{Netlink, NetlinkError, errno, failed};
-
-/// Marks the entries of this agent, as its routes.
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x4c);
+use super::{Netlink, NetlinkError, PROTOCOL, errno, failed};
 
 impl Netlink {
     /// Returns the interface and the address of each entry of this agent.

@@ -1,0 +1,74 @@
+//! Restores the parts of the node's network that other software has changed, such as systemd-networkd or `sysctl --system`.
+//!
+//! | part | restored by |
+//! |---|---|
+//! | routes to pods and nodes, forwarding, reverse path filters | this module |
+//! | the overlay interface with its addresses, the interfaces of pods and of the proxy | this module |
+//! | the WireGuard interface with its routes and rules | [`crate::encryption`] |
+//! | proxy neighbours and their kernel parameters | [`crate::services::address_announcer`] |
+
+use std::time::Instant;
+
+use landbridge_daemon::chain;
+use tracing::warn;
+
+use super::Reconciler;
+use crate::datapath::writer::NetworkChanged;
+use crate::host::netlink::NetworkChange;
+
+impl Reconciler {
+    /// Schedules a repair. Returns whether a pass is urgent.
+    ///
+    /// # Errors
+    /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
+    pub(super) async fn handle_network_change(
+        &mut self,
+        change: NetworkChange,
+    ) -> Result<bool, NetworkChanged> {
+        // The neighbours of uplinks expire all the time.
+        if let NetworkChange::Neighbour(interface) = change
+            && self
+                .endpoints
+                .interfaces()
+                .values()
+                .all(|index| *index != interface)
+        {
+            return Ok(false);
+        }
+        self.repairs.request(Instant::now());
+
+        let is_urgent = change == NetworkChange::Address;
+        if is_urgent {
+            self.check_addresses().await?;
+        }
+        Ok(is_urgent)
+    }
+
+    /// Compares the network with what the agent needs, and restores the differences.
+    ///
+    /// # Errors
+    /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
+    pub(super) async fn repair_network(&mut self) -> Result<(), NetworkChanged> {
+        let begin = Instant::now();
+
+        self.datapath
+            .repair_network(self.endpoints.network())
+            .await?;
+        if self.proxy.is_some() {
+            self.datapath.repair_proxy_interface().await?;
+        }
+        if let Err(error) = self.endpoints.repair_interfaces().await {
+            warn!(error = chain(&error), "interfaces of pods not repaired");
+        }
+        self.check_addresses().await?;
+
+        // Routes come last, because they need their interfaces and source addresses.
+        match self.datapath.reload_routes().await {
+            Ok(()) => self.write_all_routes().await,
+            Err(error) => warn!(error = chain(&error), "routes not checked"),
+        }
+
+        self.repairs.finished(begin, Instant::now());
+        Ok(())
+    }
+}

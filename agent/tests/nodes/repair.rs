@@ -1,0 +1,112 @@
+//! The agent restores the network settings that other software changes.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::wait_until;
+
+use crate::announced_addresses::{held, publish_service};
+use crate::mesh::until_reached;
+use crate::outside::sh;
+use crate::world::World;
+
+/// Prints everything that the agent has set up for the IP version `$V`.
+const SETTINGS: &str = "
+    ip -$V route show proto 76
+    ip -$V -brief address show dev lb_vxlan
+    ip -$V neighbour show nud permanent
+    ip -$V neighbour show proxy | sort
+    ip -oneline link show up | grep -Eo ' lb[^:@]*|mtu [0-9]+'
+    cd /proc/sys/net
+    grep . ipv$V/conf/all/forwarding ipv$V/conf/eth0/forwarding ipv$V/conf/lb_vxlan/forwarding
+    grep . ipv$V/neigh/eth0/proxy_delay ipv6/conf/eth0/proxy_ndp ipv6/conf/lb_vxlan/disable_ipv6
+";
+
+/// `$POD` is the host interface of a pod, and `$ADDRESS` is a load balancer address.
+const DAMAGES: [&str; 14] = [
+    "ip -$V route flush proto 76",
+    "ip -$V address flush dev lb_vxlan",
+    "ip link set lb_vxlan down",
+    "ip link set lb_vxlan mtu 1300",
+    "ip link set lb_proxy down",
+    "ip link set $POD down",
+    "ip neighbour flush dev $POD nud permanent",
+    "ip neighbour delete proxy $ADDRESS dev eth0",
+    "echo 0 > /proc/sys/net/ipv$V/conf/all/forwarding",
+    "echo 0 > /proc/sys/net/ipv$V/conf/eth0/forwarding",
+    "echo 0 > /proc/sys/net/ipv$V/conf/lb_vxlan/forwarding",
+    "echo 80 > /proc/sys/net/ipv$V/neigh/eth0/proxy_delay",
+    "echo 0 > /proc/sys/net/ipv6/conf/eth0/proxy_ndp",
+    "echo 1 > /proc/sys/net/ipv6/conf/lb_vxlan/disable_ipv6",
+];
+
+#[test]
+fn ipv4_settings_are_restored() {
+    if met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        settings_are_restored(&World::start("repair"), "172.30.1.200");
+    }
+}
+
+#[test]
+fn ipv6_settings_are_restored() {
+    if met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        settings_are_restored(&World::start_without_ipv4("repair6"), "fd30:1::200");
+    }
+}
+
+fn settings_are_restored(world: &World, address: &str) {
+    // The other node has no agent, so this node announces the address.
+    let agent = world.start_agent("a1");
+    let pod = world.add_ipv6_pod(&agent, "a1p1");
+    let announced: BTreeSet<IpAddr> = [address.parse().unwrap()].into();
+    publish_service(world, [pod, pod], &announced);
+    wait_until("the node to announce the address", || {
+        held(&agent) == announced
+    });
+
+    let version = if pod.is_ipv4() { 4 } else { 6 };
+    let variables = format!(
+        "V={version} POD={} ADDRESS={address}",
+        agent.pod_interfaces()[0]
+    );
+    let settings = || {
+        let output = agent
+            .node
+            .run("sh", ["-c", &format!("{variables}; {SETTINGS}")]);
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    wait_until("the route to the address", || {
+        settings().contains(&format!("{address} dev lb_vxlan"))
+    });
+    let intact = settings();
+
+    for damage in DAMAGES {
+        let begin = Instant::now();
+        sh(&agent.node, &format!("{variables}; {damage}"));
+
+        wait_until(&format!("the repair after `{damage}`"), || {
+            let current = settings();
+            if current == intact {
+                Ok(())
+            } else {
+                Err(format!("{current}\ninstead of\n{intact}"))
+            }
+        });
+        println!("{:?} for {damage}", begin.elapsed());
+    }
+    until_reached(world, "a1", pod);
+
+    sh(&agent.node, "ip link delete lb_proxy");
+    agent.until_set_up_again(1);
+    sh(&agent.node, "ip link show lb_proxy");
+}
