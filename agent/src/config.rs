@@ -156,7 +156,7 @@ pub struct Args {
     /// Network interfaces that lead to other nodes or to the outside: at most four, separated by commas [default: all with a route]
     ///
     /// Pods reach the outside with the interface's address, and services answer there. `eth+` stands for all whose names begin
-    /// with `eth`. You can also give an IP address
+    /// with `eth`, and `!tailscale0` excludes an interface. You can also give an IP address
     /// of the node. The agent then finds the uplinks itself, and uses this address on the interface that has it.
     #[arg(
         long = "uplink",

@@ -84,7 +84,7 @@ tunnelProtocol: vxlan
 tunnelPort: 0
 # Has to be false: Landbridge adds no routes for `native`
 autoDirectNodeRoutes: false
-# Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1` or `eth+`. Default: all that have a route
+# Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1` or `eth+`. `!wg0` excludes one. Default: all that have a route
 devices: ""
 # Largest packet that the network between all nodes forwards, in bytes. Default: the smallest MTU of `devices`
 MTU: 0

@@ -32,6 +32,11 @@ pub struct Prefilter {
 }
 
 impl Prefilter {
+    /// Whether no prefilter applies to the node.
+    pub fn is_empty(&self) -> bool {
+        self.lists.is_empty()
+    }
+
     /// Returns the sorted keys of the map, and a sentence for each object that does not apply as a whole.
     pub fn keys(&self) -> (Vec<PrefilterKey>, Vec<String>) {
         self.keys_within(PREFILTER_LEN as usize)

@@ -815,6 +815,25 @@ impl Reconciler {
         ))
     }
 
+    fn reported_problems(&self) -> Arc<[String]> {
+        // Behind another CNI, no interface has programs for external traffic.
+        if self.endpoints.network().cidr().is_none() {
+            return Arc::clone(&self.reported);
+        }
+
+        let has_prefilter = self
+            .outputs
+            .prefilter
+            .borrow()
+            .as_ref()
+            .is_some_and(|prefilter| !prefilter.is_empty());
+        let of_interfaces = self
+            .datapath
+            .interface_problems(has_prefilter)
+            .take(MAX_REPORTED);
+        of_interfaces.chain(self.reported.iter().cloned()).collect()
+    }
+
     fn publish_status(&self) {
         let is_current = self.state().is_current;
         // A dual-stack endpoint has two entries.
@@ -850,7 +869,7 @@ impl Reconciler {
                 },
                 endpoints: u32::try_from(endpoints.len()).unwrap_or(u32::MAX),
                 is_written: self.progress.is_running() && !self.datapath.has_failed_writes(),
-                problems: Arc::clone(&self.reported),
+                problems: self.reported_problems(),
                 failovers: Arc::clone(&self.failovers),
                 without_backends: Arc::clone(&self.without_backends),
             };

@@ -24,7 +24,9 @@ use self::maps::Maps;
 use crate::datapath::endpoints::record::{Attachment, EndpointRecord};
 use crate::datapath::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
 use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
-use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Uplinks, WIREGUARD_INTERFACE};
+use crate::host::node_network::{
+    NodeNetwork, OVERLAY_INTERFACE, UnservedInterface, Uplinks, WIREGUARD_INTERFACE,
+};
 use crate::host::pod_network::PodNetwork;
 use crate::host::proxy_namespace::PROXY_INTERFACE;
 use crate::host::routes::{self, Route, RouteTable};
@@ -42,6 +44,7 @@ pub(crate) struct DatapathWriter {
     netlink: Arc<Netlink>,
     network: NodeNetwork,
     uplinks: Uplinks,
+    unserved_interfaces: Vec<UnservedInterface>,
     /// This agent's routes in the kernel.
     routes: RouteTable,
     /// The kernel refused the last change of these routes.
@@ -105,6 +108,7 @@ impl DatapathWriter {
             netlink,
             network,
             uplinks,
+            unserved_interfaces: Vec::new(),
             refused_routes: RouteTable::new(),
             failed_writes: 0,
             is_guarded: false,
@@ -366,14 +370,14 @@ impl DatapathWriter {
     /// # Errors
     /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
     pub(crate) async fn check_addresses(
-        &self,
+        &mut self,
         has_ipv6: bool,
     ) -> Result<Option<BTreeSet<IpAddr>>, NetworkChanged> {
         match self.uplinks.find_again(&self.netlink).await {
             Ok(found) if found.replace(&self.uplinks, has_ipv6) => {
                 return Err(NetworkChanged::Uplinks(found));
             }
-            Ok(_) => {}
+            Ok(found) => self.unserved_interfaces = found.unserved(&self.uplinks),
             Err(error) => warn!(error = chain(&error), "uplinks not checked"),
         }
         match self.netlink.host_addresses().await {
@@ -394,6 +398,16 @@ impl DatapathWriter {
                 Ok(None)
             }
         }
+    }
+
+    /// Returns a sentence for each interface that carries external traffic, but is not an uplink.
+    pub(crate) fn interface_problems(&self, has_prefilter: bool) -> impl Iterator<Item = String> {
+        let has_filters = has_prefilter || self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
+        let is_list_explicit = self.uplinks.is_list_explicit();
+
+        self.unserved_interfaces
+            .iter()
+            .filter_map(move |interface| interface.problem(is_list_explicit, has_filters))
     }
 
     /// Attaches the programs that guard a pod's host interface.

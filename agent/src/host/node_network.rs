@@ -17,7 +17,7 @@ use landbridge_agent_mesh::PortSettings;
 use landbridge_kvstore_schema::IpPrefix;
 use tracing::{info, warn};
 
-pub(crate) use self::uplink::{UplinkError, Uplinks};
+pub(crate) use self::uplink::{UnservedInterface, UplinkError, Uplinks};
 
 use self::egress_interfaces::egress_interfaces;
 use crate::host::netlink::{Interface, InterfaceKind, Netlink, NetlinkError};

@@ -13,6 +13,7 @@ use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, wait_until};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket};
 
+use crate::mesh::report;
 use crate::outside::{DROP_INVALID, OUTSIDE, sh, source_seen};
 use crate::sockets::{PORT, serve};
 use crate::world::{World, v4};
@@ -102,6 +103,36 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
         &format!("ip address delete {SECOND}/24 dev eth1; ip address add {leased}/24 dev eth1"),
     );
     until_used(leased, 3);
+
+    // Some clouds give a public interface a single address and the default route.
+    let public = IpAddr::from(v4("192.0.2.3"));
+    sh(
+        &node,
+        &format!(
+            "ip address flush dev eth1; ip address add {public}/32 dev eth1; \
+             ip route replace default via {SECOND_OUTSIDE} dev eth1 onlink"
+        ),
+    );
+    until_used(public, 4);
+
+    // A VPN cannot be an uplink, so the node reports it for as long as it exists.
+    let is_vpn_reported = || {
+        let problems = report(&world, "a1")?.problems;
+        Some(
+            problems
+                .iter()
+                .any(|problem| problem.contains("interface vpn0 is not an uplink")),
+        )
+    };
+    sh(
+        &node,
+        "ip tuntap add vpn0 mode tun; ip link set vpn0 up; ip address add 100.64.0.1/10 dev vpn0",
+    );
+    wait_until("the problem", || is_vpn_reported() == Some(true));
+    sh(&node, "ip link delete vpn0");
+    wait_until("the end of the problem", || {
+        is_vpn_reported() == Some(false)
+    });
 }
 
 #[test]

@@ -3,12 +3,13 @@
 //! | `--uplink` | interfaces |
 //! |---|---|
 //! | names | those that exist |
+//! | `!name` | never this one, and it is not reported |
 //! | an address of an interface | this one, then others |
 //! | an address of the loopback or of a dummy interface, as with BGP | that of the default route, then others |
 //! | an address that the node no longer has, or nothing | that of the default route, then others |
 //!
-//! Others are those with a route and an address in a network. Interfaces to containers and tunnels mostly have a single
-//! address or none.
+//! Others are the Ethernet interfaces that carry external traffic: those with an address or a default route, unless they lead only to
+//! containers. An interface with external traffic that does not become an uplink is an [`UnservedInterface`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,12 +17,12 @@ use std::net::IpAddr;
 use landbridge_bpf_loader::maps::MAX_UPLINKS;
 use landbridge_kvstore_schema::IpPrefix;
 use rtnetlink::packet_route::link::{
-    InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
+    InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 
-use super::egress_interfaces::{egress_interfaces, next_hops};
-use super::host_prefix_len;
+use super::egress_interfaces::{egress_interfaces, is_link_local, next_hops};
+use super::{OVERLAY_INTERFACE, host_prefix_len};
 use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
 
 /// The uplinks of the node, at least one.
@@ -30,6 +31,27 @@ pub(crate) struct Uplinks {
     /// The names and addresses that they were found with.
     wanted: Vec<String>,
     found: Vec<Uplink>,
+    unserved: Vec<UnservedInterface>,
+}
+
+/// An interface that carries external traffic, but has no BPF programs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UnservedInterface {
+    name: String,
+    obstacle: Obstacle,
+}
+
+/// Why an interface is not an uplink.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Obstacle {
+    /// The user has named other interfaces.
+    NotListed,
+    NoEthernet,
+    /// It mostly leads to containers, virtual machines or a VPN, and has no default route.
+    Virtual,
+    /// It would lower the MTU of all pods, and has no default route.
+    SmallerMtu,
+    TooMany,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,8 +92,27 @@ impl Uplinks {
         Self::find(netlink, &self.wanted).await
     }
 
+    /// Whether the user has named the uplinks, so that the agent adds no others.
+    pub(crate) fn is_list_explicit(&self) -> bool {
+        has_names(&self.wanted)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Uplink> {
         self.found.iter()
+    }
+
+    /// Returns the interfaces with external traffic that lack programs, while those of `attached` have them.
+    pub(crate) fn unserved(&self, attached: &Self) -> Vec<UnservedInterface> {
+        // A node that has all its uplinks does not take a new one, even a better one.
+        let chosen = self.iter().map(|uplink| UnservedInterface {
+            name: uplink.name.clone(),
+            obstacle: Obstacle::TooMany,
+        });
+
+        chosen
+            .chain(self.unserved.iter().cloned())
+            .filter(|interface| attached.iter().all(|uplink| uplink.name != interface.name))
+            .collect()
     }
 
     /// Returns the networks of the addresses that the uplinks use. `addresses` are those of all interfaces.
@@ -97,7 +138,7 @@ impl Uplinks {
             self.iter()
                 .any(|uplink| has_name(&uplink.name, wanted) || has_address(uplink))
         };
-        self.wanted.iter().filter(move |wanted| !is_found(wanted))
+        included(&self.wanted).filter(move |wanted| !is_found(wanted))
     }
 
     /// Whether the node should use these uplinks now, in place of those before. One that is gone changes nothing,
@@ -108,6 +149,42 @@ impl Uplinks {
             let before = before.iter().find(|before| before.name == uplink.name);
             before.map_or(!is_full, |before| uplink.replaces(before, has_ipv6))
         })
+    }
+}
+
+impl UnservedInterface {
+    /// Describes the problem for `status`. `has_filters` says whether a host policy or a prefilter applies to the node.
+    ///
+    /// Returns `None` if the user has left the interface out, and nothing is meant to protect it.
+    pub(crate) fn problem(&self, is_list_explicit: bool, has_filters: bool) -> Option<String> {
+        if is_list_explicit && !has_filters {
+            return None;
+        }
+
+        let effect = if has_filters {
+            "host policies and prefilters do not protect it"
+        } else {
+            "it has no node ports, load balancer addresses or masquerading"
+        };
+        let reason = match self.obstacle {
+            Obstacle::NotListed => "it is not listed",
+            Obstacle::NoEthernet => "its packets have no Ethernet header",
+            Obstacle::Virtual => "it is virtual and has no default route",
+            Obstacle::SmallerMtu => "it would lower the MTU of all pods",
+            Obstacle::TooMany => "the node has the maximum number of uplinks",
+        };
+        let name = &self.name;
+        let alternative = match self.obstacle {
+            Obstacle::NoEthernet | Obstacle::TooMany => "",
+            Obstacle::NotListed | Obstacle::Virtual | Obstacle::SmallerMtu => {
+                ", or list it there together with all other uplinks"
+            }
+        };
+
+        Some(format!(
+            "interface {name} is not an uplink, because {reason}, so {effect}: accept that with \"!{name}\" in the chart value \
+             devices (--uplink){alternative}"
+        ))
     }
 }
 
@@ -148,10 +225,8 @@ fn choose(
     // Each interface with the addresses that it shall use.
     let mut chosen: Vec<(&LinkMessage, Vec<IpAddr>)> = Vec::new();
     let (mut of_node, mut missing) = (Vec::new(), Ok(()));
-    for wanted in wanted
-        .iter()
-        .flat_map(|wanted| expanded(wanted, links, addresses))
-    {
+    let candidates = included(wanted).flat_map(|pattern| expanded(pattern, links, addresses));
+    for wanted in candidates.filter(|name| !is_excluded(name, wanted)) {
         match find_wanted(wanted, links, addresses, routes) {
             Ok((link, address)) => {
                 let is_same =
@@ -174,54 +249,147 @@ fn choose(
     if chosen.len() > MAX_UPLINKS {
         return Err(UplinkError::TooMany(chosen.len()));
     }
-    if wanted.iter().all(|wanted| wanted.parse::<IpAddr>().is_ok()) {
-        let others = others(&chosen, links, addresses, routes);
-        // An address of the loopback belongs to the node, whatever the interface.
-        let of_node: Vec<IpAddr> = of_node.iter().map(|found| found.address).collect();
-        chosen.extend(others.into_iter().map(|link| (link, of_node.clone())));
-        chosen.truncate(MAX_UPLINKS);
+
+    // An address of the loopback belongs to the node, whatever the interface.
+    let of_node: Vec<IpAddr> = of_node.iter().map(|found| found.address).collect();
+    let smallest_mtu = chosen
+        .iter()
+        .map(|(link, _)| mtu(link))
+        .min()
+        .unwrap_or_default();
+    let mut unserved = Vec::new();
+
+    for link in with_external_traffic(links, addresses, routes) {
+        let index = link.header.index;
+        let is_chosen = chosen.iter().any(|(known, _)| known.header.index == index);
+        let has_address = !of_node.is_empty() || addresses_of(link, addresses).next().is_some();
+        if is_chosen || !has_address || is_excluded(name(link), wanted) {
+            continue;
+        }
+        let is_optional = !default_routes(link, routes).any(is_default);
+
+        let obstacle = if link.header.link_layer_type != LinkLayerType::Ether {
+            Obstacle::NoEthernet
+        } else if chosen.len() == MAX_UPLINKS {
+            Obstacle::TooMany
+        } else if has_names(wanted) {
+            Obstacle::NotListed
+        } else if is_optional && is_virtual(link) {
+            Obstacle::Virtual
+        } else if is_optional && mtu(link) < smallest_mtu {
+            Obstacle::SmallerMtu
+        } else {
+            chosen.push((link, of_node.clone()));
+            continue;
+        };
+        unserved.push(UnservedInterface {
+            name: name(link).to_owned(),
+            obstacle,
+        });
     }
+
     let found = chosen
         .into_iter()
         .map(|(link, wanted)| uplink(link, &wanted, addresses));
     Ok(Uplinks {
         wanted: wanted.to_owned(),
         found: found.collect::<Result<_, _>>()?,
+        unserved,
     })
 }
 
-/// Returns further uplinks, in addition to those in `chosen`.
-///
-/// One with a smaller MTU would slow down all pods, so it only counts if it has a default route.
-fn others<'a>(
-    chosen: &[(&LinkMessage, Vec<IpAddr>)],
+/// Returns the values of `--uplink` that are not exclusions.
+fn included(wanted: &[String]) -> impl Iterator<Item = &String> {
+    wanted.iter().filter(|value| !value.starts_with('!'))
+}
+
+fn is_excluded(name: &str, wanted: &[String]) -> bool {
+    let mut patterns = wanted.iter().filter_map(|value| value.strip_prefix('!'));
+    patterns.any(|pattern| has_name(name, pattern))
+}
+
+fn has_names(wanted: &[String]) -> bool {
+    included(wanted).any(|value| value.parse::<IpAddr>().is_err())
+}
+
+/// Returns the interfaces at which other machines can reach the node. Those with a default route come first.
+fn with_external_traffic<'a>(
     links: &'a [LinkMessage],
     addresses: &[HostAddress],
     routes: &[RouteMessage],
 ) -> Vec<&'a LinkMessage> {
     let egress = egress_interfaces(links, routes);
-    let is_chosen = |index: u32| chosen.iter().any(|(known, _)| known.header.index == index);
-    let smallest_mtu = chosen
+
+    let is_external = |link: &&LinkMessage| {
+        if is_local(link) || name(link) == OVERLAY_INTERFACE {
+            return false;
+        }
+
+        // A second public interface often has its default route in a table of its own. So does `cilium_host`.
+        if default_routes(link, routes).any(|route| is_default(route) || !is_local_pair(link)) {
+            return true;
+        }
+
+        let has_route = egress.contains_key(name(link));
+        if may_belong_to_cni(link) {
+            // Other CNIs give their own interfaces a single address.
+            return has_route && addresses_of(link, addresses).any(is_in_network);
+        }
+
+        let is_up = link.header.flags.contains(LinkFlags::Up);
+        let leaves_node = !has_kind(link, InfoKind::Bridge) || has_external_port(link, links);
+        addresses_of(link, addresses).next().is_some() && (has_route || (is_up && leaves_node))
+    };
+
+    let mut found: Vec<_> = links.iter().filter(is_external).collect();
+    found.sort_by_cached_key(|link| default_routes(link, routes).next().is_none());
+    found
+}
+
+fn addresses_of<'a>(
+    link: &LinkMessage,
+    addresses: &'a [HostAddress],
+) -> impl Iterator<Item = &'a HostAddress> {
+    addresses
         .iter()
-        .map(|(link, _)| mtu(link))
-        .min()
-        .unwrap_or_default();
-    let has_default_route = |index: u32| {
-        routes
-            .iter()
-            .any(|route| is_default(route) && next_hops(route).0.contains(&index))
-    };
-    let is_other = |link: &&LinkMessage| {
-        let index = link.header.index;
-        let has_network = |found: &HostAddress| found.interface == index && is_in_network(found);
-        !is_chosen(index)
-            && egress.contains_key(name(link))
-            && link.header.link_layer_type == LinkLayerType::Ether
-            && !is_virtual(link)
-            && addresses.iter().any(has_network)
-            && (mtu(link) >= smallest_mtu || has_default_route(index))
-    };
-    links.iter().filter(is_other).collect()
+        .filter(|found| found.interface == link.header.index && !is_link_local(found.address))
+}
+
+/// Returns the default routes through an interface, from all routing tables.
+fn default_routes<'a>(
+    link: &LinkMessage,
+    routes: &'a [RouteMessage],
+) -> impl Iterator<Item = &'a RouteMessage> {
+    routes.iter().filter(|route| {
+        route.header.destination_prefix_length == 0
+            && route.header.kind == RouteType::Unicast
+            && next_hops(route).0.contains(&link.header.index)
+    })
+}
+
+/// Whether the interface is a veth whose other end is in the same network namespace.
+fn is_local_pair(link: &LinkMessage) -> bool {
+    let is_peer_namespace = |attribute| matches!(attribute, &LinkAttribute::LinkNetNsId(_));
+    has_kind(link, InfoKind::Veth) && !link.attributes.iter().any(is_peer_namespace)
+}
+
+/// Whether a bridge leads to more than the containers and virtual machines of this node.
+fn has_external_port(bridge: &LinkMessage, links: &[LinkMessage]) -> bool {
+    let membership = LinkAttribute::Controller(bridge.header.index);
+    let mut ports = links
+        .iter()
+        .filter(|link| link.attributes.contains(&membership));
+    ports.any(|port| !may_belong_to_cni(port) && !is_virtual(port))
+}
+
+fn may_belong_to_cni(link: &LinkMessage) -> bool {
+    const KINDS: [InfoKind; 4] = [
+        InfoKind::Veth,
+        InfoKind::Vxlan,
+        InfoKind::Geneve,
+        InfoKind::IpIp,
+    ];
+    KINDS.into_iter().any(|kind| has_kind(link, kind))
 }
 
 /// Returns the interface of the best default route.
@@ -444,6 +612,158 @@ mod tests {
         assert_eq!(found.addresses, [None, Some(addresses[1].address)]);
     }
 
+    /// What becomes of a second interface.
+    #[derive(Debug, PartialEq)]
+    enum Role {
+        Uplink,
+        Unserved(Obstacle),
+        Internal,
+    }
+
+    /// A node whose interfaces are added one by one. The first has the node IP.
+    #[derive(Default)]
+    struct Machine {
+        links: Vec<LinkMessage>,
+        addresses: Vec<HostAddress>,
+        routes: Vec<RouteMessage>,
+    }
+
+    impl Machine {
+        /// Adds an interface. It is an Ethernet card in a /24, unless words in `description` say otherwise.
+        fn with(mut self, description: &str) -> Self {
+            let number = u8::try_from(self.links.len()).unwrap();
+            let index = u32::from(number) + 2;
+            let mut link = link(index, &format!("if{number}"), LinkLayerType::Ether);
+            link.header.flags = LinkFlags::Up;
+            let mut prefix_len = 24;
+            let mut route = RouteMessageBuilder::<std::net::Ipv4Addr>::new()
+                .destination_prefix([10, number, 0, 0].into(), 24)
+                .output_interface(index)
+                .build();
+
+            for word in description.split_whitespace() {
+                match word {
+                    "/32" => prefix_len = 32,
+                    "default" => route.header.destination_prefix_length = 0,
+                    "no-route" => route.attributes.clear(),
+                    "remote-peer" => link.attributes.push(LinkAttribute::LinkNetNsId(0)),
+                    "own-table" => route.header.table = 52,
+                    "small-mtu" => link.attributes[1] = LinkAttribute::Mtu(1280),
+                    "raw-ip" => link.header.link_layer_type = LinkLayerType::None,
+                    "with-card" => self.links[0]
+                        .attributes
+                        .push(LinkAttribute::Controller(index)),
+                    kind => link
+                        .attributes
+                        .push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind_named(
+                            kind,
+                        ))])),
+                }
+            }
+
+            self.links.push(link);
+            self.routes.push(route);
+            self.addresses.push(HostAddress {
+                interface: index,
+                address: [10, number, 0, 2].into(),
+                prefix_len,
+                is_secondary: false,
+            });
+            self
+        }
+
+        fn role_of(&self, name: &str, wanted: &str) -> Role {
+            let uplinks = choose(
+                &[wanted.to_owned()],
+                &self.links,
+                &self.addresses,
+                &self.routes,
+            )
+            .unwrap();
+
+            match uplinks
+                .unserved(&uplinks)
+                .iter()
+                .find(|interface| interface.name == name)
+            {
+                Some(interface) => Role::Unserved(interface.obstacle),
+                None if uplinks.iter().any(|uplink| uplink.name == name) => Role::Uplink,
+                None => Role::Internal,
+            }
+        }
+    }
+
+    fn kind_named(name: &str) -> InfoKind {
+        use InfoKind::{
+            Bond, Bridge, Dummy, IpIp, IpVlan, MacVlan, Tun, Veth, Vlan, Vxlan, Wireguard,
+        };
+
+        let kinds = [
+            Bond, Bridge, Dummy, IpIp, IpVlan, MacVlan, Tun, Veth, Vlan, Vxlan, Wireguard,
+        ];
+        kinds
+            .into_iter()
+            .find(|kind| kind.to_string() == name)
+            .unwrap()
+    }
+
+    #[test]
+    fn each_interface_with_external_traffic_is_an_uplink_or_is_named() {
+        const NODE_IP: &str = "10.0.0.2";
+
+        for (description, expected) in [
+            ("", Role::Uplink),
+            ("/32", Role::Uplink),
+            ("/32 default", Role::Uplink),
+            ("veth /32 default", Role::Uplink),
+            ("/32 no-route", Role::Uplink),
+            ("veth remote-peer /32 default own-table", Role::Uplink),
+            ("bond", Role::Uplink),
+            ("vlan", Role::Uplink),
+            ("bridge default", Role::Uplink),
+            ("bridge with-card", Role::Uplink),
+            ("macvlan default", Role::Uplink),
+            ("small-mtu default", Role::Uplink),
+            ("small-mtu", Role::Unserved(Obstacle::SmallerMtu)),
+            (
+                "small-mtu default own-table",
+                Role::Unserved(Obstacle::SmallerMtu),
+            ),
+            ("macvlan", Role::Unserved(Obstacle::Virtual)),
+            ("ipvlan", Role::Unserved(Obstacle::Virtual)),
+            ("wireguard raw-ip", Role::Unserved(Obstacle::NoEthernet)),
+            (
+                "tun raw-ip /32 own-table",
+                Role::Unserved(Obstacle::NoEthernet),
+            ),
+            ("raw-ip /32 default", Role::Unserved(Obstacle::NoEthernet)),
+            ("bridge", Role::Internal),
+            ("dummy", Role::Internal),
+            ("veth remote-peer /32", Role::Internal),
+            ("veth /32 default own-table", Role::Internal),
+            ("vxlan /32", Role::Internal),
+            ("ipip raw-ip /32", Role::Internal),
+        ] {
+            let machine = Machine::default().with("").with(description);
+            assert_eq!(machine.role_of("if1", NODE_IP), expected, "{description}");
+        }
+
+        let five = ["", "", "", "", "default"]
+            .into_iter()
+            .fold(Machine::default(), Machine::with);
+        assert_eq!(five.role_of("if4", NODE_IP), Role::Uplink);
+        assert_eq!(five.role_of("if1", "!if1"), Role::Internal);
+        assert_eq!(five.role_of("if3", "!if1"), Role::Uplink);
+        assert_eq!(
+            five.role_of("if3", NODE_IP),
+            Role::Unserved(Obstacle::TooMany)
+        );
+        assert_eq!(
+            five.role_of("if4", "if0"),
+            Role::Unserved(Obstacle::NotListed)
+        );
+    }
+
     #[test]
     fn the_uplink_is_found_as_the_module_comment_says() {
         let mut dummy = link(5, "dummy0", LinkLayerType::Ether);
@@ -485,7 +805,6 @@ mod tests {
             default(2, 100),
             default(4, 300),
             default(5, 300),
-            default(6, 300),
         ];
         let found = |wanted: &[&str]| {
             let wanted: Vec<_> = wanted.iter().map(ToString::to_string).collect();
