@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
+use std::time::Instant;
 
 use landbridge_demo::Outage;
 use landbridge_demo::layer7::{Client, Message, policy, policy_with};
@@ -290,7 +291,7 @@ fn failing_backends_cost_no_request() {
     statuses.sort_unstable();
     assert_eq!(statuses, [503, 504, 504]);
 
-    // With all backends failing, the budget ends the retries: 100, and one for five requests.
+    // With all backends failing, the budget ends the retries: 100 in ten seconds, and one for five requests.
     let errors = || -> u64 {
         let series = "landbridge_agent_service_connects_total{called_service=\"shop/balanced\",result=\"server_error\"} ";
         scene
@@ -303,9 +304,16 @@ fn failing_backends_cost_no_request() {
         scene.connect("client-a2", service(HTTP)[0]),
         format!("GET /{}", scene.trouble(&PODS, "503")),
     );
+    let begin = Instant::now();
     assert_eq!(scene.spread(&mut other, &failing, 300), "503: 300");
+    let budget_periods = begin.elapsed().as_secs() / 10 + 2;
+
     wait_until("the count", || errors() > 400);
-    assert!(errors() < 800, "{} tries", errors());
+    assert!(
+        errors() <= 300 + 300 / 5 + 100 * budget_periods,
+        "{} tries",
+        errors()
+    );
 
     scene.balance(
         json!({"landbridge.io/ejection-time": "10m", "landbridge.io/request-timeout": "200ms"}),
