@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -104,18 +104,23 @@ impl Scene {
 
 pub(super) fn requests_reach_both_clusters(scene: &Scene) {
     scene.open_gateway(&[]);
+
+    // The addresses of a new Gateway move until all nodes serve it, which resets external connections. So an exchange is repeated
+    // after a connection error, but not after a wrong response.
     for to in gateway(80) {
-        let mut client = scene.connect(OUTSIDE, to);
-        let own = client.0.get_ref().local_addr().unwrap().ip();
-        let sent = format!(
-            "GET /a?b HTTP/1.1\r\nHost: web\r\nx-forwarded-for: {own}\r\nx-forwarded-proto: http\r\n\r\n"
-        );
-        assert_eq!(client.ask("GET /shop/x/../a?b").unwrap().body, sent);
-        assert_eq!(
-            ["GET /shop/../admin", "GET /shopping"]
-                .map(|request| client.ask(request).unwrap().status()),
-            [404; 2]
-        );
+        wait_until("an exchange with the Gateway", || -> io::Result<()> {
+            let mut client = Client::connect(&scene.host(OUTSIDE), to)?;
+            let own = client.0.get_ref().local_addr()?.ip();
+            let sent = format!(
+                "GET /a?b HTTP/1.1\r\nHost: web\r\nx-forwarded-for: {own}\r\nx-forwarded-proto: http\r\n\r\n"
+            );
+
+            assert_eq!(client.ask("GET /shop/x/../a?b")?.body, sent);
+            for request in ["GET /shop/../admin", "GET /shopping"] {
+                assert_eq!(client.ask(request)?.status(), 404, "{request}");
+            }
+            Ok(())
+        });
     }
     scene.wait_for_backends("b");
     let answer = scene.expect(
@@ -132,8 +137,11 @@ pub(super) fn requests_reach_both_clusters(scene: &Scene) {
     let mut open_connections = Vec::new();
     for from in [OUTSIDE, "client-a1"] {
         for to in gateway(80) {
-            let mut client = scene.connect(from, to);
-            assert_eq!(client.ask("GET /shop").unwrap().status(), 200);
+            let client = wait_until("an open connection", || -> io::Result<Client> {
+                let mut client = Client::connect(&scene.host(from), to)?;
+                assert_eq!(client.ask("GET /shop")?.status(), 200);
+                Ok(client)
+            });
             open_connections.push((from, to, client));
         }
     }
@@ -517,7 +525,7 @@ fn next_reply(client: &UdpSocket) -> String {
         let mut reply = [0; 128];
         client.send(b"ping")?;
         let len = client.recv(&mut reply)?;
-        std::io::Result::Ok(String::from_utf8_lossy(&reply[..len]).into_owned())
+        io::Result::Ok(String::from_utf8_lossy(&reply[..len]).into_owned())
     })
 }
 
