@@ -151,7 +151,7 @@ impl BackendTls {
 }
 
 /// Takes a FIN without a TLS `close_notify` for the end of the data, as nginx does. Many servers close in this way, such as
-/// those of Python's standard library. A reset, or a body that is shorter than announced, is still an error.
+/// the servers in Python's standard library. A reset, or a body that is shorter than announced, is still an error.
 struct OptionalCloseNotify;
 
 impl Tap for OptionalCloseNotify {

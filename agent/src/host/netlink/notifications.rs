@@ -1,7 +1,7 @@
 //! Notices changes of the node's network.
 //!
 //! A notification is only a hint to look again, so nothing but its headers is read. That keeps the cost low on a node where a
-//! routing daemon changes thousands of routes. The numbers are those of `linux/rtnetlink.h`.
+//! routing daemon changes thousands of routes. The message types are defined in `linux/rtnetlink.h`.
 
 use std::future::pending;
 use std::io;

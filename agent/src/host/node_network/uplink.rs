@@ -47,9 +47,9 @@ enum Obstacle {
     /// The user has named other interfaces.
     NotListed,
     NoEthernet,
-    /// It mostly leads to containers, virtual machines or a VPN, and has no default route.
+    /// The interface has no default route, and its kind usually leads to containers, virtual machines or a VPN.
     Virtual,
-    /// It would lower the MTU of all pods, and has no default route.
+    /// The interface would lower the MTU of all pods, and has no default route.
     SmallerMtu,
     TooMany,
 }
@@ -101,7 +101,7 @@ impl Uplinks {
         self.found.iter()
     }
 
-    /// Returns the interfaces with external traffic that lack programs, while those of `attached` have them.
+    /// Returns the interfaces with external traffic that lack BPF programs. `attached` lists the uplinks that have programs.
     pub(crate) fn unserved(&self, attached: &Self) -> Vec<UnservedInterface> {
         // A node that has all its uplinks does not take a new one, even a better one.
         let chosen = self.iter().map(|uplink| UnservedInterface {
