@@ -44,8 +44,8 @@ pub enum Step {
     FromProxy = 16,
     /// From an external client, through the tunnel of another node: translates the packet for a pod that replies directly.
     DsrArrival = 17,
-    /// From an external client: drops the packet, and answers with an ICMP error.
-    ExternalError = 18,
+    /// Refuses a packet to a service with an ICMP error.
+    ServiceError = 18,
 }
 
 impl Step {
@@ -69,7 +69,7 @@ impl Step {
         Self::ToProxy,
         Self::FromProxy,
         Self::DsrArrival,
-        Self::ExternalError,
+        Self::ServiceError,
     ];
 
     /// Name of the program in the object file.
@@ -94,7 +94,7 @@ impl Step {
             Self::ToProxy => "to_proxy",
             Self::FromProxy => "from_proxy",
             Self::DsrArrival => "dsr_arrival",
-            Self::ExternalError => "external_error",
+            Self::ServiceError => "service_error",
         }
     }
 }

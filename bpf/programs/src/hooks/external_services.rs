@@ -35,8 +35,8 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, is_of_this_node, overlay_interface, to_underlay};
-use crate::hooks::dsr;
 use crate::hooks::overlay::pass_to_node;
+use crate::hooks::{dsr, pod_services};
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::external_results::observe_external;
 use crate::packet::frame::{
@@ -47,7 +47,7 @@ use crate::packet::icmp_error::{ErrorSource, reply_with_error_from, tunnel_mtu_e
 use crate::packet::policy::check_endpoint;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
 use crate::packet::routing::uplink_towards;
-use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::packet::tail_calls::{Refusal, TailCallArgs, tail_call};
 use crate::packet::tunnel::TUNNEL_KEY_SET;
 use crate::packet::tunnel::{node_underlay, set_tunnel_key};
 use crate::services::nat::{
@@ -69,10 +69,14 @@ pub fn external_dnat(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Refuses the packet of an external client. In place of a peer, its arguments have the drop reason, and an MTU above that.
+/// Refuses the packet of an external client or of a pod, as its [`Refusal`] says.
 #[classifier]
-pub fn external_error(ctx: TcContext) -> i32 {
-    let outcome = drop_with_error(&ctx);
+pub fn service_error(ctx: TcContext) -> i32 {
+    let outcome = if Refusal::read(&ctx).is_for_pod {
+        pod_services::send_error(&ctx)
+    } else {
+        drop_with_error(&ctx)
+    };
     finish(&ctx, outcome)
 }
 
@@ -169,12 +173,13 @@ fn dnat(ctx: &TcContext) -> Outcome {
             (Reason::FRAGMENTATION_NEEDED, mtu)
         }
     };
-    TailCallArgs {
-        peer: u32::from(mtu) << 8 | u32::from(reason.0),
-        status: ConntrackStatus::default(),
+    Refusal {
+        reason,
+        mtu,
+        is_for_pod: false,
     }
     .write(ctx);
-    tail_call(ctx, Step::ExternalError, IN)
+    tail_call(ctx, Step::ServiceError, IN)
 }
 
 #[inline(always)]
@@ -200,16 +205,17 @@ fn send_to_backend(
 /// it may not know others of this node.
 #[inline(always)]
 fn drop_with_error(ctx: &TcContext) -> Outcome {
-    let TailCallArgs { peer: about, .. } = TailCallArgs::read(ctx);
+    let refusal = Refusal::read(ctx);
     let mut flow = Flow::default();
     read_packet(ctx, &mut flow).or_drop(IN)?;
-    let reason = Reason(about as u8);
-    let error = match reason {
-        Reason::FRAGMENTATION_NEEDED => IcmpError::PacketTooBig((about >> 8) as u16),
-        Reason::TTL_EXCEEDED => IcmpError::TimeExceeded,
-        _ => IcmpError::PortUnreachable,
-    };
-    if !reply_with_error_from(ctx, &flow, ErrorSource::Called, error, reason, IN) {
+    if !reply_with_error_from(
+        ctx,
+        &flow,
+        ErrorSource::Called,
+        refusal.error(),
+        refusal.reason,
+        IN,
+    ) {
         return Ok(DROP);
     }
     let client = entry_for_reply(&flow.source, &flow.destination);

@@ -16,10 +16,10 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, Fragments, Scope, icmp_error
 use crate::hooks::pod::drop_with_error;
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::frame::{
-    Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet,
+    DROP, Dropped, OrDrop, Outcome, PASS, deliver, finish, is_ttl_expired, read_packet,
 };
 use crate::packet::icmp_error::tunnel_mtu_error;
-use crate::packet::tail_calls::{TailCallArgs, tail_call};
+use crate::packet::tail_calls::{Refusal, TailCallArgs, tail_call};
 use crate::services::nat::{self, dnat_to, find_backend, reverse_dnat};
 use crate::state::connections::is_reply;
 use crate::state::metrics::count;
@@ -77,13 +77,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
     );
     // ICMP errors quote the packet as the pod sent it, so they must be sent before the translation.
     if is_ttl_expired(&flow) {
-        return Ok(drop_with_error(
-            ctx,
-            &flow,
-            sender.interface,
-            IcmpError::TimeExceeded,
-            Reason::TTL_EXCEEDED,
-        ));
+        return refuse(ctx, Reason::TTL_EXCEEDED, 0);
     }
     let mut receiver = ServiceFlow::default();
     let has_receiver = match find_backend(ctx, &mut flow, sender, &mut receiver) {
@@ -97,32 +91,49 @@ fn dnat(ctx: &TcContext) -> Outcome {
     };
     let has_receiver = match has_receiver {
         Ok(has_receiver) => has_receiver,
-        Err(reason) => {
-            return Ok(drop_with_error(
-                ctx,
-                &flow,
-                sender.interface,
-                IcmpError::PortUnreachable,
-                reason,
-            ));
-        }
+        Err(reason) => return refuse(ctx, reason, 0),
     };
     if has_receiver {
         let node = ipcache_entry(&receiver.address).node;
         if has_tunnel(node)
-            && let Some(error) = tunnel_mtu_error(ctx, &flow, node).or_drop(OUT)?
+            && let Some(IcmpError::PacketTooBig(mtu)) =
+                tunnel_mtu_error(ctx, &flow, node).or_drop(OUT)?
         {
-            return Ok(drop_with_error(
-                ctx,
-                &flow,
-                sender.interface,
-                error,
-                Reason::FRAGMENTATION_NEEDED,
-            ));
+            return refuse(ctx, Reason::FRAGMENTATION_NEEDED, mtu);
         }
         dnat_to(ctx, &mut flow, &mut receiver).or_drop(OUT)?;
     }
     tail_call(ctx, Step::PodToBackend, OUT)
+}
+
+#[inline(always)]
+fn refuse(ctx: &TcContext, reason: Reason, mtu: u16) -> Outcome {
+    Refusal {
+        reason,
+        mtu,
+        is_for_pod: true,
+    }
+    .write(ctx);
+    tail_call(ctx, Step::ServiceError, OUT)
+}
+
+/// Drops a pod's packet to a service, and sends the pod the ICMP error of its [`Refusal`].
+#[inline(always)]
+pub fn send_error(ctx: &TcContext) -> Outcome {
+    let refusal = Refusal::read(ctx);
+    let mut flow = Flow::default();
+    read_packet(ctx, &mut flow).or_drop(OUT)?;
+
+    let Some(sender) = endpoint(&flow.source) else {
+        return Ok(DROP);
+    };
+    Ok(drop_with_error(
+        ctx,
+        &flow,
+        sender.interface,
+        refusal.error(),
+        refusal.reason,
+    ))
 }
 
 /// Changes a packet that has passed policy, and delivers it to its pod.

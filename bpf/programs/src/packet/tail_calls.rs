@@ -3,6 +3,7 @@
 use aya_ebpf::{macros::map, maps::ProgramArray, programs::TcContext};
 use landbridge_bpf_maps::{Direction, Reason, Step};
 use landbridge_bpf_verdict::ConntrackStatus;
+use landbridge_bpf_verdict::icmp_error::IcmpError;
 
 use crate::packet::frame::{Dropped, Outcome};
 
@@ -48,6 +49,48 @@ impl TailCallArgs {
         Self {
             peer,
             status: ConntrackStatus(status as u8),
+        }
+    }
+}
+
+/// The arguments of the step that answers a packet with an ICMP error. They take the place of [`TailCallArgs::peer`].
+#[derive(Clone, Copy)]
+pub struct Refusal {
+    pub reason: Reason,
+    /// For [`Reason::FRAGMENTATION_NEEDED`], otherwise 0.
+    pub mtu: u16,
+    /// False for an external client.
+    pub is_for_pod: bool,
+}
+
+impl Refusal {
+    #[inline(always)]
+    pub fn write(self, ctx: &TcContext) {
+        let arguments = TailCallArgs {
+            peer: u32::from(self.is_for_pod) << 24
+                | u32::from(self.mtu) << 8
+                | u32::from(self.reason.0),
+            status: ConntrackStatus::default(),
+        };
+        arguments.write(ctx);
+    }
+
+    #[inline(always)]
+    pub fn read(ctx: &TcContext) -> Self {
+        let packed = TailCallArgs::read(ctx).peer;
+        Self {
+            reason: Reason(packed as u8),
+            mtu: (packed >> 8) as u16,
+            is_for_pod: packed >> 24 != 0,
+        }
+    }
+
+    #[inline(always)]
+    pub fn error(self) -> IcmpError {
+        match self.reason {
+            Reason::FRAGMENTATION_NEEDED => IcmpError::PacketTooBig(self.mtu),
+            Reason::TTL_EXCEEDED => IcmpError::TimeExceeded,
+            _ => IcmpError::PortUnreachable,
         }
     }
 }

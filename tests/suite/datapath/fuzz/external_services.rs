@@ -176,7 +176,7 @@ impl Model {
         error: IcmpError,
         reason: Reason,
     ) -> Result<(), Dropped> {
-        self.step(Step::ExternalError);
+        self.step(Step::ServiceError);
         if self.drop_with_error_from(out, flow, flow.destination, error, (reason, IN)) {
             self.send_towards(out, self.node_for_reply(&flow.source, &flow.destination))?;
         }

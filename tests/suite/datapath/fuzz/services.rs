@@ -209,6 +209,7 @@ impl Model {
     ) -> Result<bool, Dropped> {
         self.step(Step::PodDnat);
         if flow.ttl <= 1 {
+            self.step(Step::ServiceError);
             self.drop_with_error(
                 out,
                 &flow,
@@ -231,6 +232,7 @@ impl Model {
         } else if is_service {
             match self.backend_for(&flow, &flow_key, ServiceKey::INTERNAL, now) {
                 Err(reason @ Reason::NO_SERVICE_BACKEND) => {
+                    self.step(Step::ServiceError);
                     self.drop_with_error(out, &flow, IcmpError::PortUnreachable, (reason, OUT));
                     return Ok(false);
                 }
@@ -273,6 +275,7 @@ impl Model {
                 .has_connection(&flow.replied_connection(OUT, sender.tag()), now)
         {
             let dropped = (Reason::NO_SERVICE_BACKEND, OUT);
+            self.step(Step::ServiceError);
             self.drop_with_error(out, &flow, IcmpError::PortUnreachable, dropped);
             return Ok(false);
         }
