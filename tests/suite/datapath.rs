@@ -17,6 +17,7 @@ mod fuzz;
 mod injected_faults;
 mod ipcache;
 mod ipv6;
+mod maglev;
 mod maps;
 mod masquerade;
 mod meeting_translations;

@@ -37,6 +37,7 @@ use std::num::NonZeroU16;
 use landbridge_bpf_maps::{Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
 use landbridge_bpf_verdict::packet::protocol::{SCTP, UDP};
+use landbridge_bpf_verdict::rendezvous::needs_table;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService,
@@ -674,8 +675,8 @@ fn take_reduced_room(
 
 /// Gives all backends the same weight. Returns false if the frontend needs its lookup table for something else, too.
 fn drop_weights(spec: &mut ServiceSpec) -> bool {
-    let is_only_for_weights =
-        spec.settings.algorithm != Algorithm::Maglev && spec.settings.affinity_seconds == 0;
+    let is_only_for_weights = !needs_table(spec.settings.algorithm, spec.backends.len())
+        && spec.settings.affinity_seconds == 0;
     if is_only_for_weights {
         spec.backends
             .iter_mut()
@@ -702,7 +703,7 @@ fn room_of(spec: &ServiceSpec) -> (usize, usize) {
             .filter(|weight| *weight > 0)
     };
     let has_table = keeps_positions
-        || spec.settings.algorithm == Algorithm::Maglev
+        || needs_table(spec.settings.algorithm, spec.backends.len())
         || weights().min() != weights().max();
     let table_len = maglev::table_len(weights())
         .filter(|_| has_table)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{Address, Algorithm, Backend};
 use landbridge_bpf_verdict::maglev::{self, Permutation};
+use landbridge_bpf_verdict::rendezvous::needs_table;
 use landbridge_bpf_verdict::selection::MAX_POSITIONS_PER_BACKEND;
 
 /// Maximum number of positions for a lookup table: the size of the largest table.
@@ -53,7 +54,7 @@ pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u
     };
     let weights = || backends().map(|(backend, _)| backend.weight);
     let are_equal = weights().min() == weights().max() && weights().count() == positions.len();
-    if are_equal && algorithm != Algorithm::Maglev {
+    if are_equal && !needs_table(algorithm, positions.len()) {
         return Vec::new();
     }
     let Some(len) = maglev::table_len(weights()) else {
@@ -107,10 +108,10 @@ mod tests {
             lookup_table(Algorithm::Random, &positions(&[1, 2, 3])),
             [0; 0]
         );
-        assert_eq!(lookup_table(Algorithm::Maglev, &positions(&[1])), [0; 0]);
+        assert_eq!(lookup_table(Algorithm::Maglev, &positions(&[1, 2])), [0; 0]);
         for (algorithm, numbers) in [
             (Algorithm::Random, &[1, 0, 3][..]),
-            (Algorithm::Maglev, &[1, 2]),
+            (Algorithm::Maglev, &[1, 0, 2]),
             (Algorithm::RoundRobin, &[0, 2]),
         ] {
             let table = lookup_table(algorithm, &positions(numbers));

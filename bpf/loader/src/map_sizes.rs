@@ -32,7 +32,7 @@ pub struct MapSizes {
     pub backends: u32,
     /// Parts of Maglev lookup tables, with 32 slots each. 64 bytes each.
     ///
-    /// Services with Maglev hashing or with weights need a lookup table. With 3 backends it has 16 parts.
+    /// Services with weights or with session affinity need a lookup table. With 3 backends it has 16 parts.
     pub tables: u32,
     /// Client ranges of services (`loadBalancerSourceRanges`).
     pub sources: u32,

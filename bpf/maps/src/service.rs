@@ -76,7 +76,7 @@ pub enum Algorithm {
     ///
     /// Socket programs select at random, because a socket has no port before it connects.
     Maglev = 2,
-    /// Like [`Algorithm::Maglev`], without a lookup table. So most connections get another backend when the backends change.
+    /// Hashing that is cheaper than [`Algorithm::Maglev`], but not consistent: most connections get another backend when the backends change.
     TupleHash = 3,
 }
 

@@ -16,6 +16,7 @@ use landbridge_bpf_maps::{
     ServiceEntry, ServiceFlow, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
+    rendezvous::{rank_backend, rank_row},
     selection::{Request, Services, client_key, select, slot_of},
     service_nat::{has_backend_anywhere, is_in_row, search_step},
 };
@@ -78,9 +79,57 @@ impl Services for Maps {
     }
 
     #[inline(always)]
+    fn rank_row(&self, service: &ServiceEntry, connection: u32, first: u32, best: u64) -> u64 {
+        rank_row_global(service, connection, first, best)
+    }
+
+    #[inline(always)]
+    fn rank_backend(
+        &self,
+        service: &ServiceEntry,
+        connection: u32,
+        position: u32,
+        best: u64,
+    ) -> u64 {
+        rank_backend_global(service, connection, position, best)
+    }
+
+    #[inline(always)]
     fn is_in_row(&self, service: &ServiceEntry, wanted: &ServiceFlow, first: u32) -> bool {
         is_in_row_global(service, wanted, first) != 0
     }
+}
+
+/// See [`Services::rank_row`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn rank_row_global(
+    service: *const ServiceEntry,
+    connection: u32,
+    first: u32,
+    best: u64,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(service) = (unsafe { service.as_ref() }) else {
+        return best;
+    };
+    rank_row(&Maps, service, connection, first, best)
+}
+
+/// See [`Services::rank_backend`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn rank_backend_global(
+    service: *const ServiceEntry,
+    connection: u32,
+    position: u32,
+    best: u64,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(service) = (unsafe { service.as_ref() }) else {
+        return best;
+    };
+    rank_backend(&Maps, service, connection, position, best)
 }
 
 /// See [`Services::is_in_row`].
@@ -265,7 +314,13 @@ fn select_backend_index(
         0
     };
     let client = client_key(AffinityKey::of_namespace(client), key, entry);
-    match select(&Maps, entry, &client, &Request { number, turn, now }) {
+    let request = Request {
+        number,
+        turn,
+        position: None,
+        now,
+    };
+    match select(&Maps, entry, &client, &request) {
         Some(selected) => {
             if selected.is_new && !is_message && entry.algorithm == Algorithm::RoundRobin as u8 {
                 advance_turn(service);

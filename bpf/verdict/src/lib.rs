@@ -4,7 +4,7 @@
 //!  frame ─► flow_cache::read_flow_key        fast path: was a packet like this forwarded just now?
 //!  frame ─► packet::parse ─► Flow ─┬─► sender::check       from a tunnel: is the source genuine?
 //!                                  ├─► identity            security identity of the peer
-//!                                  ├─► service_nat         to a service: which backend? ─► selection, maglev
+//!                                  ├─► service_nat         to a service: which backend? ─► selection, rendezvous, maglev
 //!                                  ├─► dsr                 for a backend that replies directly: how does its node know?
 //!                                  ├─► xdp                 before the kernel has seen it: new headers
 //!                                  ├─► pacing              from a pod with a rate: when may it leave?
@@ -53,6 +53,7 @@ pub mod pacing;
 pub mod packet;
 pub mod policy;
 pub mod progress;
+pub mod rendezvous;
 pub mod selection;
 pub mod sender;
 pub mod service_nat;

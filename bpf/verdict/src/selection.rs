@@ -12,6 +12,7 @@ use landbridge_bpf_maps::{
 };
 
 use crate::hash::Hash;
+use crate::rendezvous::{rank_backend, rank_row};
 use crate::service_nat::{is_in_row, search_step};
 
 /// The maps of services. They return references, because the stack is too small for copies.
@@ -37,6 +38,24 @@ pub trait Services {
         search_step(self, service, wanted, index, step)
     }
 
+    /// Calls [`rank_row`] with these maps.
+    #[inline(always)]
+    fn rank_row(&self, service: &ServiceEntry, connection: u32, first: u32, best: u64) -> u64 {
+        rank_row(self, service, connection, first, best)
+    }
+
+    /// Calls [`rank_backend`] with these maps.
+    #[inline(always)]
+    fn rank_backend(
+        &self,
+        service: &ServiceEntry,
+        connection: u32,
+        position: u32,
+        best: u64,
+    ) -> u64 {
+        rank_backend(self, service, connection, position, best)
+    }
+
     /// Calls [`is_in_row`] with these maps.
     #[inline(always)]
     fn is_in_row(&self, service: &ServiceEntry, wanted: &ServiceFlow, first: u32) -> bool {
@@ -51,6 +70,8 @@ pub struct Request {
     pub number: u32,
     /// How many connections round robin has assigned before.
     pub turn: u32,
+    /// The position that [consistent hashing](crate::rendezvous) has selected. It takes the place of `number`.
+    pub position: Option<u32>,
     /// The monotonic clock in nanoseconds.
     pub now: u64,
 }
@@ -77,7 +98,7 @@ pub fn select<S: Services>(
     request: &Request,
 ) -> Option<Selected> {
     if service.affinity_seconds == 0 {
-        let index = choose(maps, service, request.number, request.turn)?;
+        let index = choose_for(maps, service, request)?;
         return Some(Selected {
             index,
             is_new: true,
@@ -101,7 +122,7 @@ pub fn select<S: Services>(
             });
         }
     }
-    let index = choose(maps, service, request.number, request.turn)?;
+    let index = choose_for(maps, service, request)?;
     let chosen = maps.backend(index)?;
     let entry = AffinityEntry {
         last_used: request.now,
@@ -115,6 +136,14 @@ pub fn select<S: Services>(
         index,
         is_new: true,
     })
+}
+
+#[inline(always)]
+fn choose_for<S: Services>(maps: &S, service: &ServiceEntry, request: &Request) -> Option<u32> {
+    match request.position {
+        Some(position) => Some(service.first_backend.wrapping_add(position)),
+        None => choose(maps, service, request.number, request.turn),
+    }
 }
 
 #[inline(always)]

@@ -33,6 +33,7 @@ use crate::conntrack::{
 };
 use crate::hash::Hash;
 use crate::packet::{Flow, SCTP_INIT, protocol, tcp};
+use crate::rendezvous::best_position;
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
 use crate::stack::reloaded;
 
@@ -231,6 +232,23 @@ pub const fn service_key(flow_key: &ServiceFlowKey, scope: u8) -> ServiceKey {
     }
 }
 
+/// Returns [`Request::position`] for a connection. `None` unless the service has consistent hashing.
+#[inline(always)]
+pub fn consistent_position<S: Services>(
+    maps: &S,
+    service: &ServiceEntry,
+    key: &ServiceKey,
+    flow_key: &ServiceFlowKey,
+    attempt: u32,
+) -> Option<u32> {
+    if service.algorithm != Algorithm::Maglev as u8 {
+        return None;
+    }
+
+    let connection = tuple_hash(key, service, &flow_key.client, flow_key.client_port);
+    best_position(maps, service, connection.wrapping_add(attempt))
+}
+
 /// Selects a backend of `service` for a connection. `key` is the service's key.
 #[inline(always)]
 pub fn select_candidate<S: Services>(
@@ -251,7 +269,7 @@ pub fn select_candidate<S: Services>(
         // Each attempt skips a quarter of all backends.
         number: number.wrapping_add(attempt << 30),
         turn: request.turn.wrapping_add(attempt),
-        now: request.now,
+        ..*request
     };
     select(
         maps,

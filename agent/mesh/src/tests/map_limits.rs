@@ -285,7 +285,7 @@ fn large_services_do_not_take_the_room_of_small_ones() {
             80,
         ),
         // 100 slots per backend: 64 parts of the table.
-        (with_balance(20, BalanceAlgorithm::Maglev, 0), "tables", 64),
+        (with_balance(11, BalanceAlgorithm::Maglev, 60), "tables", 64),
         (with_ranges(10), "sources", 9),
     ] {
         let mut mesh = mesh_within(limits);

@@ -671,7 +671,9 @@ struct ServiceBackends<'a> {
 impl Candidates for ServiceBackends<'_> {
     #[inline(always)]
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
-        let number = candidate_global(self.service, self.key, self.flow_key, attempt);
+        // Two calls, because the stack has no room for both functions at once.
+        let position = consistent_position_global(self.service, self.key, self.flow_key, attempt);
+        let number = candidate_global(self.service, self.key, self.flow_key, attempt, position);
         if number == NONE {
             return None;
         }
@@ -698,6 +700,25 @@ impl Candidates for ServiceBackends<'_> {
 const NONE: u64 = u64::MAX;
 const NEWLY_SELECTED: u64 = 1 << 32;
 
+/// See [`service_nat::consistent_position`]. Returns the position, or [`NONE`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn consistent_position_global(
+    service: *const ServiceEntry,
+    key: *const ServiceKey,
+    flow_key: *const ServiceFlowKey,
+    attempt: u32,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let (Some(service), Some(key), Some(flow_key)) =
+        (unsafe { (service.as_ref(), key.as_ref(), flow_key.as_ref()) })
+    else {
+        return NONE;
+    };
+    service_nat::consistent_position(&ServiceMaps, service, key, flow_key, attempt)
+        .map_or(NONE, u64::from)
+}
+
 /// See [`Candidates::candidate`]. Returns the index of the backend, maybe with [`NEWLY_SELECTED`], or
 /// [`NONE`].
 #[unsafe(no_mangle)]
@@ -707,6 +728,7 @@ pub extern "C" fn candidate_global(
     key: *const ServiceKey,
     flow_key: *const ServiceFlowKey,
     attempt: u32,
+    position: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let (Some(service), Some(key), Some(flow_key)) =
@@ -719,6 +741,7 @@ pub extern "C" fn candidate_global(
     let request = Request {
         number,
         turn: service.round_robin,
+        position: u32::try_from(position).ok(),
         now,
     };
     match service_nat::select_candidate(&ServiceMaps, service, key, flow_key, &request, attempt) {

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::maglev::{self, Permutation};
+use crate::rendezvous::best_position;
 use crate::tables::v4;
 
 #[derive(Default)]
@@ -110,6 +111,7 @@ fn spread(count: u32) -> impl Iterator<Item = u32> {
 
 fn request(number: u32, now: u64) -> Request {
     Request {
+        position: None,
         number,
         turn: number,
         now,
@@ -278,5 +280,63 @@ fn hashes_spread_clients_over_backends() {
     );
     for (backend, share) in seen {
         assert!((1800..2200).contains(&share), "{backend}: {share} of 8000");
+    }
+}
+
+/// Returns the last byte of the backend that consistent hashing selects for each of 3,000 connections.
+fn consistent_backends(weights: &[u16]) -> Vec<u8> {
+    let mut backends: Vec<Backend> = weights
+        .iter()
+        .zip(0..)
+        .map(|(weight, number)| backend(number, *weight))
+        .collect();
+    backends.retain(|backend| backend.weight > 0);
+    let has_weights = backends
+        .iter()
+        .any(|backend| backend.weight != backends[0].weight);
+
+    let mut maps = Maps::default();
+    let entry = maps.serve(0, &backends, has_weights);
+    spread(3_000)
+        .map(|connection| maps.last(best_position(&maps, &entry, connection)))
+        .collect()
+}
+
+#[test]
+fn consistent_hashing_moves_only_the_connections_of_backends_that_fail_or_drain() {
+    // Of all backends, the first few go from the weight 10 to a lower weight.
+    for (count, affected, weight) in [
+        (3, 1, 0),
+        (3, 1, 5),
+        (6, 1, 0),
+        (21, 7, 0),
+        (21, 7, 1),
+        (65, 1, 0),
+        (150, 100, 0),
+        (150, 50, 3),
+    ] {
+        let mut weights = vec![10; count];
+        let before = consistent_backends(&weights);
+        weights[..affected].fill(weight);
+        let after = consistent_backends(&weights);
+
+        let is_affected = |backend: &u8| usize::from(*backend) < affected;
+        let moved = before
+            .iter()
+            .zip(&after)
+            .filter(|(old, new)| !is_affected(old) && old != new);
+        assert_eq!(
+            moved.count(),
+            0,
+            "{affected} of {count} get the weight {weight}"
+        );
+
+        let total_weight = usize::from(weights.iter().sum::<u16>());
+        let fair_share = after.len() * affected * usize::from(weight) / total_weight;
+        let share = after.iter().filter(|backend| is_affected(backend)).count();
+        assert!(
+            share.abs_diff(fair_share) <= fair_share / 5,
+            "{affected} of {count} have {share} connections instead of {fair_share}"
+        );
     }
 }

@@ -129,6 +129,7 @@ impl Services for Service {
 impl Candidates for Service {
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
         let request = Request {
+            position: None,
             number: self.number,
             turn: self.entry.round_robin,
             now: 0,

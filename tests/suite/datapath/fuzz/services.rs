@@ -3,10 +3,9 @@
 use landbridge_bpf_loader::TrialAction;
 use landbridge_bpf_loader::maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, Backend, Direction, Endpoint, NodeNumber,
-    Reason, SLOTS_PER_GROUP, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, Step, identity,
+    Reason, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, Step, identity,
 };
 use landbridge_bpf_verdict::icmp_error::IcmpError;
-use landbridge_bpf_verdict::maglev::{self, Permutation};
 use landbridge_bpf_verdict::selection::{Request, Services};
 use landbridge_bpf_verdict::service_nat::{self, Candidate, Candidates, Direct, entry_of};
 use landbridge_bpf_verdict::{Connections, ConntrackStatus, Flow, Fragments, ServiceFlows};
@@ -23,7 +22,6 @@ const OUT: Direction = Direction::Egress;
 pub(super) struct Service {
     pub(super) entry: ServiceEntry,
     backends: Vec<Backend>,
-    maglev: Vec<u16>,
 }
 
 impl Service {
@@ -32,31 +30,14 @@ impl Service {
         let mut backends = backends.to_vec();
         backends.sort_unstable_by_key(|backend| (backend.address, backend.port));
         backends.dedup_by_key(|backend| (backend.address, backend.port));
-        let mut maglev_table = Vec::new();
-        if algorithm == Algorithm::Maglev && backends.len() > 1 {
-            let len =
-                maglev::table_len(backends.iter().map(|backend| backend.weight)).expect("a few");
-            let mut permutations: Vec<Permutation> = backends
-                .iter()
-                .zip(0..)
-                .map(|(backend, index)| Permutation::new(backend, index, len))
-                .collect();
-            maglev_table = vec![0; len as usize];
-            maglev::fill(&mut maglev_table, &mut permutations);
-        }
         let count = |len: usize| u32::try_from(len).expect("a few");
         let entry = ServiceEntry {
             backend_count: count(backends.len()),
-            maglev_len: count(maglev_table.len()),
             service,
             algorithm: algorithm as u8,
             ..ServiceEntry::default()
         };
-        Self {
-            entry,
-            backends,
-            maglev: maglev_table,
-        }
+        Self { entry, backends }
     }
 
     pub(super) fn backends(&self) -> &[Backend] {
@@ -69,10 +50,8 @@ impl Services for Service {
         self.backends.get(index as usize)
     }
 
-    fn slot(&self, group: u32, slot: u32) -> Option<u16> {
-        self.maglev
-            .get((group * SLOTS_PER_GROUP + slot) as usize)
-            .copied()
+    fn slot(&self, _: u32, _: u32) -> Option<u16> {
+        None
     }
 
     fn affinity(&self, _: &AffinityKey) -> Option<&AffinityEntry> {
@@ -99,6 +78,13 @@ impl Candidates for ServiceBackends<'_> {
         let request = Request {
             number: 0,
             turn: service.entry.round_robin,
+            position: service_nat::consistent_position(
+                *service,
+                &service.entry,
+                key,
+                flow_key,
+                attempt,
+            ),
             now: 0,
         };
         let selected = service_nat::select_candidate(

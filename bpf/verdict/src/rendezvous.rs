@@ -1,0 +1,153 @@
+//! Weighted rendezvous hashing, which selects the backend of a connection for [`Algorithm::Maglev`].
+//!
+//! Each backend gets a score from a hash of the connection and the backend, and the lowest score wins. The score is
+//! `-ln(hash) / weight` (Schindelhauer and Schomaker, "Weighted Distributed Hash Tables", SPAA 2005).
+//!
+//! - A score does not depend on the other backends. So when backends leave or lose weight, no connection of another backend moves.
+//!   A [lookup table](crate::maglev) cannot promise that unless it is large, and has the same length for all services.
+//! - The result depends only on the current backends, so all nodes agree, whenever they have started.
+//! - A new connection costs one hash for each backend. Services with more than [`MAX_BACKENDS`] use the largest lookup table.
+
+use landbridge_bpf_maps::{Algorithm, ServiceEntry};
+
+use crate::hash::Hash;
+use crate::selection::Services;
+use crate::stack::reloaded;
+
+/// The search consists of two loops of this length, because the verifier follows every iteration.
+const ROW_LEN: u32 = 64;
+/// The largest number of backends for which the programs compute scores.
+pub const MAX_BACKENDS: u32 = ROW_LEN * ROW_LEN;
+
+/// A rank is a score, followed by the position of its backend in this many bits.
+const POSITION_BITS: u32 = MAX_BACKENDS.ilog2();
+/// The rank of a position that gets no new connections.
+const UNRANKED: u64 = u64::MAX;
+
+/// The number 1 with 32 fractional bits.
+const ONE: u64 = 1 << 32;
+/// The natural logarithm of 2 with 32 fractional bits.
+const LN_2: u64 = 0xb172_17f8;
+
+/// Whether a service needs a lookup table for consistent hashing, because it has too many backends for scores.
+#[must_use]
+pub const fn needs_table(algorithm: Algorithm, backends: usize) -> bool {
+    matches!(algorithm, Algorithm::Maglev) && backends > MAX_BACKENDS as usize
+}
+
+/// Returns the position of the backend with the best score for the connection with this hash.
+///
+/// `None` if the service has no backend with a weight, or more than [`MAX_BACKENDS`].
+#[inline(always)]
+pub fn best_position<S: Services>(
+    maps: &S,
+    service: &ServiceEntry,
+    connection: u32,
+) -> Option<u32> {
+    if service.backend_count > MAX_BACKENDS {
+        return None;
+    }
+
+    let mut best = UNRANKED;
+    for row in 0..ROW_LEN {
+        // The count is read each time. Otherwise the compiler removes the constant bound, which the verifier needs.
+        let first = row * ROW_LEN;
+        if first >= reloaded(service).backend_count {
+            break;
+        }
+        best = maps.rank_row(service, connection, first, best);
+    }
+
+    if best == UNRANKED {
+        return None;
+    }
+    u32::try_from(best % u64::from(MAX_BACKENDS)).ok()
+}
+
+/// Returns the lowest of `best` and the ranks of the 64 positions from `first` on.
+#[inline(always)]
+pub fn rank_row<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    connection: u32,
+    first: u32,
+    mut best: u64,
+) -> u64 {
+    for offset in 0..ROW_LEN {
+        let position = first.wrapping_add(offset);
+        if position >= reloaded(service).backend_count {
+            break;
+        }
+        best = maps.rank_backend(service, connection, position, best);
+    }
+    best
+}
+
+/// Returns the lower of `best` and the rank of the backend at `position`.
+#[inline(always)]
+pub fn rank_backend<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    connection: u32,
+    position: u32,
+    best: u64,
+) -> u64 {
+    let Some(backend) = maps.backend(service.first_backend.wrapping_add(position)) else {
+        return best;
+    };
+    let hash = Hash::new()
+        .word(connection.into())
+        .address(&backend.address)
+        .ports(backend.port, [0; 2])
+        .end();
+    let fraction = (hash >> 32) | 1;
+
+    // A service without a lookup table has equal weights. The logarithm would not change the order of its scores.
+    let score = if service.maglev_len == 0 {
+        Some(ONE - fraction)
+    } else {
+        (negative_logarithm(fraction) << 14).checked_div(backend.weight.into())
+    };
+    score.map_or(best, |score| {
+        best.min(score << POSITION_BITS | u64::from(position))
+    })
+}
+
+/// Returns `-ln(fraction)` within 0.3 %. Both numbers have 32 fractional bits, and `fraction` is between 0 and 1.
+#[inline(always)]
+fn negative_logarithm(fraction: u64) -> u64 {
+    // Doubles the fraction until it is at least a half. There is no branch, because the verifier would follow both ways.
+    let mut mantissa = fraction;
+    let mut doublings = 0;
+    for bits in [16, 8, 4, 2, 1] {
+        let is_small = core::hint::black_box(mantissa.wrapping_sub(ONE >> bits)) >> 63;
+        mantissa <<= is_small * bits;
+        doublings += is_small * bits;
+    }
+
+    // -ln(m) = 2 (z + z³ / 3 + …), where z = (1 - m) / (1 + m).
+    let ratio = (ONE.wrapping_sub(mantissa) << 32) / (ONE | mantissa);
+    let cube = (((ratio * ratio) >> 32) * ratio) >> 32;
+    doublings * LN_2 + 2 * (ratio + cube / 3)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// A score must fall with the hash. Otherwise connections would move when the weights of a service stop being equal.
+        #[test]
+        #[expect(clippy::cast_precision_loss, reason = "the numbers have fewer than 40 bits")]
+        fn the_logarithm_is_accurate_and_monotonic(number in 1..ONE - 1, shift in 0_u32..32) {
+            let fraction = (number >> shift).max(1);
+            let expected = -(fraction as f64 / ONE as f64).ln();
+            let found = negative_logarithm(fraction) as f64 / ONE as f64;
+
+            prop_assert!((found - expected).abs() <= expected * 0.003 + 1e-9, "{found} instead of {expected}");
+            prop_assert!(negative_logarithm(fraction + 1) <= negative_logarithm(fraction));
+        }
+    }
+}

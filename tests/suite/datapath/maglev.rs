@@ -1,0 +1,104 @@
+//! Consistent hashing in the kernel.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use landbridge_bpf_loader::maps::{
+    Algorithm, Backend, ServiceFlowKey, ServiceKey, ServiceSettings,
+};
+use landbridge_lab::requirement::{Requirement, met};
+
+use super::fixture::{Mesh, address, udp, wait_until};
+
+const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 7);
+
+#[test]
+fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut mesh = Mesh::start("maglev", 1);
+    let client = mesh.a.pods[0].clone();
+    let server = address(mesh.b.pods[0].address);
+    let sockets: Vec<_> = (0..40).map(|_| udp(&client.host, client.address)).collect();
+    let key = ServiceKey {
+        address: address(CLUSTER_IP),
+        port: 80_u16.to_be_bytes(),
+        protocol: 17,
+        scope: ServiceKey::INTERNAL,
+    };
+    let settings = ServiceSettings {
+        algorithm: Algorithm::Maglev,
+        ..ServiceSettings::default()
+    };
+
+    // The backends are the ports from 1 on. Returns the backend of each client port.
+    let mut select = |weights: &[u16]| {
+        let mut backends: Vec<_> = weights
+            .iter()
+            .zip(1_u16..)
+            .map(|(&weight, port)| Backend {
+                weight,
+                ..Backend::new(server, port.to_be_bytes(), 2)
+            })
+            .collect();
+        backends.retain(|backend| backend.weight > 0);
+        mesh.a
+            .datapath
+            .services()
+            .set(key, settings, &backends)
+            .unwrap();
+        if backends
+            .iter()
+            .all(|backend| backend.weight == backends[0].weight)
+        {
+            assert_eq!(
+                mesh.a.datapath.used_by_services().1,
+                0,
+                "equal weights need no table"
+            );
+        }
+
+        let mut connections = mesh.a.datapath.connections();
+        for known in connections.entries().unwrap().keys() {
+            connections.remove(known).unwrap();
+        }
+        let mut flows = mesh.a.datapath.service_flows();
+        for known in flows.entries().unwrap().keys() {
+            flows.remove(known).unwrap();
+        }
+        for socket in &sockets {
+            socket
+                .send_to(b"?", SocketAddr::from((CLUSTER_IP, 80)))
+                .unwrap();
+        }
+
+        wait_until("all flows to have a backend", || {
+            let selected: BTreeMap<_, _> = flows
+                .entries()
+                .unwrap()
+                .into_iter()
+                .filter(|(key, _)| key.direction == ServiceFlowKey::TO_SERVICE)
+                .map(|(key, flow)| (key.client_port, usize::from(u16::from_be_bytes(flow.port))))
+                .collect();
+            (selected.len() == sockets.len()).then_some(selected)
+        })
+    };
+
+    for (count, affected, weight) in [(3, 1, 0), (3, 1, 2), (30, 10, 0), (100, 60, 0)] {
+        let mut weights = vec![10; count];
+        let before = select(&weights);
+        weights[..affected].fill(weight);
+        let after = select(&weights);
+
+        assert_ne!(before, after);
+        let moved = before
+            .iter()
+            .filter(|(client, backend)| **backend > affected && after[*client] != **backend);
+        assert_eq!(
+            moved.count(),
+            0,
+            "{affected} of {count} backends get the weight {weight}"
+        );
+    }
+}
