@@ -671,17 +671,36 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         // Without the flag, the client connected to the backend directly.
         return is_translated(flags) && tables.is_reply_entry_free(flow_key, entry);
     }
-    if reloaded(flow_key).endpoint_tag != 0 {
-        return true;
+
+    // The direction in which the pod of this node sees a connection that the backend has opened.
+    let mut opposite = Direction::Ingress;
+    if reloaded(flow_key).endpoint_tag == 0 {
+        // A direct connection of an external client is known at the backend only.
+        let Some(backend) = tables.endpoint_tag(&connection.destination) else {
+            return true;
+        };
+        connection.direction = Direction::Ingress as u8;
+        connection.endpoint_tag = backend;
+        if let Some(flags) = tables.connection_flags(&connection, now)
+            && is_open(flags)
+        {
+            return is_translated(flags);
+        }
+        opposite = Direction::Egress;
     }
-    // A direct connection of an external client is known at the backend only.
-    let Some(backend) = tables.endpoint_tag(&connection.destination) else {
-        return true;
-    };
-    (connection.direction, connection.endpoint_tag) = (Direction::Ingress as u8, backend);
-    tables
+
+    // Peers that listen and send at one port may have a connection in the opposite direction. The packets of the new connection
+    // would count as its replies.
+    connection.source = reloaded(entry).address;
+    connection.destination = reloaded(flow_key).client;
+    core::mem::swap(
+        &mut connection.source_port,
+        &mut connection.destination_port,
+    );
+    connection.direction = opposite as u8;
+    !tables
         .connection_flags(&connection, now)
-        .is_none_or(|flags| !is_open(flags) || is_translated(flags))
+        .is_some_and(is_open)
 }
 
 /// See [`ServiceFlows::is_reply_entry_free`].

@@ -11,7 +11,7 @@ use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
-use super::fixture::{Mesh, Pod, Routing, echo_server};
+use super::fixture::{Mesh, Pod, Routing, echo_server, udp};
 use super::masquerade;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,6 +148,79 @@ fn each_pair_of_ways_to_a_server_works_at_once_in_both_orders() {
             pairs.extend((address != outside).then_some((&wan, node_ports)));
             for (client, ways) in pairs {
                 check(client, ports.next().unwrap(), ways, &mesh);
+            }
+        }
+    }
+}
+
+/// Sends a datagram and its answer. Returns where the answer comes from.
+fn source_of_answer(caller: &UdpSocket, to: SocketAddr, called: &UdpSocket) -> SocketAddr {
+    caller.send_to(b"?", to).unwrap();
+    let (_, sender) = called.recv_from(&mut [0]).unwrap();
+    called.send_to(b"!", sender).unwrap();
+    caller.recv_from(&mut [0]).unwrap().1
+}
+
+#[test]
+fn a_backend_that_has_greeted_its_client_answers_from_the_called_address() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut mesh = masquerade::start("greeting", 2, Routing::Overlay);
+    let client_pod = mesh.a.pods[0].clone();
+    let backend_pods = [mesh.a.pods[1].clone(), mesh.b.pods[0].clone()];
+    let wan = mesh.lab.host("wan").unwrap();
+
+    for family in 0..2 {
+        let node_ip = mesh.a.host.node_addresses().unwrap().underlay()[family];
+        let cluster_ip: IpAddr = ["10.96.0.7", "fd96::7"][family].parse().unwrap();
+        let clients = [
+            (
+                &wan,
+                masquerade::world()[family],
+                node_ip,
+                ServiceKey::EXTERNAL,
+            ),
+            (
+                &client_pod.host,
+                masquerade::both(&client_pod)[family],
+                cluster_ip,
+                ServiceKey::INTERNAL,
+            ),
+        ];
+
+        for (host, client_ip, frontend_ip, scope) in clients {
+            for pod in &backend_pods {
+                let client = udp(host, client_ip);
+                let server = udp(&pod.host, masquerade::both(pod)[family]);
+                for socket in [&client, &server] {
+                    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+                }
+
+                let frontend = SocketAddr::new(frontend_ip, 9000);
+                let key = ServiceKey {
+                    address: frontend_ip.into(),
+                    port: frontend.port().to_be_bytes(),
+                    protocol: 17,
+                    scope,
+                };
+                let at = server.local_addr().unwrap();
+                let backend = Backend::new(at.ip().into(), at.port().to_be_bytes(), 1);
+                mesh.a
+                    .datapath
+                    .services()
+                    .set(key, ServiceSettings::default(), &[backend])
+                    .unwrap();
+
+                server.send_to(b"?", client.local_addr().unwrap()).unwrap();
+                let (_, greeter) = client.recv_from(&mut [0]).unwrap();
+                for called in [greeter, frontend, greeter, frontend] {
+                    assert_eq!(
+                        source_of_answer(&client, called, &server),
+                        called,
+                        "from {client_ip} to the backend {at}"
+                    );
+                }
             }
         }
     }
