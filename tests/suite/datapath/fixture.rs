@@ -181,7 +181,7 @@ pub(super) const CLSACT: &str = "LANDBRIDGE_TEST_CLSACT";
 pub(super) const WITHOUT_OFFLOADS: &str = "LANDBRIDGE_TEST_WITHOUT_OFFLOADS";
 
 /// Disables the offloads of an interface: it sends packets with complete checksums, none larger than the MTU.
-fn disable_offloads(host: &Host, interface: &str) {
+pub(super) fn disable_offloads(host: &Host, interface: &str) {
     let offloads = ["tx", "tso", "gso", "gro"]
         .iter()
         .flat_map(|offload| [*offload, "off"]);

@@ -11,7 +11,7 @@ use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
-use super::fixture::{Mesh, Pod, Routing, echo_server, udp};
+use super::fixture::{Mesh, Pod, Routing, disable_offloads, echo_server, ip, udp};
 use super::masquerade;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -223,5 +223,49 @@ fn a_backend_that_has_greeted_its_client_answers_from_the_called_address() {
                 }
             }
         }
+    }
+}
+
+/// The kernel verifies the UDP checksum of a tunnel over IPv6 in software, and keeps the sum for the inner packet.
+#[test]
+fn translated_fragments_are_valid_if_the_kernel_has_a_sum_of_the_packet() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut mesh = masquerade::start("summed", 2, Routing::Overlay);
+    let [ipv6_of_a, ipv6_of_b] =
+        [&mesh.a, &mesh.b].map(|node| node.host.node_addresses().unwrap().underlay()[1]);
+    mesh.a.set_underlay(ipv6_of_b, 2);
+    mesh.b.set_underlay(ipv6_of_a, 1);
+
+    for node in [&mesh.a, &mesh.b] {
+        disable_offloads(&node.host, "eth0");
+        for pod in &node.pods {
+            disable_offloads(&pod.host, "eth0");
+            // The outer header is longer than that of IPv4.
+            ip(&pod.host, "link set eth0 mtu 1400");
+        }
+    }
+
+    for (family, cluster_ip) in ["10.96.0.7", "fd96::7"].into_iter().enumerate() {
+        let pod = &mesh.b.pods[0];
+        let server = server(&pod.host, masquerade::both(pod)[family]);
+        let backend = Backend::new(server.ip().into(), server.port().to_be_bytes(), 2);
+        let frontend = SocketAddr::new(cluster_ip.parse().unwrap(), 80);
+        for protocol in [6, 17] {
+            let key = ServiceKey {
+                address: frontend.ip().into(),
+                port: frontend.port().to_be_bytes(),
+                protocol,
+                scope: ServiceKey::INTERNAL,
+            };
+            mesh.a
+                .datapath
+                .services()
+                .set(key, ServiceSettings::default(), &[backend])
+                .unwrap();
+        }
+
+        check(&mesh.a.pods[0].host, 32_000, [frontend, server], &mesh);
     }
 }

@@ -21,8 +21,8 @@ const EINVAL: i64 = -22;
 const BPF_F_PSEUDO_HDR: u64 = 16;
 /// A checksum of 0 means "none" and is not updated (UDP over IPv4).
 const BPF_F_MARK_MANGLED_0: u64 = 32;
-/// Since Linux 6.16. IPv6 has no header checksum that would balance the change of the address.
-const BPF_F_IPV6: u64 = 128;
+/// Updates the sum of the whole packet, which the kernel keeps for some received packets (`CHECKSUM_COMPLETE`).
+const BPF_F_RECOMPUTE_CSUM: u64 = 1;
 
 /// One end of a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,11 +43,11 @@ pub fn rewrite(
     address: &Address,
     port: [u8; 2],
 ) -> Result<(), Reason> {
-    let is_allowed_source = u32::from(end == End::Source);
+    let is_source = u32::from(end == End::Source);
     match rewrite_global(
         ctx.skb.skb,
         flow,
-        is_allowed_source,
+        is_source,
         address,
         u32::from(u16::from_ne_bytes(port)),
     ) {
@@ -62,7 +62,7 @@ pub fn rewrite(
 pub extern "C" fn rewrite_global(
     skb: *mut __sk_buff,
     flow: *mut Flow,
-    is_allowed_source: u32,
+    is_source: u32,
     address: *const Address,
     port: u32,
 ) -> u64 {
@@ -71,14 +71,14 @@ pub extern "C" fn rewrite_global(
     else {
         return 1;
     };
-    let is_allowed_source = is_allowed_source != 0;
+    let is_source = is_source != 0;
     let port = (port as u16).to_ne_bytes();
     let packet = Rewriting {
         ctx: TcContext::new(skb),
         version: flow.version,
     };
-    let outcome = packet.replace_end(flow, is_allowed_source, address, port);
-    if is_allowed_source {
+    let outcome = packet.replace_end(flow, is_source, address, port);
+    if is_source {
         if flow.origin == flow.source {
             flow.source = *address;
         }
@@ -144,15 +144,9 @@ type Written = Result<(), i64>;
 
 impl Rewriting {
     #[inline(always)]
-    fn replace_end(
-        &self,
-        flow: &Flow,
-        is_allowed_source: bool,
-        to: &Address,
-        port: [u8; 2],
-    ) -> Written {
+    fn replace_end(&self, flow: &Flow, is_source: bool, to: &Address, port: [u8; 2]) -> Written {
         let transport = usize::from(flow.transport);
-        let (from, old_port, is_own) = if is_allowed_source {
+        let (from, old_port, is_own) = if is_source {
             (flow.origin, flow.source_port, flow.origin == flow.source)
         } else {
             (flow.destination, flow.destination_port, true)
@@ -171,7 +165,7 @@ impl Rewriting {
             if is_begin && !matches!(flow.policy_protocol, protocol::ICMP | protocol::SCTP) {
                 self.address_in_checksum(checksum, &from, to, BPF_F_PSEUDO_HDR | mangled(flow))?;
             }
-            self.store_address(ETHERNET_LEN, is_allowed_source, to)?;
+            self.store_address(ETHERNET_LEN, is_source, to)?;
         }
         if !is_begin {
             return Ok(());
@@ -180,13 +174,13 @@ impl Rewriting {
             return self.replace_quoted(
                 flow,
                 transport + 8,
-                is_allowed_source,
+                is_source,
                 &from,
                 to,
                 [old_port, port],
             );
         }
-        let at = transport + port_offset(flow.protocol, is_allowed_source);
+        let at = transport + port_offset(flow.protocol, is_source);
         self.replace_port(checksum, at, [old_port, port], mangled(flow))
     }
 
@@ -208,7 +202,7 @@ impl Rewriting {
         &self,
         flow: &Flow,
         begin: usize,
-        is_allowed_source: bool,
+        is_source: bool,
         from: &Address,
         to: &Address,
         ports: [[u8; 2]; 2],
@@ -225,8 +219,8 @@ impl Rewriting {
             self.address_in_checksum(checksum, from, to, 0)?;
             begin + IPV6_LEN
         };
-        self.store_address(begin, !is_allowed_source, to)?;
-        let at = transport + port_offset(flow.protocol, !is_allowed_source);
+        self.store_address(begin, !is_source, to)?;
+        let at = transport + port_offset(flow.protocol, !is_source);
         self.replace_port(checksum, at, ports, 0)
     }
 
@@ -266,26 +260,26 @@ impl Rewriting {
                 0,
             )
         } as u64;
-        match self
-            .ctx
-            .l4_csum_replace(checksum, 0, difference, flags | BPF_F_IPV6)
-        {
-            Ok(()) => Ok(()),
-            // Older kernels do not know the flag.
-            Err(_) => self.ctx.l4_csum_replace(checksum, 0, difference, flags),
-        }
+        self.ctx.l4_csum_replace(checksum, 0, difference, flags)
     }
 
     /// Writes an address into the IP header at `header`.
     #[inline(always)]
-    fn store_address(&self, header: usize, is_allowed_source: bool, to: &Address) -> Written {
+    fn store_address(&self, header: usize, is_source: bool, to: &Address) -> Written {
         if self.version == 4 {
             let [.., last] = to.words();
             self.ctx
-                .store(header + if is_allowed_source { 12 } else { 16 }, &last, 0)
+                .store(header + if is_source { 12 } else { 16 }, &last, 0)
         } else {
-            self.ctx
-                .store(header + if is_allowed_source { 8 } else { 24 }, &to.0, 0)
+            // In the sum of the packet, the checksum of an ICMP error balances a quoted address. Nothing balances an outer address:
+            // IPv6 has no header checksum, and later fragments have no transport checksum.
+            let flags = if header == ETHERNET_LEN {
+                BPF_F_RECOMPUTE_CSUM
+            } else {
+                0
+            };
+            let offset = if is_source { 8 } else { 24 };
+            self.ctx.store(header + offset, &to.0, flags)
         }
     }
 }
@@ -299,8 +293,8 @@ fn last(address: &Address) -> u64 {
 
 /// Position of a port in the transport header; for an ICMP echo, that of its identifier.
 #[inline(always)]
-fn port_offset(protocol: u8, is_allowed_source: bool) -> usize {
-    match (has_ports(protocol), is_allowed_source) {
+fn port_offset(protocol: u8, is_source: bool) -> usize {
+    match (has_ports(protocol), is_source) {
         (true, true) => 0,
         (true, false) => 2,
         (false, _) => 4,
