@@ -53,8 +53,6 @@ pub(crate) struct DatapathWriter {
     failed_writes: usize,
     /// Whether the last pass could keep plain packets from all nodes that need encryption.
     is_guarded: bool,
-    /// The keys of the map `DSR_SENDERS`. `None` if they have to be read.
-    dsr_senders: Option<BTreeSet<Address>>,
     queues: Queues,
 }
 
@@ -112,7 +110,6 @@ impl DatapathWriter {
             refused_routes: RouteTable::new(),
             failed_writes: 0,
             is_guarded: false,
-            dsr_senders: None,
             queues: Queues::new(has_pacing),
         })
     }

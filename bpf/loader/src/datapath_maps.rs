@@ -1,5 +1,6 @@
 //! Opens the maps of the programs and gives typed access to them.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use aya::Ebpf;
@@ -12,6 +13,7 @@ use landbridge_bpf_maps::{
     PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
 };
 
+use crate::cached_map::CachedMap;
 use crate::connections::Connections;
 use crate::error::{DatapathError, MapError};
 use crate::generation::Generation;
@@ -46,7 +48,7 @@ pub struct DatapathMaps {
     masquerade: KernelMap<MasqueradeKey, MasqueradeEntry>,
     faults: KernelMap<u32, Fault>,
     fault_targets: KernelMap<FaultTarget, u32>,
-    dsr_senders: KernelMap<Address, u8>,
+    dsr_senders: CachedMap<Address, u8>,
     tunnel_sources: Array<MapData, Address>,
     pub(crate) pacing: KernelMap<u32, Pacing>,
     pub(crate) nodes: Array<MapData, NodeEntry>,
@@ -96,7 +98,7 @@ impl DatapathMaps {
                 FAULT_TARGETS_LEN,
                 take(object, FAULT_TARGETS)?,
             )?,
-            dsr_senders: KernelMap::new(DSR_SENDERS, DSR_SENDERS_LEN, take(object, DSR_SENDERS)?)?,
+            dsr_senders: CachedMap::take(object, DSR_SENDERS, DSR_SENDERS_LEN)?,
             tunnel_sources: Array::try_from(take(object, TUNNEL_SOURCES)?)
                 .map_err(MapError::reading(TUNNEL_SOURCES))?,
             pacing: KernelMap::new(PACING, PACING_LEN, take(object, PACING)?)?,
@@ -215,9 +217,12 @@ impl DatapathMaps {
         self.fault_targets.borrow(&mut self.generation)
     }
 
-    /// The underlay addresses of the nodes that may forward clients for direct server return. The values have no meaning.
-    pub fn dsr_senders(&mut self) -> TypedMap<'_, Address, u8> {
-        self.dsr_senders.borrow(&mut self.generation)
+    /// Sets the underlay addresses of the nodes that may forward clients for direct server return.
+    ///
+    /// # Errors
+    /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
+    pub fn set_dsr_senders(&mut self, keys: &BTreeSet<Address>) -> Result<(), MapError> {
+        self.dsr_senders.replace_keys(keys, &mut self.generation)
     }
 
     /// Sets the IPv4 and the IPv6 address where the tunnels of XDP start. With `::`, XDP leaves those tunnels to tc.

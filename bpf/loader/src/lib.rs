@@ -38,6 +38,7 @@
 mod backend_health;
 mod backend_positions;
 mod batch;
+mod cached_map;
 mod clsact;
 mod connections;
 mod datapath;

@@ -231,8 +231,8 @@ fn external_clients_are_counted_and_ejected_by_their_address() {
     }
     let mut scene = Scene::new("external", Routing::Overlay);
     let tunnel_source = scene.mesh.a.host.node_addresses().unwrap().underlay()[0];
-    let mut senders = scene.mesh.b.datapath.dsr_senders();
-    senders.upsert(&tunnel_source.into(), &1).unwrap();
+    let senders = [tunnel_source.into()].into();
+    scene.mesh.b.datapath.set_dsr_senders(&senders).unwrap();
 
     for has_dsr in [false, true] {
         let case = format!("direct server return: {has_dsr}");

@@ -39,19 +39,7 @@ impl DatapathWriter {
     ) -> Result<(), MapError> {
         block_in_place(|| {
             self.maps.datapath.set_tunnel_sources(sources)?;
-            let mut map = self.maps.datapath.dsr_senders();
-            let actual: BTreeSet<_> = match self.dsr_senders.take() {
-                Some(known) => known,
-                None => map.entries()?.into_keys().collect(),
-            };
-            actual
-                .difference(senders)
-                .try_for_each(|sender| map.remove(sender).map(drop))?;
-            senders
-                .difference(&actual)
-                .try_for_each(|sender| map.upsert(sender, &0))?;
-            self.dsr_senders = Some(senders.clone());
-            Ok(())
+            self.maps.datapath.set_dsr_senders(senders)
         })
     }
 

@@ -121,9 +121,7 @@ impl Cluster {
                 )?;
             }
             datapath.set_tunnel_sources([v4(own.underlay()).into(), Address::default()])?;
-            datapath
-                .dsr_senders()
-                .upsert(&v4(other.underlay()).into(), &0)?;
+            datapath.set_dsr_senders(&[v4(other.underlay()).into()].into())?;
             allow_outsiders(&mut datapath)?;
             cluster.datapaths.push(datapath);
         }
