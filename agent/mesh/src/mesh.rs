@@ -71,6 +71,7 @@ pub use trace::{
 
 /// Collects the records of all clusters and computes the map contents of this node.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub struct Mesh {
     local: LocalNode,
     limits: MapLimits,
@@ -105,6 +106,9 @@ pub struct Mesh {
     proxy_rules: Arc<ProxyRules>,
     /// CIDRs of this cluster's services.
     service_cidrs: Vec<IpPrefix>,
+    load_balancer_pool: Vec<IpPrefix>,
+    /// See [`Mesh::take_external_change`].
+    are_external_ranges_changed: bool,
     /// All addresses of this node's interfaces, except those for this node alone.
     node_addresses: BTreeSet<IpAddr>,
     /// Where this agent reaches the store.
@@ -179,6 +183,8 @@ impl Mesh {
             api_servers: Vec::new(),
             proxy_rules: Arc::default(),
             service_cidrs: Vec::new(),
+            load_balancer_pool: Vec::new(),
+            are_external_ranges_changed: false,
             node_addresses: BTreeSet::new(),
             store: BTreeSet::new(),
             localhosts: &[],

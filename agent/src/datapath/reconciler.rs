@@ -22,6 +22,7 @@ mod faults;
 mod gateways;
 mod progress;
 mod repair;
+mod small_maps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -682,9 +683,8 @@ impl Reconciler {
             .filter_map(|write| self.datapath.maps().relabelled_by(write))
             .map(IpAddr::from)
             .collect();
-        let have_nodes_changed = pass.scope == PassScope::Everything || !pass.nodes.is_empty();
-        let has_tunnel_ends = !have_nodes_changed || self.write_tunnel_ends();
-        let has_maps = self.datapath.write_maps(&pass.writes) && has_tunnel_ends;
+        let has_small_maps = self.write_small_maps(pass);
+        let has_maps = self.datapath.write_maps(&pass.writes) && has_small_maps;
 
         let Some(proxy) = &mut self.proxy else {
             return has_maps;
@@ -697,20 +697,6 @@ impl Reconciler {
 
         // 4. The proxy may forget the previous rules only when the maps no longer refer to them.
         has_rules && has_maps && has_services && proxy.confirm()
-    }
-
-    fn write_tunnel_ends(&mut self) -> bool {
-        let written = self
-            .datapath
-            .write_tunnel_ends(self.mesh.tunnel_sources(), &self.mesh.dsr_senders());
-
-        if let Err(error) = &written {
-            warn!(
-                error = chain(error),
-                "ends of tunnels not written, retrying"
-            );
-        }
-        written.is_ok()
     }
 
     fn log_problems(&mut self) {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
 use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps};
-use landbridge_bpf_maps::{Address, Direction, Endpoint, Reason, TrafficCount};
+use landbridge_bpf_maps::{Direction, Endpoint, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EdgeReport, IpPrefix, MapUsage};
 use tokio::task::block_in_place;
@@ -116,6 +116,11 @@ impl DatapathWriter {
 
     pub(crate) const fn network(&self) -> NodeNetwork {
         self.network
+    }
+
+    /// Gives access to the maps that are not part of [`MapContents`].
+    pub(crate) fn small_maps(&mut self) -> &mut DatapathMaps {
+        &mut self.maps.datapath
     }
 
     /// Returns the content of the maps.

@@ -282,6 +282,7 @@ fn unused_addresses_are_refused_at_once() {
     let agent = world.start_agent("a1");
     let pod = world.add_pod(&agent, "a1p1");
     let cidrs = ServiceCidrs {
+        load_balancer_pool: Vec::new(),
         cidrs: vec!["10.96.0.0/16".parse().unwrap()],
     };
     world.put(&ServiceCidrs::key().to_string(), cidrs.encode());

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
-    AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
+    AddressRange, AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
     EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels,
     LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
     NumericIdentity, Origin, ServiceCidrs, SharedFacts, cluster_config_key, load_balancer_ips_key,
@@ -194,8 +194,10 @@ pub(super) fn cluster_records(
         version: facts.version.clone(),
         pod_cidrs: facts.cidrs.pods.clone(),
     };
+    let pool = &facts.cidrs.load_balancers.ranges;
     let services = ServiceCidrs {
         cidrs: service_cidrs(&facts.cidrs, Some(objects)),
+        load_balancer_pool: pool.iter().flat_map(AddressRange::cidrs).collect(),
     };
     [
         (ServiceCidrs::key().to_string(), services.encode()),

@@ -7,10 +7,11 @@ use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
     Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN,
-    Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN,
-    Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry,
-    MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry, PACING_LEN, Pacing, PolicyEntry,
-    PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
+    Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, Endpoint, Exemption,
+    FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry,
+    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry,
+    PACING_LEN, Pacing, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey,
+    TrafficCount, metrics_index,
 };
 
 use crate::cached_map::CachedMap;
@@ -20,8 +21,8 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, FAULT_TARGETS, FAULTS,
-    FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS,
+    BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, EXTERNAL_RANGES, FAULT_TARGETS,
+    FAULTS, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS,
     NODE_ADDRESSES, NODES, PACING, POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES,
     TUNNEL_SOURCES,
 };
@@ -49,6 +50,7 @@ pub struct DatapathMaps {
     faults: KernelMap<u32, Fault>,
     fault_targets: KernelMap<FaultTarget, u32>,
     dsr_senders: CachedMap<Address, u8>,
+    external_ranges: CachedMap<CidrKey, u8>,
     tunnel_sources: Array<MapData, Address>,
     pub(crate) pacing: KernelMap<u32, Pacing>,
     pub(crate) nodes: Array<MapData, NodeEntry>,
@@ -99,6 +101,7 @@ impl DatapathMaps {
                 take(object, FAULT_TARGETS)?,
             )?,
             dsr_senders: CachedMap::take(object, DSR_SENDERS, DSR_SENDERS_LEN)?,
+            external_ranges: CachedMap::take(object, EXTERNAL_RANGES, EXTERNAL_RANGES_LEN)?,
             tunnel_sources: Array::try_from(take(object, TUNNEL_SOURCES)?)
                 .map_err(MapError::reading(TUNNEL_SOURCES))?,
             pacing: KernelMap::new(PACING, PACING_LEN, take(object, PACING)?)?,
@@ -234,6 +237,15 @@ impl DatapathMaps {
             .zip(sources)
             .try_for_each(|(index, source)| self.tunnel_sources.set(index, source, 0));
         written.map_err(MapError::reading(TUNNEL_SOURCES))
+    }
+
+    /// Sets the addresses that routers may send to this node for services. See [`EXTERNAL_RANGES_LEN`].
+    ///
+    /// # Errors
+    /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
+    pub fn set_external_ranges(&mut self, keys: &BTreeSet<CidrKey>) -> Result<(), MapError> {
+        self.external_ranges
+            .replace_keys(keys, &mut self.generation)
     }
 
     /// The rates of pods, by the index of their interface.

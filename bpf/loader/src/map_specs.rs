@@ -18,8 +18,6 @@ use std::fmt;
 use std::path::Path;
 
 use aya::maps::{MapInfo, MapType};
-#[cfg(feature = "trial")]
-use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey,
     BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats,
@@ -34,6 +32,8 @@ use landbridge_bpf_maps::{
     ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey,
     Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
+#[cfg(feature = "trial")]
+use landbridge_bpf_maps::{EXTERNAL_RANGES_LEN, LruMap};
 
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::MapSizes;
@@ -89,6 +89,7 @@ const HELD_BUDGETS: &str = "HELD_BUDGETS";
 pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
 pub(crate) const PREFILTER: &str = "PREFILTER";
 pub(crate) const GATEWAY_ADDRESSES: &str = "GATEWAY_ADDRESSES";
+pub(crate) const EXTERNAL_RANGES: &str = "EXTERNAL_RANGES";
 pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
 pub(crate) const TUNNEL_SOURCES: &str = "TUNNEL_SOURCES";
 pub(crate) const PACING: &str = "PACING";
@@ -163,7 +164,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 54] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 55] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -324,6 +325,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 54] {
         (
             GATEWAY_ADDRESSES,
             MapSpec::new::<Address, u8>(Hash, GATEWAY_ADDRESSES_LEN),
+        ),
+        (
+            EXTERNAL_RANGES,
+            MapSpec::new::<CidrKey, u8>(LpmTrie, EXTERNAL_RANGES_LEN),
         ),
         (
             DSR_SENDERS,

@@ -59,3 +59,9 @@ pub struct Pacing {
     /// When the next packet may leave, in nanoseconds of the monotonic clock. The programs write it.
     pub next_departure: u64,
 }
+
+/// Size of the `EXTERNAL_RANGES` map, a `BPF_MAP_TYPE_LPM_TRIE` with [`CidrKey`](crate::CidrKey) as key.
+///
+/// It has the load balancer pool and the external addresses of services. A router may send all packets for them to this node, which
+/// must not send those back that no service takes.
+pub const EXTERNAL_RANGES_LEN: u32 = 1 << 16;

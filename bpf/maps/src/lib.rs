@@ -24,6 +24,7 @@
 //! ENCRYPTED                    nodes and pod CIDRs that get no plain packets
 //! PREFILTER                    sources that are dropped at the uplinks
 //! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
+//! EXTERNAL_RANGES              load balancer addresses, whose other ports are refused
 //! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
 //! PACING                       rates of pods, and when their next packet may leave
 //! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
@@ -73,8 +74,8 @@ pub use connection::{
     ConnectionState, Progress,
 };
 pub use edge::{
-    DSR_SENDERS_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey, TUNNEL_SOURCES_LEN,
-    VersionedAddress,
+    DSR_SENDERS_LEN, EXTERNAL_RANGES_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey,
+    TUNNEL_SOURCES_LEN, VersionedAddress,
 };
 pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
 pub use endpoint::Endpoint;

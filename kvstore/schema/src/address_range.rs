@@ -4,6 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
+
 use crate::{Family, IpPrefix, Prefix};
 
 /// Addresses of one family: `192.0.2.10-192.0.2.20`, `192.0.2.0/28` or `192.0.2.7`.
@@ -31,6 +33,18 @@ impl AddressRange {
     /// Whether the range has an address in common with `cidr`.
     pub fn overlaps(&self, cidr: &IpPrefix) -> bool {
         self.contains(cidr.network()) || cidr.contains(self.first)
+    }
+
+    /// Returns the fewest CIDRs that have exactly these addresses.
+    pub fn cidrs(&self) -> Vec<IpPrefix> {
+        let subnets: IpSubnets = match (self.first, self.last) {
+            (IpAddr::V4(first), IpAddr::V4(last)) => Ipv4Subnets::new(first, last, 0).into(),
+            (IpAddr::V6(first), IpAddr::V6(last)) => Ipv6Subnets::new(first, last, 0).into(),
+            _ => return Vec::new(),
+        };
+        subnets
+            .filter_map(|subnet| subnet.to_string().parse().ok())
+            .collect()
     }
 
     /// Returns all addresses in ascending order.

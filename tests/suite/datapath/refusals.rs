@@ -11,7 +11,7 @@ use landbridge_bpf_loader::maps::{
 use landbridge_lab::Host;
 use landbridge_lab::requirement::{Requirement, met};
 
-use super::fixture::{Routing, connect, expect_refusal, ip, wait_until};
+use super::fixture::{Routing, connect, echo_server, expect_refusal, ip, wait_until};
 use super::masquerade;
 
 fn datagram_socket(client: &Host, to: SocketAddr) -> UdpSocket {
@@ -127,5 +127,46 @@ fn services_without_backends_and_unused_ports_refuse_every_client() {
         refused.send(b"who?").unwrap();
         expect_refusal(&refused);
         assert!(silent.take_error().unwrap().is_none());
+    }
+}
+
+#[test]
+fn other_ports_of_a_routed_address_are_refused_unless_the_node_has_that_address() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut mesh = masquerade::start("routed", 1, Routing::Overlay);
+    let node = mesh.a.host.clone();
+    let router = mesh.lab.host("wan").unwrap();
+    let node_ips = node.node_addresses().unwrap().underlay();
+
+    for (range, prefix_len, called, is_on_node) in [
+        ("192.0.2.7", 128, "192.0.2.7", false),
+        ("192.0.2.0", 120, "192.0.2.8", false),
+        ("192.0.2.9", 128, "192.0.2.9", true),
+        ("2001:db8::7", 128, "2001:db8::7", false),
+        ("2001:db8::", 120, "2001:db8::8", false),
+    ] {
+        let called: IpAddr = called.parse().unwrap();
+        let range = CidrKey {
+            prefix_len,
+            address: range.parse::<IpAddr>().unwrap().into(),
+        };
+        mesh.a
+            .datapath
+            .set_external_ranges(&[range].into())
+            .unwrap();
+        let node_ip = node_ips[usize::from(called.is_ipv6())];
+        ip(&router, &format!("route add {called} via {node_ip}"));
+
+        if is_on_node {
+            // The guest agents of clouds add such routes for their load balancers.
+            ip(&node, &format!("route add local {called} dev lo"));
+            connect(&router, echo_server(&node, called)).unwrap();
+        } else {
+            let socket = datagram_socket(&router, (called, 81).into());
+            socket.send(b"who?").unwrap();
+            expect_refusal(&socket);
+        }
     }
 }

@@ -230,7 +230,9 @@ impl Mesh {
             let decoded = value
                 .map(|value| ServiceCidrs::decode(key, value))
                 .transpose()?;
-            self.service_cidrs = decoded.unwrap_or_default().cidrs;
+            let record = decoded.unwrap_or_default();
+            self.service_cidrs = record.cidrs;
+            self.load_balancer_pool = record.load_balancer_pool;
             return Ok(());
         }
         if parsed == RetiredKeys::key() {
@@ -341,6 +343,12 @@ impl Mesh {
         if addresses != before.as_ref().map(|service| &service.addresses) {
             self.own_topology = None;
         }
+        let external = self
+            .services
+            .get(name)
+            .map(|service| &service.external.addresses);
+        self.are_external_ranges_changed |=
+            external != before.as_ref().map(|service| &service.external.addresses);
         let announced = |service: Option<&LocalService>| {
             service.map(|service| service.external.announced.clone())
         };

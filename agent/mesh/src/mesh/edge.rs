@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use landbridge_bpf_maps::{Address, DSR_SENDERS_LEN};
+use landbridge_bpf_maps::{Address, CidrKey, DSR_SENDERS_LEN, EXTERNAL_RANGES_LEN};
 use landbridge_kvstore_schema::{
     ForwardingMode, IpPrefix, LandbridgeRecord, LocalService, ObjectName, PrefilterRecord,
 };
 
 use super::hosts::KUBERNETES_API;
 use super::{Mesh, OtherCni};
+use crate::address_ranges::cidr_key;
 use crate::prefilter::{Needed, Prefilter};
 use crate::{ApplyError, DsrSettings, MeshNode};
 
@@ -27,6 +28,28 @@ pub struct ReturnProbe {
 }
 
 impl Mesh {
+    /// Returns whether the external addresses of a service may have changed since the last call.
+    pub fn take_external_change(&mut self) -> bool {
+        std::mem::take(&mut self.are_external_ranges_changed)
+    }
+
+    /// Returns the addresses that routers may send to this node for services: the load balancer pool, and all external addresses.
+    pub fn external_ranges(&self) -> BTreeSet<CidrKey> {
+        let addresses = self
+            .services
+            .values()
+            .flat_map(|service| &service.external.addresses)
+            .map(|address| IpPrefix::host(*address));
+
+        self.load_balancer_pool
+            .iter()
+            .copied()
+            .chain(addresses)
+            .take(EXTERNAL_RANGES_LEN as usize)
+            .map(cidr_key)
+            .collect()
+    }
+
     #[must_use]
     pub fn with_dsr(mut self, settings: DsrSettings) -> Self {
         self.dsr = settings;

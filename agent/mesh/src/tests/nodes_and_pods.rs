@@ -560,6 +560,7 @@ fn other_keys_are_ignored() {
 #[test]
 fn service_cidrs_belong_to_nobody_else() {
     let cidrs = ServiceCidrs {
+        load_balancer_pool: Vec::new(),
         cidrs: vec!["10.96.0.0/16".parse().unwrap()],
     };
     let record = (ServiceCidrs::key().to_string(), cidrs.encode());

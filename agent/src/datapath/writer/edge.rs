@@ -1,12 +1,9 @@
-//! What the interfaces and the small maps need for traffic with the outside: XDP, direct server return, and pacing.
+//! What the interfaces need for external traffic: XDP and pacing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use landbridge_bpf_loader::MapError;
-use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::UplinkReport;
-use tokio::task::block_in_place;
 use tracing::{info, warn};
 
 use super::DatapathWriter;
@@ -31,18 +28,6 @@ impl Queues {
 }
 
 impl DatapathWriter {
-    /// Writes the addresses for direct server return and for the tunnels of XDP.
-    pub(crate) fn write_tunnel_ends(
-        &mut self,
-        sources: [Address; 2],
-        senders: &BTreeSet<Address>,
-    ) -> Result<(), MapError> {
-        block_in_place(|| {
-            self.maps.datapath.set_tunnel_sources(sources)?;
-            self.maps.datapath.set_dsr_senders(senders)
-        })
-    }
-
     /// Whether the egress of a new pod is paced. Otherwise the CNI plugin limits it.
     pub(crate) fn can_pace(&self) -> bool {
         self.queues.is_enabled

@@ -13,7 +13,7 @@ use landbridge_bpf_verdict::{
     identity::is_allocated,
 };
 
-use crate::config::{is_direct, is_masquerading, to_underlay};
+use crate::config::{is_beside_kube_proxy, is_direct, is_masquerading, to_underlay};
 use crate::hooks::gateway_addresses::asks_for_dead_gateway;
 use crate::packet::datagrams;
 use crate::packet::events::{trace, trace_arrival, trace_untracked};
@@ -27,10 +27,10 @@ use crate::packet::icmp_error::{ErrorSource, reply_with_error, reply_with_error_
 use crate::packet::policy::check_endpoint;
 use crate::packet::probes::{is_probe, reply_to_probe};
 use crate::packet::rewrite::{End, rewrite};
-use crate::packet::routing::is_left_to_stack;
+use crate::packet::routing::{is_left_to_stack, routed_uplink};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::services::nat::{Client, forget_external_flow, is_for_service, reverse_dnat_external};
-use crate::state::edge::is_prefiltered;
+use crate::state::edge::{is_in_external_range, is_prefiltered};
 use crate::state::masquerade::{
     MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply, reverse_masquerade,
 };
@@ -202,6 +202,16 @@ fn refuse(ctx: &TcContext, flow: &Flow, direction: Direction) -> bool {
     reply_with_error_from(ctx, flow, ErrorSource::Called, error, reason, direction)
 }
 
+/// Whether the network stack would return a packet for a load balancer address to the network, which routes it to this node.
+///
+/// The node may also have such an address itself, and kube-proxy may serve it.
+#[inline(always)]
+fn would_loop(ctx: &TcContext, flow: &Flow) -> bool {
+    !is_beside_kube_proxy()
+        && is_in_external_range(&flow.destination) != 0
+        && routed_uplink(ctx, flow) != 0
+}
+
 /// Maps masqueraded replies back to their pod, and finds calls of services.
 #[inline(always)]
 fn to_node(ctx: &TcContext) -> Outcome {
@@ -265,7 +275,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
         .write(ctx);
         return tail_call(ctx, Step::ExternalDnat, IN);
     }
-    if is_unused(&flow.destination) {
+    if is_unused(&flow.destination) || would_loop(ctx, &flow) {
         // The node would send the packet back to the gateway.
         return Ok(if refuse(ctx, &flow, IN) {
             to_underlay(interface(ctx))

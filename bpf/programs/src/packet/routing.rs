@@ -72,7 +72,7 @@ pub fn is_forwarded(ctx: &TcContext, flow: &Flow) -> bool {
 
 /// Returns the interface index of the uplink that the route of a packet leads through, or 0.
 #[inline(always)]
-fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
+pub fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
     route_global(ctx.skb.skb, flow) as u32
 }
 

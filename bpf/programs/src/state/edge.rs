@@ -6,7 +6,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use landbridge_bpf_maps::{
-    Address, DSR_SENDERS_LEN, PREFILTER_LEN, PrefilterKey, TUNNEL_SOURCES_LEN, VersionedAddress,
+    Address, DSR_SENDERS_LEN, EXTERNAL_RANGES_LEN, PREFILTER_LEN, PrefilterKey, TUNNEL_SOURCES_LEN,
+    VersionedAddress,
 };
 use landbridge_bpf_verdict::Flow;
 
@@ -19,6 +20,8 @@ static DSR_SENDERS: HashMap<
     { DSR_SENDERS_LEN as usize },
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
+#[btf_map]
+static EXTERNAL_RANGES: LpmTrie<Address, u8, { EXTERNAL_RANGES_LEN as usize }> = LpmTrie::new();
 #[btf_map]
 static TUNNEL_SOURCES: Array<Address, { TUNNEL_SOURCES_LEN as usize }> = Array::new();
 
@@ -53,4 +56,15 @@ pub fn tunnel_source(destination: &Address) -> Option<Address> {
         .get(u32::from(!destination.is_ipv4()))
         .copied()
         .filter(|source| !source.is_none())
+}
+
+/// Returns 1 if an address is in the load balancer pool, or is an external address of a service.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_in_external_range(address: *const Address) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(address) = (unsafe { address.as_ref() }) else {
+        return 0;
+    };
+    u64::from(EXTERNAL_RANGES.get(&Key::new(128, *address)).is_some())
 }

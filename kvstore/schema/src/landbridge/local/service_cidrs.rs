@@ -10,6 +10,9 @@ use crate::{Area, IpPrefix, LandbridgeKey};
 #[serde(rename_all = "camelCase")]
 pub struct ServiceCidrs {
     pub cidrs: Vec<IpPrefix>,
+    /// The pool of load balancer addresses, which a router may send to the nodes as a whole.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_pool: Vec<IpPrefix>,
 }
 
 impl LandbridgeRecord for ServiceCidrs {}

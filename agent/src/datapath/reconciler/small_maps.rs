@@ -1,0 +1,32 @@
+//! Writes the small maps that are computed as a whole, and not as part of a [`Pass`].
+
+use landbridge_agent_mesh::{Pass, PassScope};
+use landbridge_bpf_loader::MapError;
+use landbridge_daemon::chain;
+use tracing::warn;
+
+use super::Reconciler;
+
+impl Reconciler {
+    /// Call this before the writes of `pass`. Returns false if it has to be repeated.
+    pub(super) fn write_small_maps(&mut self, pass: &Pass) -> bool {
+        let written = self.try_write_small_maps(pass);
+        if let Err(error) = &written {
+            warn!(error = chain(error), "map not written, retrying");
+        }
+        written.is_ok()
+    }
+
+    fn try_write_small_maps(&mut self, pass: &Pass) -> Result<(), MapError> {
+        let maps = self.datapath.small_maps();
+
+        if pass.scope == PassScope::Everything || !pass.nodes.is_empty() {
+            maps.set_tunnel_sources(self.mesh.tunnel_sources())?;
+            maps.set_dsr_senders(&self.mesh.dsr_senders())?;
+        }
+        if self.mesh.take_external_change() || pass.scope == PassScope::Everything {
+            maps.set_external_ranges(&self.mesh.external_ranges())?;
+        }
+        Ok(())
+    }
+}
