@@ -10,6 +10,7 @@ mod ejections;
 mod events;
 mod external_services;
 mod faults;
+mod fences;
 pub(super) mod fixture;
 mod fragments;
 mod full_maps;

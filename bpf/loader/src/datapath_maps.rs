@@ -1,6 +1,6 @@
 //! Opens the maps of the programs and gives typed access to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use aya::Ebpf;
@@ -8,10 +8,10 @@ use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
     Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN,
     Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, Endpoint, Exemption,
-    FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry,
-    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry,
-    PACING_LEN, Pacing, PolicyEntry, PolicyKey, Reason, ServiceFlow, ServiceFlowKey, SourceKey,
-    TrafficCount, metrics_index,
+    FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts,
+    IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress,
+    NodeEntry, PACING_LEN, Pacing, PolicyEntry, PolicyKey, Reason, STALE_NODES_LEN, ServiceFlow,
+    ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::cached_map::CachedMap;
@@ -22,9 +22,9 @@ use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
     BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, EXTERNAL_RANGES, FAULT_TARGETS,
-    FAULTS, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE, METRICS,
-    NODE_ADDRESSES, NODES, PACING, POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES,
-    TUNNEL_SOURCES,
+    FAULTS, FENCES, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE,
+    METRICS, NODE_ADDRESSES, NODES, PACING, POLICY, ROUTERS, SERVICE_FLOWS, SERVICES, SOURCES,
+    STALE_NODES, TUNNEL_SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -51,6 +51,8 @@ pub struct DatapathMaps {
     fault_targets: KernelMap<FaultTarget, u32>,
     dsr_senders: CachedMap<Address, u8>,
     external_ranges: CachedMap<CidrKey, u8>,
+    fences: CachedMap<u32, u64>,
+    stale_nodes: CachedMap<Address, u64>,
     tunnel_sources: Array<MapData, Address>,
     pub(crate) pacing: KernelMap<u32, Pacing>,
     pub(crate) nodes: Array<MapData, NodeEntry>,
@@ -102,6 +104,8 @@ impl DatapathMaps {
             )?,
             dsr_senders: CachedMap::take(object, DSR_SENDERS, DSR_SENDERS_LEN)?,
             external_ranges: CachedMap::take(object, EXTERNAL_RANGES, EXTERNAL_RANGES_LEN)?,
+            fences: CachedMap::take(object, FENCES, FENCES_LEN)?,
+            stale_nodes: CachedMap::take(object, STALE_NODES, STALE_NODES_LEN)?,
             tunnel_sources: Array::try_from(take(object, TUNNEL_SOURCES)?)
                 .map_err(MapError::reading(TUNNEL_SOURCES))?,
             pacing: KernelMap::new(PACING, PACING_LEN, take(object, PACING)?)?,
@@ -246,6 +250,22 @@ impl DatapathMaps {
     pub fn set_external_ranges(&mut self, keys: &BTreeSet<CidrKey>) -> Result<(), MapError> {
         self.external_ranges
             .replace_keys(keys, &mut self.generation)
+    }
+
+    /// Sets the pods with reused addresses. See [`FENCES_LEN`].
+    ///
+    /// # Errors
+    /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
+    pub fn set_fences(&mut self, entries: BTreeMap<u32, u64>) -> Result<(), MapError> {
+        self.fences.replace(entries, &mut self.generation)
+    }
+
+    /// Sets the nodes that have outdated records of this cluster. See [`STALE_NODES_LEN`].
+    ///
+    /// # Errors
+    /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
+    pub fn set_stale_nodes(&mut self, entries: BTreeMap<Address, u64>) -> Result<(), MapError> {
+        self.stale_nodes.replace(entries, &mut self.generation)
     }
 
     /// The rates of pods, by the index of their interface.

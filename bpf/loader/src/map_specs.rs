@@ -23,14 +23,15 @@ use landbridge_bpf_maps::{
     BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats,
     ConnectedSocket, Connection, ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN,
     EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
-    FAULTS_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN,
+    FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN,
     GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake,
     HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
     MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
     NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, PREFILTER_LEN,
     PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
-    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey,
-    Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    STALE_NODES_LEN, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup,
+    SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN,
+    UdpPeerKey,
 };
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::{EXTERNAL_RANGES_LEN, LruMap};
@@ -90,6 +91,8 @@ pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
 pub(crate) const PREFILTER: &str = "PREFILTER";
 pub(crate) const GATEWAY_ADDRESSES: &str = "GATEWAY_ADDRESSES";
 pub(crate) const EXTERNAL_RANGES: &str = "EXTERNAL_RANGES";
+pub(crate) const FENCES: &str = "FENCES";
+pub(crate) const STALE_NODES: &str = "STALE_NODES";
 pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
 pub(crate) const TUNNEL_SOURCES: &str = "TUNNEL_SOURCES";
 pub(crate) const PACING: &str = "PACING";
@@ -164,7 +167,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 55] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 57] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -329,6 +332,11 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 55] {
         (
             EXTERNAL_RANGES,
             MapSpec::new::<CidrKey, u8>(LpmTrie, EXTERNAL_RANGES_LEN),
+        ),
+        (FENCES, MapSpec::new::<u32, u64>(Hash, FENCES_LEN)),
+        (
+            STALE_NODES,
+            MapSpec::new::<Address, u64>(Hash, STALE_NODES_LEN),
         ),
         (
             DSR_SENDERS,

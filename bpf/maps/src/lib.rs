@@ -13,6 +13,7 @@
 //!    │     └─► HELD_FRAGMENTS         fragments that wait for the first one
 //!    ├─► ENDPOINTS                    pod of this node
 //!    ├─► IPCACHE, CIDRS               security identity and node of an address
+//!    ├─► FENCES, STALE_NODES          the other node may not know that the pod's address was reused
 //!    ├─► POLICY, CONNECTIONS          allowed by a policy, or part of an allowed connection
 //!    │     ├─► IP_BLOCKS, ROUTERS     CIDR of a policy around an address
 //!    │     ├─► NAMED_ADDRESSES        DNS names of a policy that have an address
@@ -49,6 +50,7 @@ mod encryption;
 mod endpoint;
 mod event;
 mod fault;
+mod fence;
 mod fragment;
 mod handshake;
 mod host;
@@ -83,6 +85,7 @@ pub use event::{
     Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint,
 };
 pub use fault::{FAULT_TARGETS_LEN, FAULTS_LEN, Fault, FaultTarget, HeldPacket};
+pub use fence::{FENCES_LEN, NOT_WITHDRAWN, STALE_NODES_LEN};
 pub use fragment::{
     FragmentKey, FragmentPorts, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, HeldFragment, HeldSlots,
     MAX_HELD_LEN,

@@ -101,6 +101,8 @@ reasons! {
     TTL_EXCEEDED = 196, "TTL exceeded";
     /// A pod sends more DNS queries or SYNs than its share of the proxy.
     RATE_LIMITED = 198, "Rate limit of the proxy exceeded";
+    /// The pod has the address of an earlier pod, and the other node has not confirmed that it knows.
+    REUSED_ADDRESS = 250, "Peer has outdated records of a reused address";
     /// A prefilter has the source address.
     PREFILTERED = 251, "Source is in a prefilter";
     /// Rules for layer 7 apply to the packet, and nothing can evaluate them.

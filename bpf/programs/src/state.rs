@@ -3,6 +3,7 @@
 pub mod backends;
 pub mod connections;
 pub mod edge;
+pub mod fences;
 pub mod handshakes;
 pub mod masquerade;
 pub mod metrics;

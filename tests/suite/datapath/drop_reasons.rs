@@ -571,6 +571,8 @@ fn every_drop_reason_occurs() {
     seen.0.insert(Reason::UNENCRYPTED);
     // It needs allowances; see `second_tries`.
     seen.0.insert(Reason::CONNECTION_LIMIT);
+    // See `fences`.
+    seen.0.insert(Reason::REUSED_ADDRESS);
     // See `xdp`.
     seen.0.extend([Reason::PREFILTERED, Reason::PACING_HORIZON]);
     // They need a proxy; see `dns_policies` and `layer7::mtls`.

@@ -30,6 +30,7 @@ use crate::packet::tunnel::{
 };
 use crate::services::nat::{accept_backend, dnat_to, track_request};
 use crate::state::edge::is_dsr_sender;
+use crate::state::fences::{confirmed_epoch, required_epoch};
 use crate::state::metrics::count;
 use crate::state::tables::{Maps, endpoint, ipcache_entry, sender_entry, to_result};
 
@@ -135,10 +136,15 @@ fn arrive(ctx: &TcContext) -> Outcome {
         port,
         ..TriedBackend::default()
     };
+    let Some(pod) = endpoint(&backend.address) else {
+        return dropped(Reason::UNKNOWN_TARGET);
+    };
+    if is_fenced_from_sender(ctx.skb.skb, pod.interface) != 0 {
+        return dropped(Reason::REUSED_ADDRESS);
+    }
+
     let mut receiver = ServiceFlow::default();
-    if endpoint(&backend.address).is_none()
-        || !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)?
-    {
+    if !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)? {
         return dropped(Reason::UNKNOWN_TARGET);
     }
     dnat_to(ctx, &mut flow, &mut receiver).or_drop(IN)?;
@@ -148,6 +154,19 @@ fn arrive(ctx: &TcContext) -> Outcome {
     }
     .write(ctx);
     tail_call(ctx, Step::ExternalPolicy, IN)
+}
+
+/// Returns 1 if the node that has forwarded a packet may mean an earlier pod than the one at `interface`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_fenced_from_sender(skb: *mut __sk_buff, interface: u32) -> u64 {
+    let Some(required) = required_epoch(interface) else {
+        return 0;
+    };
+
+    let mut tunnel = TunnelKey::default();
+    let has_key = read_tunnel_key(&TcContext::new(skb), &mut tunnel).is_ok();
+    u64::from(!has_key || confirmed_epoch(&tunnel.source) < required)
 }
 
 /// Tells a client in the SYN-ACK to send segments that fit into a tunnel, if another node forwards them. `flow` has the

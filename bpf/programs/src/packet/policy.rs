@@ -12,6 +12,7 @@ use crate::config::cluster_shift;
 use crate::packet::answers::after_check;
 use crate::packet::datagrams::observe_to_pod;
 use crate::packet::events;
+use crate::state::fences::is_fenced;
 use crate::state::proxy::apply_proxy_rules;
 use crate::state::tables::{Maps, to_result};
 
@@ -111,6 +112,10 @@ pub extern "C" fn check_endpoint_global(
     {
         return 0;
     }
+    if is_fenced(endpoint.interface, ingress, flow, peer) != 0 {
+        return u64::from(Reason::REUSED_ADDRESS.0);
+    }
+
     let now = to_nanoseconds(flow.time);
     match admit(
         &Maps,
