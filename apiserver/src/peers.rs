@@ -15,6 +15,7 @@
 pub mod compatibility;
 mod direct;
 mod endpoints;
+pub mod epochs;
 pub mod key_files;
 mod last_response;
 mod purge;

@@ -421,6 +421,7 @@ fn start_peers(context: PeersContext, copies: Copies) -> (Tasks, PeerStates) {
     let mut tasks = Tasks::new();
     let (states_sender, states) = watch::channel(BTreeMap::new());
     let reported = copies.report_peers(states.clone(), context.is_publisher.clone());
+    tasks.spawn_cancellable("epochs", peers::epochs::run(context.clone()));
     tasks.spawn_cancellable("peer watchers", peers::run(context, states_sender));
     tasks.spawn_cancellable("status of MeshPeers", reported);
     (tasks, states)

@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Drains, KeyPrefix, Keyspace,
-    Kind, LandbridgeKey, TrustBundle, WantedLabels, certificate_request_key, cluster_config_key,
-    lost_cache_key, signed_certificate_key, synced_prefix,
+    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Confirmations, Drains, Epoch,
+    KeyPrefix, Keyspace, Kind, LandbridgeKey, TrustBundle, WantedLabels, certificate_request_key,
+    cluster_config_key, lost_cache_key, signed_certificate_key, synced_prefix,
 };
 use tracing::info;
 
@@ -53,9 +53,12 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         let prefix: KeyPrefix = keyspace.watch_prefix(kind);
         records += local_store.delete_prefix(prefix.as_str()).await?;
     }
+    local_store.delete(&Epoch::copy_key(peer)).await?;
     local_store.delete(&lost_cache_key(peer)).await?;
     local_store.delete(&last_response_key(peer)).await?;
     for key in [
+        Confirmations::key(peer),
+        Confirmations::copy_key(peer),
         Drains::copy_key(peer),
         WantedLabels::copy_key(peer),
         TrustBundle::copy_key(peer),

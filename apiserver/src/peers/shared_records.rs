@@ -5,6 +5,7 @@
 //!               landbridge/shared/wanted-labels ──► admission ──► landbridge/local/peer-wanted-labels/<peer>
 //!               landbridge/shared/trust-bundle ───► admission ──► landbridge/local/peer-trust-bundles/<peer>
 //!               …/shared/authentication-rules ────► admission ──► landbridge/local/peer-authentication-rules/<peer>
+//!               …/shared/confirmations/<this> ────► admission ──► landbridge/local/confirmations/<peer>
 //!               landbridge/shared/clients/<this> ─► admission ──► PeerState
 //! ```
 //!
@@ -15,15 +16,15 @@ use std::sync::Arc;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    AuthenticationRules, ClusterName, Drains, TrustBundle, WantedLabels,
+    AuthenticationRules, ClusterName, Confirmations, Drains, TrustBundle, WantedLabels,
 };
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
 use landbridge_kvstore_peers::admission::{
-    admit_authentication_rules, admit_client_view, admit_drains, admit_trust_bundle,
-    admit_wanted_labels,
+    admit_authentication_rules, admit_client_view, admit_confirmations, admit_drains,
+    admit_trust_bundle, admit_wanted_labels,
 };
 use landbridge_kvstore_peers::shared_view::{SharedValue, SharedView};
 use landbridge_kvstore_peers::state::PeerState;
@@ -34,6 +35,7 @@ enum Record {
     WantedLabels,
     TrustBundle,
     AuthenticationRules,
+    Confirmations,
 }
 
 /// Copies the records of one peer.
@@ -54,6 +56,7 @@ impl RecordCopier {
             self.follow(Record::WantedLabels),
             self.follow(Record::TrustBundle),
             self.follow(Record::AuthenticationRules),
+            self.follow(Record::Confirmations),
             self.follow_clients()
         );
     }
@@ -94,6 +97,7 @@ impl RecordCopier {
                     Record::WantedLabels => shared.wanted_labels.clone(),
                     Record::TrustBundle => shared.trust_bundle.clone(),
                     Record::AuthenticationRules => shared.authentication_rules.clone(),
+                    Record::Confirmations => shared.confirmations.clone(),
                 });
             let is_writer = *may_write.borrow();
             if let Some(published) = published.filter(|published| {
@@ -136,6 +140,12 @@ impl RecordCopier {
             Record::WantedLabels => (
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),
+            ),
+            // The peer's store may have been rebuilt. Its nodes know no more than they have confirmed before.
+            Record::Confirmations if published.is_none() => return Ok(()),
+            Record::Confirmations => (
+                Confirmations::copy_key(&self.peer),
+                published.map(admit_confirmations).transpose(),
             ),
             Record::TrustBundle => (
                 TrustBundle::copy_key(&self.peer),

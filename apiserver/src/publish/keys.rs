@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientKey, DirectPeer, GatewayLease, Keyspace, NamespacedName,
-    NodeGateways, Policy, RetiredKeys, SharedFacts, TrustBundle, WantedLabels, cluster_config_key,
-    is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix,
-    service_address_prefix, synced_prefix,
+    Area, AuthenticationRules, ClientKey, Confirmations, DirectPeer, Epoch, GatewayLease, Keyspace,
+    NamespacedName, NodeGateways, Policy, RetiredKeys, SharedFacts, TrustBundle, WantedLabels,
+    cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix,
+    pod_cidr_prefix, service_address_prefix, synced_prefix,
 };
 
 use super::policies::policy_of_record;
@@ -42,6 +42,8 @@ impl ProtectedRecords {
         // What agents and the admin API write, and the copies of peers' records, are not computed from objects.
         self.everything
             || is_local_traffic_key(key)
+            || key == Epoch::KEY
+            || Confirmations::copies().contains(key.as_bytes())
             || WantedLabels::copies().contains(key.as_bytes())
             || TrustBundle::copies().contains(key.as_bytes())
             || AuthenticationRules::copies().contains(key.as_bytes())

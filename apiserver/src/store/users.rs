@@ -12,7 +12,7 @@
 //! - The user is the common name of a client certificate. The store accepts certificates of this cluster's
 //!   CA only, and none with a revoked key (`revocation`).
 //! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`. Of all other
-//!   users, only agents can write, and only for their own node: its report, public keys, addresses of Gateways, and
+//!   users, only agents can write, and only for their own node: its report, epochs, public keys, addresses of Gateways, and
 //!   requests for the certificates of its pods.
 //! - After its data was lost, the store admits users step by step ([`Admission`]).
 //! - This module is pure.
@@ -20,9 +20,9 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, GatewayLease, KeyPrefix, NodeGateways,
-    NodeKeys, NodeReport, ObjectName, WorkloadCertificates, WorkloadRequests, cluster_config_key,
-    heartbeat_prefix, synced_prefix,
+    Area, CLUSTER_CONFIG_PREFIX, ClientKey, ClusterName, GatewayLease, KeyPrefix, NodeEpochs,
+    NodeGateways, NodeKeys, NodeReport, ObjectName, WorkloadCertificates, WorkloadRequests,
+    cluster_config_key, heartbeat_prefix, synced_prefix,
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
@@ -96,7 +96,7 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
             vec![],
         ),
         User::Agent(node) => {
-            let areas = [Area::Shared, Area::Local, Area::Health].map(area);
+            let areas = [Area::Shared, Area::Local, Area::Health, Area::Epochs].map(area);
             let read = [heartbeat(), state(), cache(), configs(), canaries()]
                 .into_iter()
                 .chain(areas);
@@ -107,6 +107,7 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
                 [
                     NodeReport::key(node),
                     NodeKeys::key(node),
+                    NodeEpochs::key(node),
                     NodeGateways::key(node),
                     GatewayLease::key(node),
                     WorkloadRequests::key(node),

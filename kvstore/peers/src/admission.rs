@@ -20,10 +20,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService, Drains,
-    EncryptionMode, ExportedService, Identity, InvalidClusterId, IpIdentityPair, IpPrefix,
-    Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress, Origin, Peer, Protocol,
-    RecordError, RecordName, Rejection, TrustBundle, WantedLabels,
+    AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService,
+    Confirmations, Drains, EncryptionMode, ExportedService, Identity, InvalidClusterId,
+    IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
+    Origin, Peer, Protocol, RecordError, RecordName, Rejection, TrustBundle, WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -117,6 +117,15 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
 pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
     let view = ClientView::decode("", value.get(..MAX_DRAINS_BYTES).unwrap_or(value)).ok()?;
     (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
+}
+
+/// Returns the value for the copy of a peer's confirmations. A peer that confirms too much only misdirects its own clients.
+///
+/// # Errors
+/// [`RecordError`] if the peer's record is malformed.
+pub fn admit_confirmations(value: &[u8]) -> Result<Vec<u8>, RecordError> {
+    let confirmations = Confirmations::decode("confirmations", value)?;
+    Ok(confirmations.limited().encode())
 }
 
 /// Returns the labels that a peer asks for, without those beyond the limits.

@@ -19,7 +19,9 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use landbridge_kvstore_client::Write;
-use landbridge_kvstore_schema::{KeyError, Keyspace, Kind, NamespacedName, RecordName};
+use landbridge_kvstore_schema::{
+    Epoch, KeyError, Keyspace, Kind, LandbridgeRecord as _, NamespacedName, RecordName,
+};
 
 use self::slices::Slices;
 use super::admission::{
@@ -62,6 +64,8 @@ pub struct Mirror {
     changes: u64,
     /// `None` if the peer publishes service records.
     slices: Option<Slices>,
+    /// `None` if the peer has no epochs, as with Cilium.
+    epoch: Option<Epoch>,
 }
 
 #[derive(Debug)]
@@ -98,6 +102,7 @@ impl Mirror {
             cidr_overflow: 0,
             changes: 0,
             slices: None,
+            epoch: None,
         }
     }
 
@@ -112,6 +117,11 @@ impl Mirror {
 
     /// Adds or replaces a record of the peer. Returns the changes of the copy.
     pub fn upsert(&mut self, key: &str, value: Bytes) -> Vec<Write> {
+        if key == Epoch::KEY {
+            self.epoch = Epoch::decode(key, &value).ok();
+            return self.epoch_write().into_iter().collect();
+        }
+
         self.changes += 1;
         match self.parse_key(key) {
             Some(RecordName::EndpointSlice(slice)) => self.set_slice(&slice, Some(&value)),
@@ -119,6 +129,13 @@ impl Mirror {
             Some(name) => self.insert(name, value),
             None => Vec::new(),
         }
+    }
+
+    fn epoch_write(&self) -> Option<Write> {
+        Some(Write::Put {
+            key: Epoch::copy_key(&self.copy.cluster),
+            value: self.epoch?.encode(),
+        })
     }
 
     fn set_slice(&mut self, name: &NamespacedName, value: Option<&[u8]>) -> Vec<Write> {
@@ -279,10 +296,12 @@ impl Mirror {
             .keys()
             .rev()
             .filter(|key| !desired.contains_key(**key));
-        puts.chain(stale.map(|key| Write::Delete {
+        let deletions = stale.map(|key| Write::Delete {
             key: (*key).to_owned(),
-        }))
-        .collect()
+        });
+
+        // The epoch says that the copy has all earlier changes.
+        puts.chain(deletions).chain(self.epoch_write()).collect()
     }
 
     /// Increases whenever [`Mirror::counts`] may have changed.

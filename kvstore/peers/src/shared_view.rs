@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientView, ClusterName, Drains, StoreEndpoints, TrustBundle,
-    WantedLabels, certificate_request_key, signed_certificate_key,
+    Area, AuthenticationRules, ClientView, ClusterName, Confirmations, Drains, StoreEndpoints,
+    TrustBundle, WantedLabels, certificate_request_key, signed_certificate_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -15,7 +15,7 @@ use tracing::warn;
 use super::pace::Pace;
 use super::state::PeerState;
 
-/// A peer has up to four keys for each of its own peers, and a mesh has at most 511 clusters.
+/// A peer has up to five keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
 /// Longer values are cut off, which makes them invalid. A store accepts less.
 const MAX_VALUE_BYTES: usize = 2 << 20;
@@ -42,6 +42,8 @@ pub struct SharedRecords {
     pub authentication_rules: SharedValue,
     /// About the drains of this cluster.
     pub clients: SharedValue,
+    /// About the epochs of this cluster.
+    pub confirmations: SharedValue,
     pub store_endpoints: SharedValue,
     /// For the store of this cluster.
     pub certificate_request: SharedValue,
@@ -123,7 +125,7 @@ fn next_pause(last: Duration, watched_for: Duration) -> Duration {
 /// Applies the events of one feed to the view.
 struct Reader<'a> {
     /// In the order of the fields of [`SharedRecords`].
-    keys: [String; 8],
+    keys: [String; 9],
     /// The first list, until it is complete.
     listed: Option<SharedRecords>,
     view: &'a watch::Sender<Option<SharedRecords>>,
@@ -137,6 +139,7 @@ impl<'a> Reader<'a> {
             TrustBundle::key(),
             AuthenticationRules::key(),
             ClientView::key(cluster),
+            Confirmations::key(cluster),
             StoreEndpoints::key(),
             certificate_request_key(cluster),
             signed_certificate_key(cluster),
@@ -183,6 +186,7 @@ impl<'a> Reader<'a> {
                 trust_bundle,
                 authentication_rules,
                 clients,
+                confirmations,
                 store_endpoints,
                 certificate_request,
                 signed_certificate,
@@ -194,6 +198,7 @@ impl<'a> Reader<'a> {
                 trust_bundle,
                 authentication_rules,
                 clients,
+                confirmations,
                 store_endpoints,
                 certificate_request,
                 signed_certificate,

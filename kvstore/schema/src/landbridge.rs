@@ -18,6 +18,9 @@
 //! landbridge/local/peer-trust-bundles/<peer>       TrustBundle     copy of the peer's record
 //! landbridge/shared/authentication-rules           AuthenticationRules   connections with other clusters that have mTLS
 //! landbridge/local/peer-authentication-rules/<peer>                copy of the peer's record
+//! landbridge/shared/confirmations/<peer>           Confirmations   epochs of a peer that this cluster's nodes have applied
+//! landbridge/local/confirmations/<cluster>         Confirmations   epochs of this cluster that a cluster's nodes have applied
+//! landbridge/epochs/<node>                         NodeEpochs      applied epochs, from the node's agent
 //! landbridge/local/client-traffic                  ClientTraffic   drained peers and weights, for clients of this cluster
 //! landbridge/local/state/…                         Cilium's        identities and addresses of namespaces that are not global
 //! landbridge/local/pods/<namespace>/<pod>          LocalPod        node and identity of a pod
@@ -60,6 +63,7 @@
 mod authentication;
 mod config;
 mod encryption;
+mod epochs;
 mod health;
 mod json_text;
 mod key;
@@ -82,6 +86,7 @@ pub use encryption::{
     ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys,
     WIREGUARD_PORT,
 };
+pub use epochs::{Confirmations, Epoch, NodeEpochs};
 pub use health::{
     AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection,
     EjectionCause, EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport,

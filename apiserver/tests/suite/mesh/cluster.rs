@@ -14,7 +14,7 @@ use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::pki::user::User;
 use landbridge_apiserver::serve::Apiserver;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterName, Epoch};
 use landbridge_lab::{unused_port, wait_until_async};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -148,11 +148,12 @@ impl Cluster {
             .into_inner()
     }
 
-    /// Returns all records under `prefix`.
+    /// Returns all records under `prefix`, except epochs, which differ in each store.
     pub(crate) async fn list(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
         let records = self.store.list(prefix).await.unwrap().key_values;
         records
             .into_iter()
+            .filter(|record| !is_epoch(&record.key))
             .map(|record| (record.key, record.value.to_vec()))
             .collect()
     }
@@ -304,4 +305,8 @@ impl Drop for Cluster {
             task.abort();
         }
     }
+}
+
+pub(crate) fn is_epoch(key: &str) -> bool {
+    key == Epoch::KEY || Epoch::peer_of(key).is_some()
 }

@@ -9,7 +9,7 @@ use tonic::Code;
 
 use landbridge_lab::wait_until_async;
 
-use super::cluster::{Cluster, connect};
+use super::cluster::{Cluster, connect, is_epoch};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connected_clusters_have_each_others_records() {
@@ -67,7 +67,8 @@ async fn connected_clusters_have_each_others_records() {
         keys,
         kinds.map(|kind| format!("cilium/synced/lyon/cilium/cache/{kind}/v1"))
     );
-    let records = paris.store.list("cilium/cache/").await.unwrap().key_values;
+    let mut records = paris.store.list("cilium/cache/").await.unwrap().key_values;
+    records.retain(|record| !is_epoch(&record.key));
     let latest = records
         .iter()
         .map(|record| record.create_revision)

@@ -14,7 +14,7 @@ use landbridge_kvstore_schema::{ClusterName, PUBLISHER_LOCK};
 use landbridge_lab::wait_until_async;
 use tokio::sync::mpsc;
 
-use super::cluster::{Cluster, connect};
+use super::cluster::{Cluster, connect, is_epoch};
 
 /// The prefixes that agents read.
 const AGENT_PREFIXES: [&str; 6] = [
@@ -98,6 +98,8 @@ async fn wait_until_listed(
     while !missing.is_empty() {
         match events.recv().await.unwrap() {
             (prefix, FeedEvent::Synced { .. }) => missing.retain(|missing| *missing != prefix),
+            // Agents keep the last epoch until there is a new one.
+            (_, FeedEvent::Delete { key, .. }) if is_epoch(&key) => {}
             (_, FeedEvent::Delete { key, .. })
                 if !FOR_PEERS.iter().any(|start| key.starts_with(start)) =>
             {

@@ -6,6 +6,7 @@
 //! landbridge/health/<node>/…  the report is written by the agent of the node, with a lease; read by agents and
 //!                             apiservers
 //! landbridge/workloads/<node>/…  requests of the node's agent for certificates, and the answers; both have a lease
+//! landbridge/epochs/<node>    written by the agent of the node; read by the publisher
 //! landbridge/config/…         written and read by apiservers
 //! landbridge/lock/…           written and read by apiservers
 //! ```
@@ -31,6 +32,8 @@ pub enum Area {
     Health,
     /// Certificates of workloads: requested by the agent of a node, and signed by the publisher.
     Workloads,
+    /// The epochs that a node has applied: written by its agent, and read by the publisher.
+    Epochs,
     /// Written and read by apiservers.
     Config,
     /// Written and read by apiservers.
@@ -38,11 +41,12 @@ pub enum Area {
 }
 
 impl Area {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Shared,
         Self::Local,
         Self::Health,
         Self::Workloads,
+        Self::Epochs,
         Self::Config,
         Self::Lock,
     ];
@@ -54,6 +58,7 @@ impl Area {
             Self::Local => "local",
             Self::Health => "health",
             Self::Workloads => "workloads",
+            Self::Epochs => "epochs",
             Self::Config => "config",
             Self::Lock => "lock",
         }

@@ -1,0 +1,185 @@
+//! Begins the [epochs](Epoch) of this cluster, and confirms those that its nodes have applied.
+
+mod tally;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::jiff::Timestamp;
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{ClientError, KeyValue};
+use landbridge_kvstore_schema::{
+    Area, ClusterName, Confirmations, Epoch, LandbridgeRecord, NodeEpochs, ObjectName,
+};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use self::tally::Tally;
+use super::PeersContext;
+use crate::store::RecordFeed;
+
+/// Shortest time between two rounds. It grows with the mesh, because every peer watches the confirmations for all peers.
+const MIN_PAUSE: Duration = Duration::from_millis(300);
+const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
+/// Time until the next round if no node writes, or after an error.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Nodes may remember epochs from a clock that was ahead. A node that wants more than a century would use up the numbers.
+const MAX_CLOCK_ERROR_MILLIS: u64 = 100 * 365 * 86_400_000;
+
+/// Writes epochs and confirmations while this replica is the publisher.
+///
+/// # Errors
+/// If the publisher has ended.
+pub async fn run(context: PeersContext) -> anyhow::Result<()> {
+    let mut is_publisher = context.is_publisher.clone();
+    loop {
+        is_publisher.wait_for(|is_publisher| *is_publisher).await?;
+
+        let lock_lost = async {
+            is_publisher
+                .wait_for(|is_publisher| !is_publisher)
+                .await
+                .map(drop)
+        };
+        tokio::select! {
+            lost = lock_lost => lost?,
+            Err(error) = follow_nodes(&context) => {
+                warn!(error = chain(&error), "epochs not written, retrying");
+                sleep(CHECK_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// The record of a node, with the name in its key.
+#[derive(PartialEq)]
+struct NodeRecord {
+    node: ObjectName,
+    epochs: NodeEpochs,
+}
+
+impl NodeRecord {
+    fn decode(found: &KeyValue) -> Option<Self> {
+        let (_, name) = found.key.rsplit_once('/')?;
+        Some(Self {
+            node: name.parse().ok()?,
+            epochs: NodeEpochs::decode(&found.key, &found.value).ok()?,
+        })
+    }
+}
+
+async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError> {
+    let mut feed = RecordFeed::open(
+        &context.local_store,
+        &Area::Epochs.prefix(),
+        NodeRecord::decode,
+    )
+    .await;
+    let mut writer = EpochWriter {
+        context,
+        epoch: read(context, Epoch::KEY).await?,
+        tallies: BTreeMap::new(),
+    };
+
+    loop {
+        let records: Vec<&NodeRecord> = feed.records().values().collect();
+        writer.begin_epoch_if_needed(&records).await?;
+        writer.confirm(&records).await?;
+
+        let clusters = u32::try_from(writer.tallies.len()).unwrap_or(u32::MAX);
+        sleep(MIN_PAUSE.max(PAUSE_PER_CLUSTER * clusters)).await;
+        // Without a change, nodes may still have stalled or been removed.
+        let _ = timeout(CHECK_INTERVAL, feed.changed()).await;
+    }
+}
+
+struct EpochWriter<'a> {
+    context: &'a PeersContext,
+    epoch: Epoch,
+    /// For this cluster and for each peer.
+    tallies: BTreeMap<ClusterName, Tally>,
+}
+
+impl EpochWriter<'_> {
+    /// Begins an epoch if there is none yet, if a node wants one, or if a node was removed.
+    async fn begin_epoch_if_needed(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
+        let Some(nodes) = self.context.records.nodes.borrow().clone() else {
+            return Ok(());
+        };
+        let removed: Vec<&ObjectName> = records
+            .iter()
+            .map(|record| &record.node)
+            .filter(|node| !nodes.records.contains_key(node))
+            .collect();
+
+        let now = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default();
+        let wanted = records
+            .iter()
+            .map(|record| record.epochs.wanted)
+            .filter(|wanted| *wanted < now + MAX_CLOCK_ERROR_MILLIS)
+            .max()
+            .unwrap_or_default();
+        let is_first = self.epoch.number == 0;
+        if !is_first && wanted <= self.epoch.number && removed.is_empty() {
+            return Ok(());
+        }
+
+        self.epoch.number = self.epoch.number.saturating_add(1).max(now).max(wanted);
+        // A rebuilt store does not know which nodes were removed before.
+        if is_first || !removed.is_empty() {
+            self.epoch.after_node_removal = self.epoch.number;
+        }
+
+        let store = &self.context.local_store;
+        store.put(Epoch::KEY, self.epoch.encode(), None).await?;
+        for node in removed {
+            store.delete(&NodeEpochs::key(node).to_string()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the confirmations that have changed.
+    async fn confirm(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
+        let Some(peers) = self.context.records.peers.borrow().clone() else {
+            return Ok(());
+        };
+        let own = &self.context.origin.keyspace.cluster;
+        let mut earlier_tallies = std::mem::take(&mut self.tallies);
+
+        for cluster in peers.records.keys().chain([own]) {
+            let key = if cluster == own {
+                Confirmations::copy_key(own).to_string()
+            } else {
+                Confirmations::key(cluster).to_string()
+            };
+            let mut tally = match earlier_tallies.remove(cluster) {
+                Some(tally) => tally,
+                None => Tally::new(read(self.context, &key).await?),
+            };
+
+            let applied = records
+                .iter()
+                .filter_map(|record| Some((&record.node, *record.epochs.applied.get(cluster)?)))
+                .collect();
+            if let Some(confirmations) = tally.update(&applied, Instant::now()) {
+                self.context
+                    .local_store
+                    .put(&key, confirmations.encode(), None)
+                    .await?;
+            }
+            self.tallies.insert(cluster.clone(), tally);
+        }
+        Ok(())
+    }
+}
+
+/// Reads what an earlier publisher has written. Returns the default if the record is missing or invalid.
+async fn read<T: LandbridgeRecord + Default>(
+    context: &PeersContext,
+    key: &str,
+) -> Result<T, ClientError> {
+    let found = context.local_store.get(key).await?;
+    let record = found.and_then(|found| T::decode(key, &found.value).ok());
+    Ok(record.unwrap_or_default())
+}

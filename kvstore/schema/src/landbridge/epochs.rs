@@ -1,0 +1,127 @@
+//! Epochs tell a node which other nodes know that a pod address has been withdrawn.
+//!
+//! ```text
+//!  cluster b                                             each cluster, also b itself
+//!  NodeEpochs::wanted ─► Epoch ── with b's records ────► agents ─► NodeEpochs::applied
+//!  agents ◄─ copy ◄───────────────────────────────────── Confirmations ◄─┘
+//! ```
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LandbridgeRecord, folder, key};
+use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, ObjectName};
+
+const CONFIRMATIONS: &str = "confirmations";
+const EPOCH_COPIES: &str = "cilium/cache/withdrawals/v1/";
+
+/// A mark among the records of a cluster. A reader that has it also has all earlier changes.
+///
+/// Only a reader that had to list all records again gets their deletions a moment after the epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Epoch {
+    /// Always increases. It is at least the time in milliseconds since 1970, so that it also does in a rebuilt store.
+    pub number: u64,
+    /// The first epoch after the last removal of a node. A new node may have the pod CIDR of that node.
+    pub after_node_removal: u64,
+}
+
+impl LandbridgeRecord for Epoch {}
+
+impl Epoch {
+    /// The key is among Cilium's records, so that one watch delivers both in order, and it is the last key in a list of them.
+    /// Cilium does not read it.
+    pub const KEY: &str = "cilium/state/withdrawals/v1/epoch";
+
+    /// Key of the copy of a peer's epoch.
+    pub fn copy_key(peer: &ClusterName) -> String {
+        format!("{EPOCH_COPIES}{peer}/epoch")
+    }
+
+    /// Returns the peer of a [`Self::copy_key`].
+    pub fn peer_of(key: &str) -> Option<ClusterName> {
+        let name = key.strip_prefix(EPOCH_COPIES)?.strip_suffix("/epoch")?;
+        ClusterName::new(name).ok()
+    }
+}
+
+/// How far the datapath of a node follows each cluster. It has no lease, because the datapath works without the agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeEpochs {
+    /// The last epoch of each cluster whose earlier changes are all in the node's maps.
+    pub applied: BTreeMap<ClusterName, u64>,
+    /// The epoch that the node's own cluster has to reach, so that the node's last released address can be confirmed.
+    pub wanted: u64,
+}
+
+impl LandbridgeRecord for NodeEpochs {}
+
+impl NodeEpochs {
+    /// Returns the shortest time between two writes of a node's record, so that all nodes together write at most 50 times a second.
+    pub fn write_interval(nodes: usize) -> Duration {
+        let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
+        Duration::from_millis(20) * nodes.max(10)
+    }
+
+    pub fn key(node: &ObjectName) -> LandbridgeKey {
+        key(Area::Epochs, &[node.as_str()])
+    }
+}
+
+/// The epochs of one cluster that the nodes of a reading cluster have applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Confirmations {
+    /// All nodes have applied this epoch, except those in `stalled`.
+    pub epoch: u64,
+    /// The nodes that do not follow, such as those without an agent, each with its last epoch.
+    pub stalled: BTreeMap<ObjectName, u64>,
+}
+
+impl LandbridgeRecord for Confirmations {}
+
+impl Confirmations {
+    /// Largest number of stalled nodes in a record, so that it fits into the store with the longest names.
+    pub const MAX_STALLED: usize = 3_000;
+
+    /// Key of the record that this cluster publishes about the epochs of `peer`.
+    pub fn key(peer: &ClusterName) -> LandbridgeKey {
+        key(Area::Shared, &[CONFIRMATIONS, peer.as_str()])
+    }
+
+    /// Key of the record for this cluster's agents: what the nodes of `reader` have applied. The reader may be this cluster.
+    pub fn copy_key(reader: &ClusterName) -> LandbridgeKey {
+        key(Area::Local, &[CONFIRMATIONS, reader.as_str()])
+    }
+
+    /// Prefix of each [`Self::copy_key`].
+    pub fn copies() -> KeyPrefix {
+        folder(Area::Local, CONFIRMATIONS)
+    }
+
+    /// Returns the last epoch that a node has applied.
+    pub fn epoch_of(&self, node: &ObjectName) -> u64 {
+        self.stalled.get(node).copied().unwrap_or(self.epoch)
+    }
+
+    /// Returns the last epoch that all nodes have applied.
+    pub fn oldest(&self) -> u64 {
+        self.stalled.values().copied().fold(self.epoch, u64::min)
+    }
+
+    /// Returns a record with at most [`Self::MAX_STALLED`] nodes, which confirms no more than this one.
+    #[must_use]
+    pub fn limited(self) -> Self {
+        if self.stalled.len() <= Self::MAX_STALLED {
+            return self;
+        }
+        Self {
+            epoch: self.oldest(),
+            stalled: BTreeMap::new(),
+        }
+    }
+}
