@@ -65,6 +65,7 @@ use crate::store::certificate::{CertificateRenewal, CertificateSource, Certifica
 use crate::store::direct_peers::{self, DirectPeers};
 use crate::store::feeds::{self, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 use crate::store::journal::{Journal, JournalWriter};
+use crate::store::node_epochs::{self, EpochReport};
 use crate::store::{apiservers, node_gateways};
 
 /// Longest wait for the record of a new node.
@@ -113,6 +114,7 @@ pub struct Agent {
     cni_installation: Option<(CniDirs, (PathBuf, bool))>,
     has_kube_proxy_ports: bool,
     gateways: (ObjectName, watch::Receiver<Option<NodeGateways>>),
+    epochs: watch::Receiver<EpochReport>,
 }
 
 /// The conditions of `/readyz`.
@@ -351,7 +353,9 @@ impl Agent {
             (client.clone(), config.node.clone()),
             config.proxy_folder().certificates(),
         );
+        let (applied_epochs, epochs) = watch::channel(EpochReport::default());
         let outputs = Outputs {
+            epochs: applied_epochs,
             certificates,
             gateways,
             status,
@@ -468,6 +472,7 @@ impl Agent {
                 .map(|dirs| (dirs, (config.socket, pods.cidr().is_none()))),
             has_kube_proxy_ports: config.has_kube_proxy_ports,
             gateways: (config.node, own_gateways),
+            epochs,
         })
     }
 
@@ -555,6 +560,10 @@ impl Agent {
             );
         }
         let (store, (node, gateways)) = (self.client.clone(), self.gateways);
+        tasks.spawn_cancellable(
+            "epochs",
+            node_epochs::publish(store.clone(), node.clone(), self.epochs),
+        );
         let (lease_store, lease_node, lease_gateways) =
             (store.clone(), node.clone(), gateways.clone());
         tasks.spawn_cancellable("Gateway lease", async move {

@@ -5,4 +5,5 @@ pub(crate) mod certificate;
 pub(crate) mod direct_peers;
 pub(crate) mod feeds;
 pub(crate) mod journal;
+pub(crate) mod node_epochs;
 pub(crate) mod node_gateways;

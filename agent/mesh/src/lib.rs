@@ -59,10 +59,10 @@ pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::PolicyFinding;
 pub use mesh::{
-    AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, FirstPacket,
-    HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange, Obstacle,
-    OtherCni, Part, Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection, Sender,
-    ServiceAddressError, Step, StepKind, UnknownPart, WantedCertificates, Way,
+    AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, Fences,
+    FirstPacket, HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange,
+    Obstacle, OtherCni, Part, Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection,
+    Sender, ServiceAddressError, Step, StepKind, UnknownPart, WantedCertificates, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};

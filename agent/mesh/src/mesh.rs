@@ -8,6 +8,7 @@ mod changes;
 mod edge;
 mod encryption;
 mod faults;
+mod fences;
 mod hosts;
 mod other_cni;
 mod pass;
@@ -53,6 +54,8 @@ use block_users::BlockUsers;
 use changes::Changes;
 pub use edge::ReturnProbe;
 pub use faults::{ClusterPart, Part, UnknownPart};
+use fences::Epochs;
+pub use fences::Fences;
 pub use hosts::HostSettings;
 use hosts::Hosts;
 pub use other_cni::OtherCni;
@@ -129,6 +132,7 @@ pub struct Mesh {
     address_conflicts: BTreeMap<IpAddr, MacAddress>,
     /// The nodes whose agents run and serve Gateways.
     gateway_leases: BTreeSet<ObjectName>,
+    epochs: Epochs,
     traffic: Traffic,
     slow_start: SlowStart,
     numbers: NodeNumbers,
@@ -202,6 +206,7 @@ impl Mesh {
             path_mtus: PathMtus::default(),
             address_conflicts: BTreeMap::new(),
             gateway_leases: BTreeSet::new(),
+            epochs: Epochs::default(),
             traffic: Traffic::default(),
             slow_start: SlowStart::default(),
             numbers: NodeNumbers::new(&actual.nodes),
@@ -474,6 +479,7 @@ impl Mesh {
         rejected
             .chain(conflicts)
             .chain(ids)
+            .chain(self.problem_of_fences())
             .chain(self.policies.problems())
             .chain(self.problems_of_other_cni())
             .chain(self.problems_of_maps().cloned())

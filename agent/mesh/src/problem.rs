@@ -73,6 +73,16 @@ impl ApplyError {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Problem {
     #[error(
+        "pod {pod} has the address of an earlier pod, and exchanges no packets with nodes that may not know this, such as {node}: \
+         check the agent of that node, and that both clusters can read each other's stores"
+    )]
+    ReusedAddress { pod: NamespacedName, node: NodeRef },
+    #[error(
+        "pod {pod} has no network, because another Pod object still has its address: delete that object, or give the node a larger \
+         pod CIDR"
+    )]
+    AddressNotWithdrawn { pod: NamespacedName },
+    #[error(
         "{records} records of cluster {cluster} are rejected ({reason}), for example {example}"
     )]
     RejectedRecords {

@@ -7,6 +7,7 @@ mod changes;
 mod encryption;
 mod failover;
 mod faults;
+mod fences;
 mod fixture;
 mod frontends;
 mod growth;

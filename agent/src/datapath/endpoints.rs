@@ -13,8 +13,8 @@
 //!   activated, and on deletion the interface goes first, then its programs, then the address.
 //! - Activated endpoints are on disk, see [`EndpointTable`].
 
+pub(crate) mod address_history;
 mod gateways;
-mod published;
 pub(crate) mod record;
 mod requests;
 mod table;
@@ -26,14 +26,13 @@ use std::sync::Arc;
 use landbridge_agent_mesh::{LocalEndpoint, Mesh};
 use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, Keyspace, LocalPod};
+use landbridge_kvstore_schema::{IpPrefix, LocalPod};
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
 pub(crate) use self::requests::{EndpointClient, EndpointError, EndpointRequest, NewEndpoint};
 pub(crate) use self::table::{AllocateError, EndpointTable};
 
-use self::published::PublishedAddresses;
 use self::requests::{Allocation, Reply};
 use self::table::UnknownEndpoint;
 use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
@@ -45,7 +44,6 @@ use crate::host::proxy_namespace::PROXY_INTERFACE;
 
 pub(crate) struct Endpoints {
     table: EndpointTable,
-    published: PublishedAddresses,
     /// Index of the host interface of each activated endpoint.
     interfaces: BTreeMap<Attachment, u32>,
     pending: Vec<PendingRequest>,
@@ -79,13 +77,11 @@ impl Endpoints {
     /// If interfaces cannot be read or an endpoint cannot be deleted.
     pub(crate) async fn restore(
         table: EndpointTable,
-        keyspace: Keyspace,
         netlink: Arc<Netlink>,
         policy_audit_mode: bool,
         datapath: &mut DatapathWriter,
     ) -> Result<Self, EndpointError> {
         let mut endpoints = Self {
-            published: PublishedAddresses::new(keyspace, table.network().cidr()),
             table,
             interfaces: BTreeMap::new(),
             pending: Vec::new(),
@@ -129,9 +125,26 @@ impl Endpoints {
         &self.interfaces
     }
 
-    /// Updates the set of published addresses with a key that was written to or deleted from the store.
-    pub(crate) fn observe_key(&mut self, key: &str, exists: bool) {
-        self.published.update(key, exists);
+    /// Notes which addresses of former pods the cluster has withdrawn. The records of `mesh` must be complete.
+    pub(crate) fn follow_store(&mut self, mesh: &Mesh) {
+        block_in_place(|| self.table.follow_store(mesh));
+    }
+
+    /// Returns the epoch that other nodes must have confirmed for each activated endpoint, by the index of its interface.
+    pub(crate) fn required_epochs(&self) -> BTreeMap<u32, u64> {
+        let epochs = self.iter().filter_map(|record| {
+            let interface = *self.interfaces.get(&record.attachment)?;
+            Some((
+                interface,
+                self.table.history().required_epoch(record.address),
+            ))
+        });
+        epochs.collect()
+    }
+
+    /// Returns the epoch that the cluster has to reach for the addresses of former pods.
+    pub(crate) fn wanted_epoch(&self) -> u64 {
+        self.table.history().wanted_epoch()
     }
 
     /// Returns the activated endpoints by address, if they changed since the last call.
@@ -271,12 +284,8 @@ impl Endpoints {
             return Err(EndpointError::OldPodCidr(cidr));
         }
         let network = self.network();
-        // Other nodes still map a published address to the identity of the pod that had it last.
-        let is_reserved = |address: IpAddr| self.published.contains(address);
         let identity = published.identity;
-        let record = self
-            .table
-            .allocate(&attachment, (&pod, chained), is_reserved)?;
+        let record = self.table.allocate(&attachment, (&pod, chained))?;
         info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
         let mut allocation = Allocation {
             addresses: record.addresses(network),

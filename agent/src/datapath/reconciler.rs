@@ -41,7 +41,7 @@ use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::{
-    FailoverReport, IpPrefix, Keyspace, NamespacedName, NodeGateways, WireGuardKind,
+    FailoverReport, IpPrefix, NamespacedName, NodeEpochs, NodeGateways, WireGuardKind,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
@@ -62,6 +62,7 @@ use crate::host::node_network::{NodeNetwork, Routing, Uplinks};
 use crate::host::repair_schedule::RepairSchedule;
 use crate::host::routes::{Route, RouteTable};
 use crate::store::feeds::{PREFIXES, StoreEvent};
+use crate::store::node_epochs::EpochReport;
 
 /// Store events per batch.
 const BATCH_LEN: usize = 4096;
@@ -164,6 +165,7 @@ pub(crate) struct Outputs {
     pub(crate) gateways: watch::Sender<Option<NodeGateways>>,
     /// `None` before the store is read.
     pub(crate) certificates: watch::Sender<Option<WantedCertificates>>,
+    pub(crate) epochs: watch::Sender<EpochReport>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
@@ -210,11 +212,9 @@ impl Reconciler {
         )
         .await?;
         let took_over = !datapath.maps().nodes.is_empty() || !datapath.maps().services.is_empty();
-        let keyspace = Keyspace::state(node.local.cluster.clone());
         let audit_mode = node.policy_audit_mode;
         let endpoints =
-            Endpoints::restore(node.endpoints, keyspace, netlink, audit_mode, &mut datapath)
-                .await?;
+            Endpoints::restore(node.endpoints, netlink, audit_mode, &mut datapath).await?;
         datapath.check_queues(endpoints.is_any_paced()).await;
         let slow_starts = outputs.slow_starts.borrow().clone();
         let mut reconciler = Self {
@@ -415,6 +415,8 @@ impl Reconciler {
         }
         if self.progress.connected(feed) {
             info!("store connected again");
+            // The pass confirms the epochs that other feeds have delivered meanwhile.
+            self.is_dirty = true;
         }
         let now = Instant::now();
         match event {
@@ -434,7 +436,6 @@ impl Reconciler {
     }
 
     fn apply_record(&mut self, key: &str, value: Option<&[u8]>) {
-        self.endpoints.observe_key(key, value.is_some());
         if let Err(refused) = self.mesh.apply(key, value) {
             // If the problem lasts, the next pass logs it as a warning.
             debug!(reason = refused.reason(), error = %refused, "record refused");
@@ -572,6 +573,9 @@ impl Reconciler {
     async fn pass(&mut self) {
         let begin = Instant::now();
         self.progress.check_deadline(begin);
+        if self.progress.follows_store() {
+            self.endpoints.follow_store(&self.mesh);
+        }
         self.follow_gateways().await;
         self.is_dirty = false;
         let scope = if self.progress.is_running() {
@@ -629,6 +633,8 @@ impl Reconciler {
 
     fn write_maps(&mut self) -> Pass {
         self.mesh.set_time(unix_millis());
+        self.mesh
+            .set_required_epochs(self.endpoints.required_epochs());
         let pass = self.mesh.pass(self.datapath.maps());
         // A check lists the sockets of all pods, which is expensive.
         self.are_sockets_stale |= pass
@@ -641,7 +647,9 @@ impl Reconciler {
                 .is_complete()
                 .then(|| self.mesh.wanted_certificates()),
         );
-        if !self.write_proxy_files_and_maps(&pass) {
+        if self.write_proxy_files_and_maps(&pass) {
+            self.report_epochs();
+        } else {
             self.is_dirty = true;
             self.mesh.recompute();
         }
@@ -697,6 +705,23 @@ impl Reconciler {
 
         // 4. The proxy may forget the previous rules only when the maps no longer refer to them.
         has_rules && has_maps && has_services && proxy.confirm()
+    }
+
+    /// Reports the epochs that the maps reflect after a successful pass.
+    fn report_epochs(&self) {
+        // An epoch comes in one feed, but stands for the records of all feeds.
+        if !self.progress.follows_store() {
+            return;
+        }
+
+        let report = EpochReport {
+            record: NodeEpochs {
+                applied: self.mesh.epochs(),
+                wanted: self.endpoints.wanted_epoch(),
+            },
+            cluster_size: self.mesh.cluster_size(),
+        };
+        send_if_changed(&self.outputs.epochs, report);
     }
 
     fn log_problems(&mut self) {

@@ -4,6 +4,7 @@
 //! <state dir>/lock                  locked by the agent that uses the directory
 //!            /node.json             the node's PodCIDR
 //!            /endpoints/<id>.json   one file per endpoint
+//!            /addresses.json        the pods that have had each address
 //!            /slow-start.json       see `slow_start_file`
 //!            /wireguard-*.json      see `encryption`
 //! ```
@@ -18,11 +19,13 @@ use landbridge_kvstore_schema::{InvalidPrefix, IpPrefix};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::datapath::endpoints::address_history::AddressHistory;
 use crate::datapath::endpoints::record::EndpointRecord;
 use crate::host::files::{replace, sync_directory};
 use crate::host::pod_cidr::{PodCidr, TooSmall};
 
 const NODE: &str = "node.json";
+const ADDRESSES: &str = "addresses.json";
 const ENDPOINTS: &str = "endpoints";
 const SUFFIX: &str = ".json";
 
@@ -134,8 +137,26 @@ impl StateDir {
     /// # Errors
     /// [`StateError::Io`] if the file cannot be deleted.
     pub(crate) fn forget_pod_cidr(&self) -> Result<(), StateError> {
+        self.save_address_history(&AddressHistory::default())?;
+
         let path = self.folder.join(NODE);
         fs::remove_file(&path).map_err(failed("remove", &path))
+    }
+
+    /// Reads the history of the pod addresses. It is empty on a new node.
+    ///
+    /// # Errors
+    /// [`StateError::Io`] or [`StateError::Malformed`] if the file cannot be read or parsed.
+    pub(crate) fn address_history(&self) -> Result<AddressHistory, StateError> {
+        Ok(read(&self.folder.join(ADDRESSES))?.unwrap_or_default())
+    }
+
+    /// Saves the history of the pod addresses.
+    ///
+    /// # Errors
+    /// [`StateError::Io`] if the file cannot be written.
+    pub(crate) fn save_address_history(&self, history: &AddressHistory) -> Result<(), StateError> {
+        write(&self.folder, ADDRESSES, history)
     }
 
     /// Reads all endpoints, in no order.

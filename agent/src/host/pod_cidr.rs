@@ -7,7 +7,6 @@
 //!
 //! A node has an IPv4 `PodCIDR`, an IPv6 one, or both. Both addresses of a pod have the same offset in their range.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_schema::{IpPrefix, Ipv4Prefix, Ipv6Prefix};
@@ -125,27 +124,9 @@ impl PodCidr {
             .is_some_and(|offset| (FIRST_POD..self.last()).contains(&offset))
     }
 
-    /// Returns a pod address of the first range that is not in `taken`, or `None` if there is none.
-    ///
-    /// The search starts after `last`, the most recently allocated address, so that an address is reused as
-    /// late as possible. An address for which `is_reserved` returns true is used only if no other is free.
-    pub(crate) fn free_address(
-        self,
-        taken: &BTreeSet<IpAddr>,
-        last: Option<IpAddr>,
-        is_reserved: impl Fn(IpAddr) -> bool,
-    ) -> Option<IpAddr> {
-        let count = self.last() - FIRST_POD;
-        let last = last
-            .filter(|last| self.is_for_pods(*last))
-            .and_then(|last| self.offset(last));
-        let start = last.map_or(0, |last| (last - FIRST_POD + 1) % count);
-        // Ends after as many steps as there are taken or reserved addresses, plus one.
-        let mut free = (0..count)
-            .map(|step| nth(self.first, FIRST_POD + (start + step) % count))
-            .filter(|address| !taken.contains(address));
-        let next = free.clone().next();
-        free.find(|address| !is_reserved(*address)).or(next)
+    /// Returns the pod addresses of the first range in ascending order.
+    pub(crate) fn pod_addresses(self) -> impl Iterator<Item = IpAddr> {
+        (FIRST_POD..self.last()).map(move |offset| nth(self.first, offset))
     }
 
     /// Returns the position of an address in the first range.
@@ -190,6 +171,8 @@ fn host_bits(range: &IpPrefix) -> u8 {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -224,9 +207,7 @@ pub(crate) mod tests {
             ),
         ] {
             let cidr = cidr(range);
-            let first = cidr
-                .free_address(&BTreeSet::new(), None, |_| false)
-                .unwrap();
+            let first = cidr.pod_addresses().next().unwrap();
             assert_eq!(
                 shown([cidr.router(), cidr.health(), first].into_iter()),
                 addresses
@@ -293,51 +274,22 @@ pub(crate) mod tests {
             assert!(error.contains(text) && error.contains(longest), "{error}");
         }
         for (all, first) in [("0.0.0.0/0", "0.0.0.3"), ("::/0", "::3")] {
-            let address = cidr(all).free_address(&BTreeSet::new(), None, |_| false);
+            let address = cidr(all).pod_addresses().next();
             assert_eq!(address, Some(first.parse().unwrap()));
         }
         assert_eq!(PodCidr::new(None, None), Ok(None));
     }
 
-    #[test]
-    fn addresses_are_reused_as_late_as_possible() {
-        for (range, network) in [("10.1.2.0/29", "10.1.2."), ("fd10:1:2::/125", "fd10:1:2::")] {
-            let cidr = cidr(range);
-            let mut last = None;
-            for number in [3, 4, 5, 6, 3] {
-                last = cidr.free_address(&BTreeSet::new(), last, |_| false);
-                assert_eq!(last.unwrap().to_string(), format!("{network}{number}"));
-            }
-        }
-    }
-
-    #[test]
-    fn a_reserved_address_is_the_last_choice() {
-        let cidr = cidr("10.1.2.0/29");
-        let next = |taken: &[u8], reserved: &[u8]| {
-            let address = |last: &u8| IpAddr::from([10, 1, 2, *last]);
-            let taken = taken.iter().map(address).collect();
-            cidr.free_address(&taken, None, |free| {
-                reserved.iter().any(|last| address(last) == free)
-            })
-        };
-        assert_eq!(next(&[3], &[4]), Some([10, 1, 2, 5].into()));
-        assert_eq!(next(&[3], &[4, 5, 6]), Some([10, 1, 2, 4].into()));
-        assert_eq!(next(&[3, 4, 5, 6], &[]), None);
-    }
-
     proptest! {
         #[test]
-        fn every_pod_address_is_allocated_exactly_once(network: u32, len in 24u8..=29, start: u32) {
+        fn every_pod_address_is_allocated_exactly_once(network: u32, len in 24u8..=29) {
             let prefix = Ipv4Prefix::containing(Ipv4Addr::from_bits(network), len).unwrap();
             let cidr = PodCidr::new(Some(prefix), None).unwrap().unwrap();
             let mut taken = BTreeSet::new();
-            let mut last = Some(Ipv4Addr::from_bits(start).into());
-            while let Some(address) = cidr.free_address(&taken, last, |_| false) {
+            for address in cidr.pod_addresses() {
                 prop_assert!(IpPrefix::V4(prefix).contains(address) && cidr.is_for_pods(address));
                 prop_assert!(address != cidr.router() && address != cidr.health());
                 prop_assert!(taken.insert(address));
-                last = Some(address);
             }
             prop_assert_eq!(taken.len(), (1usize << (32 - len)) - 4);
         }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, GatewayLease, IpOrPrefix,
-    KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod, LocalService,
-    NamespacedName, NumericIdentity, RecordName, RetiredKeys, RoutingKey, ServiceCidrs,
-    TrustBundle, cluster_of_config_key,
+    Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, Epoch, GatewayLease,
+    IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod,
+    LocalService, NamespacedName, NumericIdentity, RecordName, RetiredKeys, RoutingKey,
+    ServiceCidrs, TrustBundle, cluster_of_config_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -57,6 +57,7 @@ impl Mesh {
     pub fn apply(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         self.rejected.remove(key);
         let applied = match KeyPrefix::of(key) {
+            Some(KeyPrefix::State) if key == Epoch::KEY => self.epochs.apply_own(value),
             Some(KeyPrefix::State) => self.apply_own(key, value, Layout::State),
             Some(KeyPrefix::PrivateState) => self.apply_own(key, value, Layout::Private),
             Some(KeyPrefix::Cache) => self.apply_cached(key, value),
@@ -120,6 +121,10 @@ impl Mesh {
     }
 
     fn apply_cached(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
+        if let Some(peer) = Epoch::peer_of(key) {
+            return self.epochs.apply_copy(peer, key, value);
+        }
+
         // cilium/cache/<kind>/v1/<cluster>/…
         let Some(cluster) = key.split('/').nth(4) else {
             return Ok(());
@@ -173,6 +178,9 @@ impl Mesh {
         }
         if cluster == self.local.cluster {
             return Ok(());
+        }
+        if value.is_none() {
+            self.epochs.forget_peer(&cluster);
         }
         if self.peer(&cluster).config.as_ref() != config {
             self.peer(&cluster).config = config.cloned();
@@ -261,7 +269,10 @@ impl Mesh {
         }
         let segments: Vec<_> = parsed.segments().collect();
         if let [
-            folder @ ("peer-drains" | "peer-trust-bundles" | "peer-authentication-rules"),
+            folder @ ("confirmations"
+            | "peer-drains"
+            | "peer-trust-bundles"
+            | "peer-authentication-rules"),
             peer,
         ] = segments[..]
         {
@@ -270,6 +281,7 @@ impl Mesh {
                 part: "cluster",
             })?;
             return match folder {
+                "confirmations" => self.epochs.apply_confirmations(peer, key, value),
                 "peer-drains" => self.apply_drains(&peer, key, value),
                 "peer-trust-bundles" => self.apply_trust_bundle(&peer, key, value),
                 _ => self.apply_authentication_rules(&peer, key, value),

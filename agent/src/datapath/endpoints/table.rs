@@ -3,8 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use landbridge_agent_mesh::Mesh;
+use landbridge_daemon::chain;
 use landbridge_kvstore_schema::NamespacedName;
+use tracing::warn;
 
+use crate::datapath::endpoints::address_history::AddressHistory;
 use crate::datapath::endpoints::record::{
     Activation, Attachment, ChainedInterface, EndpointRecord,
 };
@@ -49,8 +53,7 @@ pub(crate) struct EndpointTable {
     network: PodNetwork,
     state: StateDir,
     records: BTreeMap<Attachment, EndpointRecord>,
-    /// The most recently allocated address.
-    last: Option<IpAddr>,
+    history: AddressHistory,
 }
 
 impl EndpointTable {
@@ -61,6 +64,13 @@ impl EndpointTable {
     pub(crate) fn load(network: PodNetwork, state: StateDir) -> Result<Self, StateError> {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);
+
+        // An allocation is saved with its endpoint only.
+        let mut history = state.address_history()?;
+        for record in &records {
+            history.allocate(record.address, &record.pod());
+        }
+
         let records = records
             .into_iter()
             .map(|record| (record.attachment.clone(), record))
@@ -69,7 +79,7 @@ impl EndpointTable {
             network,
             state,
             records,
-            last: None,
+            history,
         })
     }
 
@@ -92,8 +102,6 @@ impl EndpointTable {
 
     /// Allocates an id and an address. A second call for the same attachment returns the same endpoint.
     ///
-    /// An address for which `is_reserved` returns true is used only if no other is free.
-    ///
     /// The endpoint is saved when it is activated. If the agent ends before, the CNI plugin removes its interface.
     ///
     /// # Errors
@@ -102,7 +110,6 @@ impl EndpointTable {
         &mut self,
         attachment: &Attachment,
         (pod, chained): (&NamespacedName, Option<ChainedInterface>),
-        is_reserved: impl Fn(IpAddr) -> bool,
     ) -> Result<&EndpointRecord, AllocateError> {
         if let Some(record) = self.records.get(attachment) {
             if record.pod() != *pod {
@@ -129,8 +136,9 @@ impl EndpointTable {
         let addresses: BTreeSet<_> = self.iter().map(|record| record.address).collect();
         let ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
         let address = match (self.network.cidr(), chained.first()) {
-            (Some(cidr), None) => cidr
-                .free_address(&addresses, self.last, is_reserved)
+            (Some(cidr), None) => self
+                .history
+                .free_address(cidr, pod, &addresses)
                 .ok_or(AllocateError::Exhausted(cidr))?,
             (None, Some(address)) => *address,
             _ => return Err(AllocateError::Chaining),
@@ -149,7 +157,7 @@ impl EndpointTable {
             paced_rate: 0,
             activation: None,
         };
-        self.last = Some(address);
+        self.history.allocate(address, pod);
         Ok(self.records.entry(attachment.clone()).or_insert(record))
     }
 
@@ -199,8 +207,51 @@ impl EndpointTable {
         let Some(record) = self.records.get(attachment) else {
             return Ok(None);
         };
-        self.state.delete_endpoint(record.id)?;
+        let id = record.id;
+
+        // The history comes first, so that the address cannot look unused after a crash.
+        self.history.release(record.address, record.pod());
+        self.save_history();
+        self.state.delete_endpoint(id)?;
         Ok(self.records.remove(attachment))
+    }
+
+    pub(super) const fn history(&self) -> &AddressHistory {
+        &self.history
+    }
+
+    /// Compares the history with the addresses that the cluster publishes. The records of `mesh` must be complete.
+    pub(super) fn follow_store(&mut self, mesh: &Mesh) {
+        let mut has_changed = self.history.follow_node_removals(mesh.epoch());
+
+        // A Pod object may get its address after the pod has ended, and a node may have lost its state directory.
+        let taken: BTreeSet<IpAddr> = self.iter().map(|record| record.address).collect();
+        let cidr = self.network.cidr();
+        for address in cidr
+            .iter()
+            .flat_map(|cidr| mesh.published_addresses(cidr.first()))
+        {
+            if !taken.contains(&address)
+                && let Some(pod) = mesh.published_pod(address)
+            {
+                has_changed |= self.history.note_published(address, pod);
+            }
+        }
+
+        has_changed |= self
+            .history
+            .follow_withdrawals(mesh.epoch(), |address| mesh.published_pod(address));
+        if has_changed {
+            self.history.forget_oldest(&taken);
+            self.save_history();
+        }
+    }
+
+    /// A full disk must not keep pods from being deleted, so an error is only logged. The next change saves everything.
+    fn save_history(&self) {
+        if let Err(error) = self.state.save_address_history(&self.history) {
+            warn!(error = chain(&error), "history of pod addresses not saved");
+        }
     }
 }
 
@@ -244,7 +295,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut first = table(folder.path(), "10.1.2.0/24");
         let before = first
-            .allocate(&attachment(1), (&pod(1), None), |_| false)
+            .allocate(&attachment(1), (&pod(1), None))
             .unwrap()
             .clone();
         assert_eq!(
@@ -252,20 +303,14 @@ mod tests {
             (1, "10.1.2.3")
         );
         assert_eq!(
-            *first
-                .allocate(&attachment(1), (&pod(1), None), |_| false)
-                .unwrap(),
+            *first.allocate(&attachment(1), (&pod(1), None)).unwrap(),
             before,
             "a second call returns the same endpoint"
         );
         first.activate(&attachment(1), activation()).unwrap();
-        first
-            .allocate(&attachment(2), (&pod(2), None), |_| false)
-            .unwrap();
+        first.allocate(&attachment(2), (&pod(2), None)).unwrap();
         first.release(&attachment(2)).unwrap().unwrap();
-        first
-            .allocate(&attachment(3), (&pod(3), None), |_| false)
-            .unwrap();
+        first.allocate(&attachment(3), (&pod(3), None)).unwrap();
         drop(first);
 
         let second = table(folder.path(), "10.1.2.0/24");
@@ -283,12 +328,8 @@ mod tests {
     fn an_attachment_belongs_to_one_pod() {
         let folder = tempfile::tempdir().unwrap();
         let mut table = table(folder.path(), "10.1.2.0/24");
-        table
-            .allocate(&attachment(1), (&pod(1), None), |_| false)
-            .unwrap();
-        let error = table
-            .allocate(&attachment(1), (&pod(2), None), |_| false)
-            .unwrap_err();
+        table.allocate(&attachment(1), (&pod(1), None)).unwrap();
+        let error = table.allocate(&attachment(1), (&pod(2), None)).unwrap_err();
         assert!(
             error.to_string().contains("belongs to pod shop/cart-1"),
             "{error}"
@@ -301,17 +342,13 @@ mod tests {
         let mut table = table(folder.path(), "10.1.2.0/29");
         for number in 0..4 {
             table
-                .allocate(&attachment(number), (&pod(number), None), |_| false)
+                .allocate(&attachment(number), (&pod(number), None))
                 .unwrap();
         }
-        let error = table
-            .allocate(&attachment(9), (&pod(9), None), |_| false)
-            .unwrap_err();
+        let error = table.allocate(&attachment(9), (&pod(9), None)).unwrap_err();
         assert!(error.to_string().contains("10.1.2.0/29"), "{error}");
         table.release(&attachment(2)).unwrap();
-        table
-            .allocate(&attachment(9), (&pod(9), None), |_| false)
-            .unwrap();
+        table.allocate(&attachment(9), (&pod(9), None)).unwrap();
     }
 
     proptest! {
@@ -323,7 +360,7 @@ mod tests {
             let mut first = table(folder.path(), "10.1.2.0/28");
             for (allocates, number) in calls {
                 if allocates {
-                    first.allocate(&attachment(number), (&pod(number), None), |_| false).unwrap();
+                    first.allocate(&attachment(number), (&pod(number), None)).unwrap();
                     first.activate(&attachment(number), activation()).unwrap();
                 } else {
                     first.release(&attachment(number)).unwrap();

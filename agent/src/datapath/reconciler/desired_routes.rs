@@ -191,9 +191,7 @@ mod tests {
             let current = current
                 .map(|(prefix, route)| (prefix.parse().unwrap(), route))
                 .into();
-            let pod = cidr
-                .free_address(&BTreeSet::new(), None, |_| false)
-                .unwrap();
+            let pod = cidr.pod_addresses().next().unwrap();
             let pods = [(pod, 3)].into_iter();
             shown(&desired_routes(
                 network(routing),

@@ -149,6 +149,11 @@ impl StoreProgress {
         self.feeds.iter().all(Option::is_some)
     }
 
+    /// Returns whether every feed has read the store and is still connected.
+    pub(super) fn follows_store(&self) -> bool {
+        self.has_read_store() && self.disconnected.is_empty()
+    }
+
     pub(super) fn synced_feeds(&self) -> usize {
         self.feeds.iter().flatten().count()
     }

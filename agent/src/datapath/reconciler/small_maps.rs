@@ -20,6 +20,10 @@ impl Reconciler {
     fn try_write_small_maps(&mut self, pass: &Pass) -> Result<(), MapError> {
         let maps = self.datapath.small_maps();
 
+        let fences = self.mesh.fences();
+        maps.set_stale_nodes(fences.stale_nodes)?;
+        maps.set_fences(fences.pods)?;
+
         if pass.scope == PassScope::Everything || !pass.nodes.is_empty() {
             maps.set_tunnel_sources(self.mesh.tunnel_sources())?;
             maps.set_dsr_senders(&self.mesh.dsr_senders())?;

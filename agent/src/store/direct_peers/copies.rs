@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_client::{FeedEvent, Write};
-use landbridge_kvstore_schema::{ClusterName, Drains, cluster_of_config_key};
+use landbridge_kvstore_schema::{ClusterName, Drains, Epoch, cluster_of_config_key};
 
 use crate::store::feeds::{Change, StoreEvent};
 
@@ -135,6 +135,8 @@ impl Copies {
                         .map(|key| Write::Delete { key: key.clone() })
                         .collect::<Vec<_>>(),
                 );
+                // The epoch stands for all changes, including these deletions.
+                writes.sort_by_key(|write| Epoch::peer_of(parts(write).0).is_some());
                 copy.held.clear();
                 copy.apply(writes)
             }

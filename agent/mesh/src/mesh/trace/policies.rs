@@ -41,6 +41,31 @@ pub enum MissingPeer {
 }
 
 impl Mesh {
+    /// Returns the step at which a fence stops the connection, if there is one.
+    fn fence_step(
+        &self,
+        pod: &NamespacedName,
+        endpoint: &Endpoint,
+        direction: Direction,
+        packet: &FirstPacket,
+    ) -> Option<Step> {
+        let (kind, peer) = match direction {
+            Direction::Ingress => (StepKind::Ingress, packet.source),
+            Direction::Egress => (StepKind::Egress, packet.destination),
+        };
+        let problem = self
+            .fence_towards(pod, endpoint.interface, peer.into())?
+            .to_string();
+
+        let (text, advice) = problem.split_once(": ")?;
+        Some(Step::failed(
+            kind,
+            Some(Reason::REUSED_ADDRESS),
+            text.to_owned(),
+            advice,
+        ))
+    }
+
     /// Checks the host policies. `None` if the node has none.
     pub(super) fn host_step(
         &self,
@@ -82,6 +107,10 @@ impl Mesh {
         packet: &FirstPacket,
         peer: u32,
     ) -> Step {
+        if let Some(step) = self.fence_step(pod, endpoint, direction, packet) {
+            return step;
+        }
+
         let kind = if direction == Direction::Ingress {
             StepKind::Ingress
         } else {

@@ -1,0 +1,214 @@
+//! Finds the nodes that may still take a pod of this node for an earlier pod with the same address.
+//!
+//! A cluster that has never confirmed an epoch, such as one with Cilium, counts as current. It could otherwise never reach a reused
+//! address again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::{Address, NOT_WITHDRAWN};
+use landbridge_kvstore_schema::{
+    ClusterName, Confirmations, Epoch, IpOrPrefix, IpPrefix, LandbridgeRecord as _, NamespacedName,
+};
+
+use super::Mesh;
+use crate::{ApplyError, MeshNode, NodeRef, Problem};
+
+/// The epochs of all clusters, and what depends on them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Epochs {
+    own: Epoch,
+    of_peers: BTreeMap<ClusterName, u64>,
+    /// The epochs of this cluster that the nodes of each cluster have applied.
+    confirmations: BTreeMap<ClusterName, Confirmations>,
+    /// See [`Mesh::set_required_epochs`].
+    required: BTreeMap<u32, u64>,
+}
+
+/// The contents of the maps `FENCES` and `STALE_NODES`. Both are empty while all nodes are current enough.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fences {
+    /// The required epoch, by the interface index of the pod.
+    pub pods: BTreeMap<u32, u64>,
+    /// The confirmed epoch, by the underlay addresses of the node.
+    pub stale_nodes: BTreeMap<Address, u64>,
+}
+
+struct StaleNode<'a> {
+    node: &'a MeshNode,
+    confirmed: u64,
+}
+
+impl Epochs {
+    /// Applies the epoch of this cluster. The last epoch stays if the store loses it.
+    pub(super) fn apply_own(&mut self, value: Option<&[u8]>) -> Result<(), ApplyError> {
+        if let Some(value) = value {
+            self.own = Epoch::decode(Epoch::KEY, value)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply_copy(
+        &mut self,
+        peer: ClusterName,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        match value {
+            Some(value) => self
+                .of_peers
+                .insert(peer, Epoch::decode(key, value)?.number),
+            None => self.of_peers.remove(&peer),
+        };
+        Ok(())
+    }
+
+    /// Applies the confirmations of a cluster. They stay if the store loses them, because its nodes are as stale as before.
+    pub(super) fn apply_confirmations(
+        &mut self,
+        reader: ClusterName,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        if let Some(value) = value {
+            self.confirmations
+                .insert(reader, Confirmations::decode(key, value)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_peer(&mut self, peer: &ClusterName) {
+        self.confirmations.remove(peer);
+    }
+}
+
+impl Mesh {
+    /// Returns the current epoch of this cluster.
+    pub const fn epoch(&self) -> Epoch {
+        self.epochs.own
+    }
+
+    /// Returns the last known epoch of each cluster. The node has applied them when the writes of the next pass have succeeded.
+    pub fn epochs(&self) -> BTreeMap<ClusterName, u64> {
+        let mut epochs = self.epochs.of_peers.clone();
+        if self.epochs.own.number > 0 {
+            epochs.insert(self.local.cluster.clone(), self.epochs.own.number);
+        }
+        epochs
+    }
+
+    /// Returns the number of nodes in this cluster.
+    pub fn cluster_size(&self) -> usize {
+        self.own.nodes().len()
+    }
+
+    /// Returns the addresses in `cidr` that this cluster publishes.
+    pub fn published_addresses(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
+        self.own.addresses_within(cidr)
+    }
+
+    /// Returns the pod for which this cluster publishes an address.
+    pub fn published_pod(&self, address: IpAddr) -> Option<NamespacedName> {
+        self.own.ips().get(&IpOrPrefix::address(address))?.pod()
+    }
+
+    /// Sets the epoch that other nodes must have confirmed to exchange packets with a pod, by the interface index of the pod.
+    pub fn set_required_epochs(&mut self, required: BTreeMap<u32, u64>) {
+        self.epochs.required = required;
+    }
+
+    /// Returns the fences for the nodes of the last pass.
+    pub fn fences(&self) -> Fences {
+        let stale_nodes = self.stale_nodes();
+        let oldest = stale_nodes.iter().map(|stale| stale.confirmed).min();
+
+        let mut fences = Fences::default();
+        for (&interface, &required) in &self.epochs.required {
+            if required == NOT_WITHDRAWN || oldest.is_some_and(|oldest| oldest < required) {
+                fences.pods.insert(interface, required);
+            }
+        }
+        for StaleNode { node, confirmed } in stale_nodes {
+            for address in node.underlay_addresses() {
+                fences.stale_nodes.insert(address.into(), confirmed);
+            }
+        }
+        fences
+    }
+
+    /// Returns the other nodes that have not confirmed an epoch which a pod of this node requires.
+    fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
+        let epochs = self.epochs.required.values().copied();
+        let required = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max();
+        let (Some(required), Some(topology)) = (required, &self.last_topology) else {
+            return Vec::new();
+        };
+
+        let mut stale_nodes = Vec::new();
+        for (cluster, confirmations) in &self.epochs.confirmations {
+            let names: Vec<_> = match self.records_of(cluster) {
+                Some(records) if confirmations.epoch < required => records.nodes().keys().collect(),
+                _ => confirmations.stalled.keys().collect(),
+            };
+
+            for name in names {
+                let confirmed = confirmations.epoch_of(name);
+                let name = NodeRef {
+                    cluster: cluster.clone(),
+                    node: name.clone(),
+                };
+                if confirmed < required
+                    && !self.local.is_this_node(&name)
+                    && let Some(node) = topology.node(&name)
+                {
+                    stale_nodes.push(StaleNode { node, confirmed });
+                }
+            }
+        }
+        stale_nodes
+    }
+
+    /// Returns why the pod at `interface` exchanges no packets with the address `peer`, if a fence is the reason.
+    pub(super) fn fence_towards(
+        &self,
+        pod: &NamespacedName,
+        interface: u32,
+        peer: IpAddr,
+    ) -> Option<Problem> {
+        let node = self.last_topology.as_ref()?.node_with(peer);
+        let stale_nodes = self.stale_nodes();
+        let stale = stale_nodes.iter().find(|stale| Some(stale.node) == node);
+        self.fence_problem(pod, interface, stale)
+    }
+
+    /// Returns a problem for the first pod that a reachable node cannot exchange packets with. Dead nodes lose nothing by a fence.
+    pub(super) fn problem_of_fences(&self) -> Option<Problem> {
+        let stale_nodes = self.stale_nodes();
+        let oldest = stale_nodes
+            .iter()
+            .filter(|stale| self.reachability.is_reachable(&stale.node.name))
+            .min_by_key(|stale| stale.confirmed);
+
+        self.endpoints
+            .values()
+            .find_map(|endpoint| self.fence_problem(&endpoint.pod, endpoint.interface, oldest))
+    }
+
+    fn fence_problem(
+        &self,
+        pod: &NamespacedName,
+        interface: u32,
+        stale: Option<&StaleNode<'_>>,
+    ) -> Option<Problem> {
+        let required = *self.epochs.required.get(&interface)?;
+        if required == NOT_WITHDRAWN {
+            return Some(Problem::AddressNotWithdrawn { pod: pod.clone() });
+        }
+
+        let stale = stale?;
+        (stale.confirmed < required).then(|| Problem::ReusedAddress {
+            pod: pod.clone(),
+            node: stale.node.name.clone(),
+        })
+    }
+}

@@ -1,0 +1,259 @@
+//! Remembers the pods that have had the addresses of this node. Pure.
+//!
+//! ```text
+//! in use ── the pod ends ──► published ── its record leaves the store ──► withdrawn, with the next epoch
+//! ```
+//!
+//! A new pod gets the address that has been free for longest, so that other nodes have usually confirmed its epoch long before.
+//! A free address is never refused: nodes that have not confirmed the epoch are kept away from the new pod instead.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
+
+use landbridge_bpf_maps::NOT_WITHDRAWN;
+use landbridge_kvstore_schema::{Epoch, NamespacedName};
+use serde::{Deserialize, Serialize};
+
+use crate::host::pod_cidr::PodCidr;
+
+/// Maximum number of withdrawn addresses with an entry of their own. An IPv6 pod CIDR never runs out of new ones.
+const MAX_RELEASES: usize = 1024;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct AddressHistory {
+    /// The epoch for all addresses without an entry. They may have belonged to an earlier node with the same pod CIDR.
+    base_epoch: u64,
+    /// The oldest comes first. An address that is in use has an entry, too.
+    releases: VecDeque<Release>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Release {
+    address: IpAddr,
+    /// The former pod for which the cluster may still publish the address.
+    published_for: Option<NamespacedName>,
+    /// A node with this epoch knows that all other former pods have lost the address.
+    epoch: u64,
+}
+
+impl AddressHistory {
+    /// Selects an address of `cidr` that is not `taken`. `None` if all are.
+    pub(super) fn free_address(
+        &self,
+        cidr: PodCidr,
+        pod: &NamespacedName,
+        taken: &BTreeSet<IpAddr>,
+    ) -> Option<IpAddr> {
+        let free = self.releases.iter().filter(|release| {
+            cidr.is_for_pods(release.address) && !taken.contains(&release.address)
+        });
+
+        // A pod with a new sandbox, or a Gateway with a new proxy, takes back the address at which others know it.
+        if let Some(own) = free
+            .clone()
+            .find(|release| release.published_for.as_ref() == Some(pod))
+        {
+            return Some(own.address);
+        }
+
+        let used: BTreeSet<IpAddr> = self
+            .releases
+            .iter()
+            .map(|release| release.address)
+            .collect();
+        let unused = cidr
+            .pod_addresses()
+            .find(|address| !taken.contains(address) && !used.contains(address));
+        let oldest = free.min_by_key(|release| release.published_for.is_some());
+        unused.or(oldest.map(|release| release.address))
+    }
+
+    /// Notes that a pod has got an address.
+    pub(super) fn allocate(&mut self, address: IpAddr, pod: &NamespacedName) {
+        // The pod keeps this epoch when the base epoch rises.
+        if self.entry(address).is_none() {
+            self.releases.push_back(Release {
+                address,
+                published_for: None,
+                epoch: self.base_epoch,
+            });
+        }
+
+        for release in &mut self.releases {
+            if release.address == address {
+                release.published_for.take_if(|former| former == pod);
+            }
+        }
+    }
+
+    /// Notes that a pod no longer has an address.
+    pub(super) fn release(&mut self, address: IpAddr, pod: NamespacedName) {
+        // If the address is still published for a pod before this one, this pod must not get it back without a fence.
+        if self.required_epoch(address) != NOT_WITHDRAWN {
+            self.note_published(address, pod);
+        }
+    }
+
+    /// Notes that a free address may be published for a pod. Returns whether that is new.
+    pub(super) fn note_published(&mut self, address: IpAddr, pod: NamespacedName) -> bool {
+        let earlier = self.entry(address);
+        if earlier.is_some_and(|earlier| earlier.published_for.as_ref() == Some(&pod)) {
+            return false;
+        }
+        let epoch = earlier.map_or(self.base_epoch, |earlier| earlier.epoch);
+
+        self.releases.retain(|release| release.address != address);
+        self.releases.push_back(Release {
+            address,
+            published_for: Some(pod),
+            epoch,
+        });
+        true
+    }
+
+    /// Follows the removals of other nodes until the first pod gets an address. Returns whether the history has changed.
+    pub(super) fn follow_node_removals(&mut self, epoch: Epoch) -> bool {
+        let is_new = self.releases.is_empty() && self.base_epoch < epoch.after_node_removal;
+        if is_new {
+            self.base_epoch = epoch.after_node_removal;
+        }
+        is_new
+    }
+
+    /// Gives the next epoch to the addresses that the cluster has withdrawn. Returns whether there are any.
+    pub(super) fn follow_withdrawals(
+        &mut self,
+        epoch: Epoch,
+        published_pod: impl Fn(IpAddr) -> Option<NamespacedName>,
+    ) -> bool {
+        let mut has_changed = false;
+        for release in &mut self.releases {
+            if release.published_for.is_some()
+                && release.published_for != published_pod(release.address)
+            {
+                release.published_for = None;
+                release.epoch = epoch.number.saturating_add(1);
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
+    /// Limits the size of the history. The addresses that are `taken` keep their entries.
+    pub(super) fn forget_oldest(&mut self, taken: &BTreeSet<IpAddr>) {
+        while self.releases.len() > MAX_RELEASES
+            && let Some(index) = self.releases.iter().position(|release| {
+                release.published_for.is_none() && !taken.contains(&release.address)
+            })
+            && let Some(oldest) = self.releases.remove(index)
+        {
+            self.base_epoch = self.base_epoch.max(oldest.epoch);
+        }
+    }
+
+    /// Returns the epoch that a node must have confirmed to exchange packets with the current pod at `address`.
+    pub(super) fn required_epoch(&self, address: IpAddr) -> u64 {
+        match self.entry(address) {
+            Some(release) if release.published_for.is_some() => NOT_WITHDRAWN,
+            Some(release) => release.epoch,
+            None => self.base_epoch,
+        }
+    }
+
+    /// Returns the epoch that the cluster has to reach, so that all withdrawals can be confirmed.
+    pub(super) fn wanted_epoch(&self) -> u64 {
+        let epochs = self.releases.iter().map(|release| release.epoch);
+        epochs.fold(self.base_epoch, u64::max)
+    }
+
+    fn entry(&self, address: IpAddr) -> Option<&Release> {
+        self.releases
+            .iter()
+            .find(|release| release.address == address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::pod_cidr::tests::cidr;
+
+    fn address(host: u8) -> IpAddr {
+        IpAddr::from([10, 1, 2, host])
+    }
+
+    fn pod(name: &str) -> NamespacedName {
+        NamespacedName::new("shop", name).unwrap()
+    }
+
+    const fn epoch(number: u64) -> Epoch {
+        Epoch {
+            number,
+            after_node_removal: 7,
+        }
+    }
+
+    #[test]
+    fn a_pod_gets_the_safest_free_address_with_its_fence() {
+        // The addresses 3, 5 and 4 are released in this order, and the first is still published.
+        let mut history = AddressHistory::default();
+        history.follow_node_removals(epoch(9));
+        for (host, name, number) in [(3, "stuck", 10), (5, "early", 20), (4, "late", 30)] {
+            history.release(address(host), pod(name));
+            history.follow_withdrawals(epoch(number), |published| {
+                (published == address(3)).then(|| pod("stuck"))
+            });
+        }
+        assert_eq!(history.wanted_epoch(), 31);
+
+        for (name, taken, host, required) in [
+            ("new", &[][..], 6, 7),
+            ("new", &[6], 5, 21),
+            ("new", &[5, 6], 4, 31),
+            ("new", &[4, 5, 6], 3, NOT_WITHDRAWN),
+            ("stuck", &[], 3, 7),
+        ] {
+            let taken = taken.iter().copied().map(address).collect();
+            let free = history.free_address(cidr("10.1.2.0/29"), &pod(name), &taken);
+            assert_eq!(free, Some(address(host)), "{name} beside {taken:?}");
+
+            let mut history = history.clone();
+            history.allocate(address(host), &pod(name));
+            assert_eq!(
+                history.required_epoch(address(host)),
+                required,
+                "{name} beside {taken:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_new_sandbox_does_not_end_the_fence_of_its_pod() {
+        let mut history = AddressHistory::default();
+        history.release(address(3), pod("stuck"));
+        history.allocate(address(3), &pod("spy"));
+
+        history.release(address(3), pod("spy"));
+        history.allocate(address(3), &pod("spy"));
+        assert_eq!(history.required_epoch(address(3)), NOT_WITHDRAWN);
+    }
+
+    #[test]
+    fn a_forgotten_address_keeps_its_fence() {
+        let range = cidr("fd10:1:2::/64");
+        let mut history = AddressHistory::default();
+        let running = "fd10:1:2::ffff".parse().unwrap();
+        history.allocate(running, &pod("web"));
+        for (address, number) in range.pod_addresses().zip(100..).take(MAX_RELEASES) {
+            history.release(address, pod("job"));
+            history.follow_withdrawals(epoch(number), |_| None);
+        }
+
+        history.forget_oldest(&[running].into());
+        assert_eq!(history.releases.len(), MAX_RELEASES);
+        assert_eq!(history.required_epoch(running), 0);
+        assert_eq!(history.required_epoch("fd10:1:2::3".parse().unwrap()), 101);
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps the epochs that this node has applied in the store.
+
+use std::future::pending;
+use std::time::Duration;
+
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
+use landbridge_kvstore_schema::{LandbridgeRecord as _, NodeEpochs, ObjectName};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+/// How often the record is compared with the store, which may have lost its data.
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// What the reconciler knows about epochs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EpochReport {
+    /// Empty before the first pass, and with an apiserver that has no epochs.
+    pub(crate) record: NodeEpochs,
+    /// The number of nodes in this cluster.
+    pub(crate) cluster_size: usize,
+}
+
+/// Runs until the future is dropped.
+pub(crate) async fn publish(
+    store: KvClient,
+    node: ObjectName,
+    mut reports: watch::Receiver<EpochReport>,
+) -> anyhow::Result<()> {
+    let key = NodeEpochs::key(&node).to_string();
+    let mut backoff = Backoff::default();
+
+    loop {
+        let report = reports.borrow_and_update().clone();
+        if !report.record.applied.is_empty()
+            && let Err(error) = write(&store, &key, &report.record).await
+        {
+            // The node report warns about the same store.
+            debug!(error = chain(&error), "epochs not written, retrying");
+            sleep(backoff.failed()).await;
+            continue;
+        }
+        backoff = Backoff::default();
+
+        sleep(NodeEpochs::write_interval(report.cluster_size)).await;
+        if let Ok(Err(_)) = timeout(CHECK_INTERVAL, reports.changed()).await {
+            // The reconciler has ended, and its error is the one to report.
+            return pending().await;
+        }
+    }
+}
+
+async fn write(store: &KvClient, key: &str, record: &NodeEpochs) -> Result<(), ClientError> {
+    let value = record.encode();
+    let stored = store.get(key).await?;
+    if stored.is_none_or(|stored| *stored.value != *value) {
+        store.put(key, value, None).await?;
+    }
+    Ok(())
+}
