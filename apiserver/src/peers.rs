@@ -22,6 +22,7 @@ mod purge;
 mod renewal;
 pub mod shared_keys;
 mod shared_records;
+mod staleness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,6 +48,7 @@ use self::last_response::LastResponse;
 use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::shared_records::RecordCopier;
+use self::staleness::Staleness;
 use crate::objects::LatestObjects;
 use crate::objects::addresses::{ClusterCidrs, local_addresses};
 use crate::pki::store_name;
@@ -445,6 +447,12 @@ impl PeerWatchers {
                     may_write: self.may_write.subscribe(),
                     state: state_sender.clone(),
                 };
+                let staleness = Staleness {
+                    peer: name.clone(),
+                    local_store: self.context.local_store.clone(),
+                    may_write: self.may_write.subscribe(),
+                    state: state_sender.subscribe(),
+                };
                 let watcher = PeerWatcher {
                     name: name.clone(),
                     peer_store: client,
@@ -469,6 +477,7 @@ impl PeerWatchers {
                 tokio::spawn(async {
                     tokio::join!(
                         last_response.run(),
+                        staleness.run(),
                         watcher.run(),
                         shared_watcher.run(),
                         copier.run(),

@@ -133,6 +133,8 @@ pub struct Mesh {
     /// The nodes whose agents run and serve Gateways.
     gateway_leases: BTreeSet<ObjectName>,
     epochs: Epochs,
+    /// The peers whose records may be outdated.
+    stale_peers: BTreeSet<ClusterName>,
     traffic: Traffic,
     slow_start: SlowStart,
     numbers: NodeNumbers,
@@ -207,6 +209,7 @@ impl Mesh {
             address_conflicts: BTreeMap::new(),
             gateway_leases: BTreeSet::new(),
             epochs: Epochs::default(),
+            stale_peers: BTreeSet::new(),
             traffic: Traffic::default(),
             slow_start: SlowStart::default(),
             numbers: NodeNumbers::new(&actual.nodes),
@@ -721,6 +724,7 @@ impl Mesh {
             quality,
             traffic,
             reserved,
+            stale_peers: &self.stale_peers,
             dsr: self.dsr(),
         }
     }

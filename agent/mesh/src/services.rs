@@ -101,6 +101,8 @@ pub(crate) struct Services<'a> {
     pub(crate) reachability: &'a Reachability,
     pub(crate) quality: &'a PathQuality,
     pub(crate) traffic: &'a Traffic,
+    /// The peers whose records may be outdated.
+    pub(crate) stale_peers: &'a BTreeSet<ClusterName>,
     pub(crate) reserved: ReservedPorts<'a>,
     /// `None` beside another CNI.
     pub(crate) dsr: Option<&'a dsr::DsrSettings>,
@@ -410,10 +412,8 @@ impl<'a> Services<'a> {
                 ..Health::default()
             });
             let own = &self.local.cluster;
-            let (level, timeout_shift) = (
-                level(service, weight, own, name),
-                self.quality.timeout_shift(name),
-            );
+            let level = level(service, weight, own, name, self.stale_peers.contains(name));
+            let timeout_shift = self.quality.timeout_shift(name);
             Member {
                 name,
                 is_peer: name != own,

@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
     Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Confirmations, Drains, Epoch,
-    KeyPrefix, Keyspace, Kind, LandbridgeKey, TrustBundle, WantedLabels, certificate_request_key,
-    cluster_config_key, lost_cache_key, signed_certificate_key, synced_prefix,
+    KeyPrefix, Keyspace, Kind, LandbridgeKey, StalePeer, TrustBundle, WantedLabels,
+    certificate_request_key, cluster_config_key, lost_cache_key, signed_certificate_key,
+    synced_prefix,
 };
 use tracing::info;
 
@@ -59,6 +60,7 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
     for key in [
         Confirmations::key(peer),
         Confirmations::copy_key(peer),
+        StalePeer::key(peer),
         Drains::copy_key(peer),
         WantedLabels::copy_key(peer),
         TrustBundle::copy_key(peer),

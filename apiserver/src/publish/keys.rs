@@ -7,9 +7,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     Area, AuthenticationRules, ClientKey, Confirmations, DirectPeer, Epoch, GatewayLease, Keyspace,
-    NamespacedName, NodeGateways, Policy, RetiredKeys, SharedFacts, TrustBundle, WantedLabels,
-    cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix, node_port_prefix,
-    pod_cidr_prefix, service_address_prefix, synced_prefix,
+    NamespacedName, NodeGateways, Policy, RetiredKeys, SharedFacts, StalePeer, TrustBundle,
+    WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix,
+    node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
 };
 
 use super::policies::policy_of_record;
@@ -43,6 +43,7 @@ impl ProtectedRecords {
         self.everything
             || is_local_traffic_key(key)
             || key == Epoch::KEY
+            || StalePeer::prefix().contains(key.as_bytes())
             || Confirmations::copies().contains(key.as_bytes())
             || WantedLabels::copies().contains(key.as_bytes())
             || TrustBundle::copies().contains(key.as_bytes())

@@ -21,6 +21,7 @@
 //! landbridge/shared/confirmations/<peer>           Confirmations   epochs of a peer that this cluster's nodes have applied
 //! landbridge/local/confirmations/<cluster>         Confirmations   epochs of this cluster that a cluster's nodes have applied
 //! landbridge/epochs/<node>                         NodeEpochs      applied epochs, from the node's agent
+//! landbridge/local/stale-peers/<peer>              StalePeer       exists while the peer cannot be read
 //! landbridge/local/client-traffic                  ClientTraffic   drained peers and weights, for clients of this cluster
 //! landbridge/local/state/…                         Cilium's        identities and addresses of namespaces that are not global
 //! landbridge/local/pods/<namespace>/<pod>          LocalPod        node and identity of a pod
@@ -86,7 +87,7 @@ pub use encryption::{
     ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys,
     WIREGUARD_PORT,
 };
-pub use epochs::{Confirmations, Epoch, NodeEpochs};
+pub use epochs::{Confirmations, Epoch, NodeEpochs, StalePeer};
 pub use health::{
     AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection,
     EjectionCause, EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport,

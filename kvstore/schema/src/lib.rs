@@ -63,7 +63,7 @@ pub use landbridge::{
     PortName, PrefilterRecord, Proposal, ProxyState, PublicKey, Ramp, RateLimits, RecentCrashes,
     Redirect, RequestAlgorithm, RequestBalancing, RetiredKeys, Rewrite, Route, RouteBackend,
     RouteMatch, RouteParent, RouteRule, RoutingKey, Selector, ServiceCidrs, ServiceName,
-    ServiceReport, SharedFacts, SpiffeId, StoreEndpoints, TopologyHints, TrafficPolicy,
+    ServiceReport, SharedFacts, SpiffeId, StalePeer, StoreEndpoints, TopologyHints, TrafficPolicy,
     TrafficRecords, TrustBundle, TunnelProtocol, UplinkReport, Validity, ValueMatch,
     WIREGUARD_PORT, WantedLabels, WireGuardKind, WorkloadCertificates, WorkloadRequest,
     WorkloadRequests, agent_certificate_key, certificate_authority_key, certificate_request_key,

@@ -270,6 +270,7 @@ impl Mesh {
         let segments: Vec<_> = parsed.segments().collect();
         if let [
             folder @ ("confirmations"
+            | "stale-peers"
             | "peer-drains"
             | "peer-trust-bundles"
             | "peer-authentication-rules"),
@@ -282,6 +283,10 @@ impl Mesh {
             })?;
             return match folder {
                 "confirmations" => self.epochs.apply_confirmations(peer, key, value),
+                "stale-peers" => {
+                    self.set_stale(peer, value.is_some());
+                    Ok(())
+                }
                 "peer-drains" => self.apply_drains(&peer, key, value),
                 "peer-trust-bundles" => self.apply_trust_bundle(&peer, key, value),
                 _ => self.apply_authentication_rules(&peer, key, value),
@@ -317,6 +322,15 @@ impl Mesh {
                 Ok(self.policies.apply(name, key, value)?)
             }
         }
+    }
+
+    fn set_stale(&mut self, peer: ClusterName, is_stale: bool) {
+        if is_stale {
+            self.stale_peers.insert(peer);
+        } else {
+            self.stale_peers.remove(&peer);
+        }
+        self.recompute();
     }
 
     fn apply_shared(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {

@@ -17,20 +17,28 @@
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 
+/// More levels than the preferences of a service can have.
+const TIER: usize = 1 << 20;
+
 /// Returns the level of a cluster for the clients of cluster `own`; 0 is the best.
 ///
 /// Clusters with a weight are in the first level, because an operator wants them to share the connections.
+///
+/// A cluster with stale records may have lost its backends, so it comes after all current clusters. Only a cluster with the weight 0
+/// comes later still, because an operator wants it to get no connections.
 pub(crate) fn level(
     service: &LocalService,
     weight: Option<u32>,
     own: &ClusterName,
     cluster: &ClusterName,
+    is_stale: bool,
 ) -> usize {
     let preference = service.preference(own, cluster);
+    let tier = if is_stale { TIER } else { 0 };
     match weight {
-        None => preference,
-        Some(0) => preference + 1,
-        Some(_) => 0,
+        None => tier + preference,
+        Some(0) => 2 * TIER + tier + preference,
+        Some(_) => tier,
     }
 }
 

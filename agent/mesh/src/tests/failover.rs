@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Backend, ServiceKey};
 use landbridge_kvstore_schema::{
     Affinity, ClusterService, Drains, Failover, FailoverReport, LandbridgeRecord, LoadBalancing,
-    LocalBackend, LocalService, PathFault, Protocol, Ramp,
+    LocalBackend, LocalService, PathFault, Protocol, Ramp, StalePeer,
 };
 use proptest::prelude::*;
 
@@ -457,4 +457,43 @@ fn second_tries_can_reach_the_next_cluster() {
             .any(|backend| backend.cluster == 2)
     );
     assert_eq!(shares(&contents).into_keys().collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn a_peer_with_stale_records_gets_only_what_no_other_cluster_takes() {
+    let stale = (StalePeer::key(&cluster("b")).to_string(), Vec::new());
+    let remote = service_record("b", "shop/cart", &[("10.2.1.10", vec![HTTP])]);
+    let uses_peer = |mesh: &mut Mesh| {
+        let desired = mesh.desired();
+        let mut backends = desired.services.values().flat_map(|spec| &spec.backends);
+        backends.any(|backend| backend.cluster == id("b").get())
+    };
+    let mut only_peer = service(Failover::default(), 4);
+    only_peer.balance.weights = [(cluster("b"), 100)].into();
+
+    for (service, is_used, what) in [
+        (service(Failover::default(), 4), false, "equal clusters"),
+        (
+            service(failover(&["b", "a"], 0), 4),
+            false,
+            "the peer is preferred",
+        ),
+        (service(Failover::default(), 0), true, "no other backend"),
+        (
+            service(failover(&[], 70), 1),
+            true,
+            "too few other backends",
+        ),
+        (only_peer, true, "the other cluster has no weight"),
+    ] {
+        let mut mesh = mesh_with_nodes([
+            local_service("shop/cart", &service),
+            remote.clone(),
+            stale.clone(),
+        ]);
+        assert_eq!(uses_peer(&mut mesh), is_used, "{what}");
+
+        delete(&mut mesh, &stale);
+        assert!(uses_peer(&mut mesh), "{what}");
+    }
 }

@@ -125,3 +125,19 @@ impl Confirmations {
         }
     }
 }
+
+/// An empty record that exists while this cluster cannot read a peer, so that the copy of its records may be outdated.
+#[derive(Clone, Copy, Debug)]
+pub struct StalePeer;
+
+impl StalePeer {
+    const FOLDER: &str = "stale-peers";
+
+    pub fn key(peer: &ClusterName) -> LandbridgeKey {
+        key(Area::Local, &[Self::FOLDER, peer.as_str()])
+    }
+
+    pub fn prefix() -> KeyPrefix {
+        folder(Area::Local, Self::FOLDER)
+    }
+}

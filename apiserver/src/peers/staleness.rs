@@ -1,0 +1,64 @@
+//! Tells the agents which peers cannot be read, so that clients prefer the backends of other clusters.
+
+use std::time::{Duration, Instant};
+
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::KvClient;
+use landbridge_kvstore_peers::state::{PeerState, Phase};
+use landbridge_kvstore_schema::{ClusterName, StalePeer};
+use tokio::sync::watch;
+use tracing::debug;
+
+/// A shorter interruption, such as an election or the restart of an apiserver, moves no traffic.
+const STALE_AFTER: Duration = Duration::from_secs(15);
+
+/// Keeps the [`StalePeer`] record of one peer.
+pub(super) struct Staleness {
+    pub peer: ClusterName,
+    pub local_store: KvClient,
+    /// Whether this replica holds the publisher lock.
+    pub may_write: watch::Receiver<bool>,
+    pub state: watch::Receiver<PeerState>,
+}
+
+impl Staleness {
+    /// Runs until the future is dropped.
+    pub(super) async fn run(mut self) {
+        let key = StalePeer::key(&self.peer).to_string();
+        let mut last_current = Instant::now();
+        let mut written = None;
+
+        // Each probe changes the state, so the loop needs no timer.
+        while self.state.changed().await.is_ok() {
+            let is_current = self.is_current();
+            if is_current {
+                last_current = Instant::now();
+            }
+            if !*self.may_write.borrow() {
+                written = None;
+                continue;
+            }
+
+            // Until either is certain, the record of an earlier publisher stays as it is.
+            let is_stale = last_current.elapsed() >= STALE_AFTER;
+            if !(is_current || is_stale) || written == Some(is_stale) {
+                continue;
+            }
+
+            let outcome = if is_stale {
+                self.local_store.put(&key, Vec::new(), None).await.map(drop)
+            } else {
+                self.local_store.delete(&key).await.map(drop)
+            };
+            written = outcome.is_ok().then_some(is_stale);
+            if let Err(error) = outcome {
+                debug!(cluster = %self.peer, error = chain(&error), "staleness of a peer not written, retrying");
+            }
+        }
+    }
+
+    fn is_current(&self) -> bool {
+        let state = self.state.borrow();
+        state.outage.is_none() && state.phase == Phase::Synced
+    }
+}
