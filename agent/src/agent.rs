@@ -46,6 +46,7 @@ use crate::host::local_ports::warn_about_conflicts;
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, OVERLAY_INTERFACE, Routing, Uplinks};
 use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_namespaces::{self, NamespacePaths, PodNamespaces};
 use crate::host::pod_network::PodNetwork;
 use crate::preflight;
 use crate::server::GrpcServer;
@@ -115,6 +116,8 @@ pub struct Agent {
     has_kube_proxy_ports: bool,
     gateways: (ObjectName, watch::Receiver<Option<NodeGateways>>),
     epochs: watch::Receiver<EpochReport>,
+    namespace_paths: watch::Receiver<NamespacePaths>,
+    pod_namespaces: watch::Sender<Option<PodNamespaces>>,
 }
 
 /// The conditions of `/readyz`.
@@ -338,7 +341,9 @@ impl Agent {
             has_pacing: config.edge.bandwidth_manager,
             store: store_addresses(&config.store.endpoints),
         };
+        let pod_namespaces = watch::Sender::new(None);
         let inputs = Inputs {
+            pod_namespaces: pod_namespaces.subscribe(),
             store_events: events_to_apply,
             endpoint_requests,
             fault_requests,
@@ -354,7 +359,9 @@ impl Agent {
             config.proxy_folder().certificates(),
         );
         let (applied_epochs, epochs) = watch::channel(EpochReport::default());
+        let (current_paths, namespace_paths) = watch::channel(NamespacePaths::new());
         let outputs = Outputs {
+            namespace_paths: current_paths,
             epochs: applied_epochs,
             certificates,
             gateways,
@@ -473,6 +480,8 @@ impl Agent {
             has_kube_proxy_ports: config.has_kube_proxy_ports,
             gateways: (config.node, own_gateways),
             epochs,
+            namespace_paths,
+            pod_namespaces,
         })
     }
 
@@ -572,6 +581,10 @@ impl Agent {
         tasks.spawn_cancellable("Gateways", async move {
             node_gateways::publish(store, node, gateways).await
         });
+        tasks.spawn_cancellable(
+            "pod namespaces",
+            pod_namespaces::follow(self.namespace_paths, self.pod_namespaces),
+        );
         if self.has_kube_proxy_ports {
             let ports = kube_proxy_ports::run(self.view.clone());
             tasks.spawn_cancellable("ports of kube-proxy", async move {

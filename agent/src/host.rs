@@ -7,6 +7,7 @@ pub(crate) mod netlink;
 pub(crate) mod network_namespace;
 pub(crate) mod node_network;
 pub(crate) mod pod_cidr;
+pub(crate) mod pod_namespaces;
 pub(crate) mod pod_network;
 pub(crate) mod proxy_namespace;
 pub(crate) mod repair_schedule;

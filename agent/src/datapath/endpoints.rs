@@ -39,6 +39,7 @@ use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord}
 use crate::datapath::writer::DatapathWriter;
 use crate::host::netlink::Netlink;
 use crate::host::node_network::NodeNetworkError;
+use crate::host::pod_namespaces::NamespacePaths;
 use crate::host::pod_network::{PodNetwork, set_up_host_side};
 use crate::host::proxy_namespace::PROXY_INTERFACE;
 
@@ -145,6 +146,16 @@ impl Endpoints {
     /// Returns the epoch that the cluster has to reach for the addresses of former pods.
     pub(crate) fn wanted_epoch(&self) -> u64 {
         self.table.history().wanted_epoch()
+    }
+
+    /// Returns the network namespaces of the activated pods. Gateways have none of their own.
+    pub(crate) fn namespace_paths(&self) -> NamespacePaths {
+        let paths = self.iter().filter_map(|record| {
+            let interface = *self.interfaces.get(&record.attachment)?;
+            let path = &record.activation.as_ref()?.network_namespace;
+            (!path.is_empty()).then(|| (interface, path.into()))
+        });
+        paths.collect()
     }
 
     /// Returns the activated endpoints by address, if they changed since the last call.

@@ -59,6 +59,7 @@ use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::{Health, TargetAddresses, Targets};
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::{NodeNetwork, Routing, Uplinks};
+use crate::host::pod_namespaces::{NamespacePaths, PodNamespaces};
 use crate::host::repair_schedule::RepairSchedule;
 use crate::host::routes::{Route, RouteTable};
 use crate::store::feeds::{PREFIXES, StoreEvent};
@@ -145,6 +146,8 @@ pub(crate) struct Inputs {
     /// Results of the probes.
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) network_changes: Notifications,
+    /// `None` until the namespaces were inspected once.
+    pub(crate) pod_namespaces: watch::Receiver<Option<PodNamespaces>>,
     pub(crate) announced: watch::Receiver<AddressStatus>,
     pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
 }
@@ -166,6 +169,7 @@ pub(crate) struct Outputs {
     /// `None` before the store is read.
     pub(crate) certificates: watch::Sender<Option<WantedCertificates>>,
     pub(crate) epochs: watch::Sender<EpochReport>,
+    pub(crate) namespace_paths: watch::Sender<NamespacePaths>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
@@ -289,6 +293,10 @@ impl Reconciler {
                     false
                 }
                 Ok(()) = inputs.health.changed() => self.update_health(),
+                Ok(()) = inputs.pod_namespaces.changed() => {
+                    self.is_dirty = true;
+                    true
+                }
                 Ok(()) = inputs.announced.changed() => {
                     let conflicts = inputs.announced.borrow_and_update().conflicts.clone();
                     self.mesh.set_address_conflicts(conflicts);
@@ -504,6 +512,10 @@ impl Reconciler {
                     .status
                     .send_modify(|status| status.chained_pods = pods);
             }
+            send_if_changed(
+                &self.outputs.namespace_paths,
+                self.endpoints.namespace_paths(),
+            );
             self.mesh.set_endpoints(endpoints);
             self.is_dirty = true;
         }

@@ -1,5 +1,6 @@
 //! Netlink requests in one network namespace: the namespace of the thread that connected.
 
+pub(crate) mod blocking;
 mod fair_queue;
 mod notifications;
 mod proxy_neighbours;

@@ -60,3 +60,7 @@ impl Endpoint {
         u16::from_be_bytes([a, b])
     }
 }
+
+/// Size of the `SOCKET_BYPASS` map, a `BPF_MAP_TYPE_HASH`. Its keys are the network namespace cookies of the pods whose sockets keep
+/// the addresses of services. Their packets are translated instead.
+pub const SOCKET_BYPASS_LEN: u32 = 1 << 12;

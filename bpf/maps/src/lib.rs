@@ -26,6 +26,7 @@
 //! PREFILTER                    sources that are dropped at the uplinks
 //! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
 //! EXTERNAL_RANGES              load balancer addresses, whose other ports are refused
+//! SOCKET_BYPASS                pods whose sockets keep the addresses of services
 //! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
 //! PACING                       rates of pods, and when their next packet may leave
 //! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
@@ -80,7 +81,7 @@ pub use edge::{
     TUNNEL_SOURCES_LEN, VersionedAddress,
 };
 pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
-pub use endpoint::Endpoint;
+pub use endpoint::{Endpoint, SOCKET_BYPASS_LEN};
 pub use event::{
     Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint,
 };

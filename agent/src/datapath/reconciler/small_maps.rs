@@ -2,7 +2,7 @@
 
 use landbridge_agent_mesh::{Pass, PassScope};
 use landbridge_bpf_loader::MapError;
-use landbridge_daemon::chain;
+use landbridge_daemon::{chain, latest};
 use tracing::warn;
 
 use super::Reconciler;
@@ -23,6 +23,15 @@ impl Reconciler {
         let fences = self.mesh.fences();
         maps.set_stale_nodes(fences.stale_nodes)?;
         maps.set_fences(fences.pods)?;
+
+        if let Some(namespaces) = latest(&self.inputs.pod_namespaces) {
+            let cookies = namespaces
+                .values()
+                .filter(|namespace| namespace.redirects_connections)
+                .map(|namespace| namespace.cookie)
+                .collect();
+            maps.set_socket_bypass(&cookies)?;
+        }
 
         if pass.scope == PassScope::Everything || !pass.nodes.is_empty() {
             maps.set_tunnel_sources(self.mesh.tunnel_sources())?;

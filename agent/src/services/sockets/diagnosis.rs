@@ -2,28 +2,18 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
-use std::time::Duration;
 
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_packet_sock_diag::{AF_INET, AF_INET6, SockDiagDestroy, SockDiagMessage};
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
-};
-use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkSerializable};
+use rustix::net::netlink::SOCK_DIAG;
+
+use crate::host::netlink::blocking::BlockingSocket;
 
 pub(super) use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 
-/// The kernel replies at once, or not at all.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// More than the kernel writes into one packet of a dump.
-const BUFFER_LEN: usize = 1 << 16;
-
 /// A `sock_diag` connection in the network namespace of the thread that opened it.
-pub(super) struct Diagnosis(OwnedFd);
+pub(super) struct Diagnosis(BlockingSocket);
 
 /// A socket, as the kernel identifies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,9 +55,7 @@ impl Socket {
 
 impl Diagnosis {
     pub(super) fn open() -> io::Result<Self> {
-        let socket = socket(AddressFamily::NETLINK, SocketType::RAW, Some(SOCK_DIAG))?;
-        set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
-        Ok(Self(socket))
+        BlockingSocket::open(SOCK_DIAG).map(Self)
     }
 
     /// Lists all sockets of these protocols, TCP or UDP, that have a peer.
@@ -145,42 +133,13 @@ impl Diagnosis {
 
     /// Sends a request, and returns the sockets in its replies.
     fn request(&self, request: impl NetlinkSerializable, flags: u16) -> io::Result<Vec<SocketId>> {
-        let mut request = NetlinkMessage::new(
-            NetlinkHeader::default(),
-            NetlinkPayload::InnerMessage(request),
-        );
-        request.header.flags = NLM_F_REQUEST | flags;
-        request.finalize();
-        let mut buffer = vec![0; BUFFER_LEN];
-        request.serialize(&mut buffer);
-        sendto(
-            &self.0,
-            &buffer[..request.buffer_len()],
-            SendFlags::empty(),
-            &SocketAddrNetlink::new(0, 0),
-        )?;
         let mut found = Vec::new();
-        loop {
-            let (_, len) = recv(&self.0, &mut buffer[..], RecvFlags::empty())?;
-            let mut rest = buffer.get(..len).unwrap_or_default();
-            while !rest.is_empty() {
-                let reply = NetlinkMessage::<SockDiagMessage>::deserialize(rest)
-                    .map_err(io::Error::other)?;
-                rest = rest
-                    .get((reply.header.length as usize).next_multiple_of(4)..)
-                    .unwrap_or_default();
-                match reply.payload {
-                    NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(socket)) => {
-                        found.push(socket.header.socket_id);
-                    }
-                    NetlinkPayload::Error(error) if error.code.is_some() => {
-                        return Err(error.to_io());
-                    }
-                    // Without a code, an error is the acknowledgement.
-                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(found),
-                    _ => {}
-                }
+        self.0.request(request, flags, |reply| {
+            if let SockDiagMessage::InetResponse(socket) = reply {
+                found.push(socket.header.socket_id);
             }
-        }
+            true
+        })?;
+        Ok(found)
     }
 }

@@ -13,13 +13,15 @@
 //! IPv6 sockets name IPv4 addresses as `::ffff:a.b.c.d`, which is also their form in the maps.
 
 use aya_ebpf::{
-    bindings::bpf_sock_addr,
+    bindings::{BPF_F_NO_PREALLOC, bpf_sock_addr},
+    btf_maps::HashMap,
     helpers::{bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_set_retval},
-    macros::{cgroup_sock, cgroup_sock_addr},
+    macros::{btf_map, cgroup_sock, cgroup_sock_addr},
     programs::{SockAddrContext, SockContext},
 };
 use landbridge_bpf_maps::{
-    Address, Direction, Reason, ServiceKey, SocketPoint, SocketTranslation, UdpPeerKey,
+    Address, Direction, Reason, SOCKET_BYPASS_LEN, ServiceEntry, ServiceKey, SocketPoint,
+    SocketTranslation, UdpPeerKey,
 };
 use landbridge_bpf_verdict::packet::protocol;
 
@@ -41,6 +43,14 @@ pub const PROCEED: i32 = 1;
 pub const REFUSE: i32 = 0;
 /// Spreads consecutive cookies over all 64-bit numbers (the golden ratio as a fraction of 2^64).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+
+#[btf_map]
+static SOCKET_BYPASS: HashMap<
+    u64,
+    u8,
+    { SOCKET_BYPASS_LEN as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
 
 /// The address family of a socket call.
 #[derive(Clone, Copy, PartialEq)]
@@ -119,11 +129,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     } else {
         find_service(&mut key)
     };
-    // The socket has no source address yet, so allowed sources are checked in the packets of the pod. Those also find the proxy.
-    // SAFETY: the kernel keeps the service's entry while the program runs.
-    let found = found.filter(
-        |service| unsafe { (**service).is_restricted | (**service).is_per_request } == 0 || !is_of_pod(),
-    );
+    let found = found.filter(|service| is_left_to_packets(ctx.sock_addr, *service) == 0);
     let Some(service) = found else {
         forget_old_service(ctx, &called, protocol, connects);
         return PROCEED;
@@ -231,6 +237,28 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     }
     .write(ctx.sock_addr, family);
     PROCEED
+}
+
+/// Returns 1 if a socket keeps the address of a service, so that its packets are translated instead.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_left_to_packets(
+    socket: *mut bpf_sock_addr,
+    service: *const ServiceEntry,
+) -> u64 {
+    // SAFETY: null or valid, see `tables`.
+    let Some(service) = (unsafe { service.as_ref() }) else {
+        return 0;
+    };
+    // SAFETY: the helper takes the context.
+    let cookie = unsafe { bpf_get_netns_cookie(socket.cast()) };
+    if cookie == namespace() {
+        return 0;
+    }
+
+    // The socket has no source address yet, so allowed sources are checked in the packets of the pod. Those also find the proxy.
+    let needs_packets = service.is_restricted | service.is_per_request != 0;
+    u64::from(needs_packets || SOCKET_BYPASS.get_ptr(cookie).is_some())
 }
 
 /// Lets the call of a service without backends fail.

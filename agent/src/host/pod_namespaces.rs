@@ -1,0 +1,177 @@
+//! Finds the pods that redirect their own connections with iptables or nftables, as the sidecars of a service mesh do.
+//!
+//! Such rules have to see the address of a service, so the sockets of these pods must keep it. The namespaces are polled: a socket
+//! that waited for notifications would keep the namespace of a deleted pod alive.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use landbridge_bpf_loader::namespace_cookie;
+use netlink_packet_netfilter::nftables::{
+    ChainAttribute, ChainMessage, Hook, InetHookNumber, NfTablesMessage,
+};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
+use rtnetlink::packet_core::NLM_F_DUMP;
+use rustix::net::netlink::NETFILTER;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until};
+use tracing::{debug, info};
+
+use crate::host::netlink::blocking::BlockingSocket;
+use crate::host::network_namespace;
+
+/// An init container or another CNI plugin adds the rules soon after a pod has got its network. New pods are checked often, so that the
+/// application usually starts after the check.
+const STARTUP_TIME: Duration = Duration::from_mins(1);
+const STARTUP_INTERVAL: Duration = Duration::from_millis(250);
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A pod with more chains counts as redirecting, so that it cannot keep the agent busy.
+const MAX_CHAINS: usize = 256;
+
+/// The path of each pod's network namespace, by the index of the pod's interface.
+pub(crate) type NamespacePaths = BTreeMap<u32, PathBuf>;
+
+/// What is known about each pod's network namespace, by the index of the pod's interface.
+pub(crate) type PodNamespaces = BTreeMap<u32, PodNamespace>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PodNamespace {
+    /// The number by which socket programs identify the namespace.
+    pub(crate) cookie: u64,
+    pub(crate) redirects_connections: bool,
+}
+
+/// Inspects the namespaces at `paths`, and publishes the results in `found`, until the future is dropped.
+///
+/// # Errors
+/// If the runtime shuts down.
+pub(crate) async fn follow(
+    mut paths: watch::Receiver<NamespacePaths>,
+    found: watch::Sender<Option<PodNamespaces>>,
+) -> anyhow::Result<()> {
+    let mut namespaces = PodNamespaces::new();
+    let mut next_full_check = Instant::now();
+    // The pods of the previous agent have started already.
+    let mut startup_ends: BTreeMap<u32, Instant> = paths
+        .borrow()
+        .keys()
+        .map(|interface| (*interface, next_full_check))
+        .collect();
+
+    loop {
+        let now = Instant::now();
+        let mut due = paths.borrow_and_update().clone();
+        namespaces.retain(|interface, _| due.contains_key(interface));
+        startup_ends.retain(|interface, _| due.contains_key(interface));
+
+        let is_full_check = now >= next_full_check;
+        if is_full_check {
+            next_full_check = now + INTERVAL;
+        }
+        let mut next_check = next_full_check;
+        due.retain(|interface, _| {
+            let is_starting = now < *startup_ends.entry(*interface).or_insert(now + STARTUP_TIME);
+            if is_starting {
+                next_check = now + STARTUP_INTERVAL;
+            }
+            is_starting || is_full_check
+        });
+
+        for (interface, namespace) in spawn_blocking(move || inspect_all(&due)).await? {
+            let before = namespaces.insert(interface, namespace);
+            if namespace.redirects_connections && before != Some(namespace) {
+                info!(
+                    interface,
+                    "pod redirects its connections, so its sockets keep the addresses of services"
+                );
+            }
+        }
+        found.send_if_modified(|published| {
+            published.replace(namespaces.clone()).as_ref() != Some(&namespaces)
+        });
+
+        tokio::select! {
+            Ok(()) = paths.changed() => {}
+            () = sleep_until(next_check) => {}
+        }
+    }
+}
+
+/// Leaves out the namespaces that cannot be entered.
+fn inspect_all(paths: &NamespacePaths) -> PodNamespaces {
+    let inspect_each = || {
+        let mut found = PodNamespaces::new();
+        for (interface, path) in paths {
+            match inspect(path) {
+                Ok(namespace) => drop(found.insert(*interface, namespace)),
+                Err(error) => debug!(?path, %error, "network namespace not inspected"),
+            }
+        }
+        found
+    };
+
+    // A separate thread, because it cannot return to the node's namespace.
+    thread::scope(|scope| scope.spawn(inspect_each).join()).unwrap_or_default()
+}
+
+fn inspect(path: &Path) -> io::Result<PodNamespace> {
+    network_namespace::enter(path)?;
+
+    // The request fails if the kernel has no nftables.
+    let redirects_connections = has_legacy_table() || has_redirecting_chain().unwrap_or(false);
+    Ok(PodNamespace {
+        cookie: namespace_cookie()?,
+        redirects_connections,
+    })
+}
+
+/// Whether iptables-legacy has a table that can redirect. The kernel creates a table in a namespace at its first use.
+fn has_legacy_table() -> bool {
+    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
+        let tables =
+            fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+        tables
+            .lines()
+            .any(|table| matches!(table, "nat" | "mangle"))
+    })
+}
+
+/// Whether nftables or iptables-nft has a chain that can translate or reroute the packets of local sockets.
+fn has_redirecting_chain() -> io::Result<bool> {
+    let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
+    let all_chains = NfTablesMessage::GetChain(ChainMessage {
+        attributes: Vec::new(),
+    });
+    let request = NetfilterMessage::new(header, all_chains);
+
+    let mut chains = 0;
+    let mut is_found = false;
+    BlockingSocket::open(NETFILTER)?.request(request, NLM_F_DUMP, |reply: NetfilterMessage| {
+        if let NetfilterMessageInner::NfTables(NfTablesMessage::NewChain(chain)) = reply.inner {
+            chains += 1;
+            is_found = chains > MAX_CHAINS || can_redirect(&chain);
+        }
+        !is_found
+    })?;
+    Ok(is_found)
+}
+
+fn can_redirect(chain: &ChainMessage) -> bool {
+    let output = Hook::Number(InetHookNumber::LocalOut.into());
+    let mut is_at_output = false;
+    let mut changes_packets = false;
+
+    for attribute in &chain.attributes {
+        match attribute {
+            ChainAttribute::Hook(hook) => is_at_output = hook.contains(&output),
+            ChainAttribute::Type(kind) => changes_packets = kind == "nat" || kind == "route",
+            _ => {}
+        }
+    }
+    is_at_output && changes_packets
+}
