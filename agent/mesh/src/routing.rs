@@ -35,8 +35,8 @@ pub struct Routing {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RouteNeeds {
     pub(crate) backends: BTreeSet<BackendPort>,
-    /// Namespaces with routes of their own for a service of another one.
-    pub(crate) consumers: BTreeSet<ObjectName>,
+    /// For each namespace, the ports of other namespaces' services for which it has routes of its own.
+    pub(crate) consumers: BTreeMap<ObjectName, BTreeSet<BackendPort>>,
 }
 
 /// [`Routing`], prepared for searches.
@@ -136,19 +136,32 @@ impl Routing {
             .values()
             .flat_map(|route| &route.rules)
             .flat_map(RouteRule::all_backends);
-        let consumers = self
-            .routes
-            .values()
-            .flat_map(|route| &route.parents)
-            .filter_map(|parent| match parent {
-                RouteParent::Service { clients, .. } => clients.clone(),
-                RouteParent::Listener { .. } => None,
-            });
+
+        let mut consumers: BTreeMap<ObjectName, BTreeSet<BackendPort>> = BTreeMap::new();
+        for parent in self.routes.values().flat_map(|route| &route.parents) {
+            if let RouteParent::Service {
+                service,
+                ports,
+                clients: Some(namespace),
+            } = parent
+            {
+                let ports = ports.iter().map(|&port| BackendPort {
+                    service: service.clone(),
+                    port,
+                    is_udp: false,
+                });
+                consumers
+                    .entry(namespace.clone())
+                    .or_default()
+                    .extend(ports);
+            }
+        }
+
         RouteNeeds {
             backends: backends
                 .filter_map(|backend| backend.port.clone())
                 .collect(),
-            consumers: consumers.collect(),
+            consumers,
         }
     }
 }

@@ -101,7 +101,7 @@ pub struct Plan {
     pub records: BTreeMap<String, Arc<[u8]>>,
     /// Those of our classes.
     pub gateways: BTreeMap<NamespacedName, PlannedGateway>,
-    /// The ports of services that are parents of routes.
+    /// The ports of services that are parents of routes in their own namespace.
     pub routed_ports: BTreeMap<NamespacedName, BTreeSet<u16>>,
     /// The status of each object except Gateways. That of a Gateway also depends on its Service and on the nodes.
     pub statuses: Vec<Status>,

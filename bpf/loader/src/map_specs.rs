@@ -29,9 +29,9 @@ use landbridge_bpf_maps::{
     MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
     NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, PREFILTER_LEN,
     PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
-    SOCKET_BYPASS_LEN, STALE_NODES_LEN, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey,
-    SlotGroup, SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN,
-    UdpPeerKey,
+    ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN, ServiceEntry,
+    ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step,
+    TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::{EXTERNAL_RANGES_LEN, LruMap};
@@ -94,6 +94,7 @@ pub(crate) const EXTERNAL_RANGES: &str = "EXTERNAL_RANGES";
 pub(crate) const FENCES: &str = "FENCES";
 pub(crate) const STALE_NODES: &str = "STALE_NODES";
 pub(crate) const SOCKET_BYPASS: &str = "SOCKET_BYPASS";
+pub(crate) const ROUTE_CONSUMERS: &str = "ROUTE_CONSUMERS";
 pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
 pub(crate) const TUNNEL_SOURCES: &str = "TUNNEL_SOURCES";
 pub(crate) const PACING: &str = "PACING";
@@ -168,7 +169,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 58] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 59] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -342,6 +343,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 58] {
         (
             SOCKET_BYPASS,
             MapSpec::new::<u64, u8>(Hash, SOCKET_BYPASS_LEN),
+        ),
+        (
+            ROUTE_CONSUMERS,
+            MapSpec::new::<RouteConsumer, u8>(Hash, ROUTE_CONSUMERS_LEN),
         ),
         (
             DSR_SENDERS,

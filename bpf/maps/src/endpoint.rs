@@ -56,7 +56,13 @@ impl Endpoint {
     /// pod may get the same one.
     #[must_use]
     pub const fn tag(&self) -> u16 {
-        let [.., a, b] = self.interface.to_be_bytes();
+        Self::tag_of(self.interface)
+    }
+
+    /// Returns the [tag](Self::tag) of the pod with this interface index.
+    #[must_use]
+    pub const fn tag_of(interface: u32) -> u16 {
+        let [.., a, b] = interface.to_be_bytes();
         u16::from_be_bytes([a, b])
     }
 }

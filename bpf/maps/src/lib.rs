@@ -27,6 +27,7 @@
 //! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
 //! EXTERNAL_RANGES              load balancer addresses, whose other ports are refused
 //! SOCKET_BYPASS                pods whose sockets keep the addresses of services
+//! ROUTE_CONSUMERS              pods with routes of their own for a service
 //! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
 //! PACING                       rates of pods, and when their next packet may leave
 //! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
@@ -113,7 +114,7 @@ pub use policy::{
 };
 pub use proxy::{
     GATEWAY_ADDRESSES_LEN, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, Proxy,
-    ProxyBudget,
+    ProxyBudget, ROUTE_CONSUMERS_LEN, RouteConsumer,
 };
 pub use reason::Reason;
 pub use service::{
@@ -192,6 +193,7 @@ map_element! {
     PrefilterKey => 24,
     Proxy => 8,
     ProxyBudget => 8,
+    RouteConsumer => 8,
     ServiceEntry => 36,
     ServiceFlow => 24,
     ServiceFlowKey => 40,

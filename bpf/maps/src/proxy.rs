@@ -152,3 +152,20 @@ impl NameEntry {
     /// An address stays for a minute after its TTL and after its last packet. Java keeps each answer for 30 s.
     pub const GRACE: u32 = 448;
 }
+
+/// Size of the `ROUTE_CONSUMERS` map.
+pub const ROUTE_CONSUMERS_LEN: u32 = 1 << 15;
+
+/// A pod whose namespace has a route for a port of another namespace's service. Its connections to that port go to the proxy.
+///
+/// Key of the `ROUTE_CONSUMERS` map, a `BPF_MAP_TYPE_HASH` whose values have no meaning.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RouteConsumer {
+    /// See [`ServiceSettings::service`](crate::ServiceSettings::service).
+    pub service: u32,
+    /// Network byte order.
+    pub port: [u8; 2],
+    /// See [`Endpoint::tag`](crate::Endpoint::tag).
+    pub endpoint_tag: u16,
+}

@@ -13,7 +13,8 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN,
-    ServiceEntry, ServiceFlow, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
+    ROUTE_CONSUMERS_LEN, RouteConsumer, ServiceEntry, ServiceFlow, ServiceKey, SlotGroup,
+    SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
     rendezvous::{rank_backend, rank_row},
@@ -39,6 +40,13 @@ static MAGLEV: Array<SlotGroup, { MAGLEV_LEN as usize }, { BPF_F_MMAPABLE as usi
 static AFFINITY: LruHashMap<AffinityKey, AffinityEntry, { 1 << 16 }> = LruHashMap::new();
 #[btf_map]
 static SOURCES: LpmTrie<Source, u8, { 1 << 14 }> = LpmTrie::new();
+#[btf_map]
+static ROUTE_CONSUMERS: HashMap<
+    RouteConsumer,
+    u8,
+    { ROUTE_CONSUMERS_LEN as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
 
 /// Implements [`Services`] with the kernel's maps.
 pub struct Maps;
@@ -268,6 +276,18 @@ pub extern "C" fn is_allowed_source(service: u32, client: *const Address) -> u64
             ))
             .is_some(),
     )
+}
+
+/// Whether the proxy balances the requests of the pod with this tag to a port of a service.
+#[inline(always)]
+pub fn is_per_request(service: &ServiceEntry, port: [u8; 2], endpoint_tag: u16) -> bool {
+    let consumer = RouteConsumer {
+        service: service.service,
+        port,
+        endpoint_tag,
+    };
+    service.is_per_request != 0
+        || service.is_restricted == 0 && ROUTE_CONSUMERS.get_ptr(consumer).is_some()
 }
 
 const NONE: u64 = u64::MAX;

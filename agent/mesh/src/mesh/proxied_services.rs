@@ -1,10 +1,11 @@
 //! What the node's proxy needs for Gateways, routes, and services that are balanced per request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{Gateway, NamespacedName};
+use landbridge_bpf_maps::{Endpoint, ROUTE_CONSUMERS_LEN, RouteConsumer};
+use landbridge_kvstore_schema::{BackendPort, Gateway, NamespacedName};
 
 use super::Mesh;
 use crate::services::per_request::{
@@ -32,6 +33,34 @@ impl Mesh {
             .map(|(address, endpoint)| (*address, endpoint.interface))
     }
 
+    /// Returns the pods whose namespace has routes for services of other namespaces, by interface index, with the routed ports.
+    pub fn consumer_pods(&self) -> BTreeMap<u32, &BTreeSet<BackendPort>> {
+        let needs = self.route_needs.get_or_init(|| self.routing.needs());
+        let pods = self.endpoints.values().filter_map(|endpoint| {
+            let ports = needs.consumers.get(&endpoint.pod.namespace)?;
+            Some((endpoint.interface, ports))
+        });
+        pods.collect()
+    }
+
+    /// Returns the keys of the map `ROUTE_CONSUMERS`, for the services of the last pass.
+    pub fn route_consumers(&self) -> BTreeSet<RouteConsumer> {
+        let ids = self.services_in_maps.ids();
+        let consumers = self
+            .consumer_pods()
+            .into_iter()
+            .flat_map(|(interface, ports)| {
+                ports.iter().filter_map(move |port| {
+                    Some(RouteConsumer {
+                        service: *ids.get(&port.service)?,
+                        port: port.port.to_be_bytes(),
+                        endpoint_tag: Endpoint::tag_of(interface),
+                    })
+                })
+            });
+        consumers.take(ROUTE_CONSUMERS_LEN as usize).collect()
+    }
+
     /// Returns the services for the proxy. `actual` is the result of the last pass, and `previous` is what the proxy has now.
     pub fn balanced_services(
         &self,
@@ -49,14 +78,16 @@ impl Mesh {
             self.is_in_mesh(),
             self.services_in_maps.ids(),
         );
-        let services = self
-            .services
-            .iter()
-            .filter(|(_, service)| has_pods && service.balance.per_request.is_some());
+        let consumed: BTreeSet<&BackendPort> =
+            self.consumer_pods().into_values().flatten().collect();
+        let consumed_services: BTreeSet<_> = consumed.iter().map(|port| &port.service).collect();
+        let services = self.services.iter().filter(|(name, service)| {
+            has_pods && (service.balance.per_request.is_some() || consumed_services.contains(name))
+        });
         let services =
             services.filter_map(|(name, service)| Some((name, *ids.get(name)?, service)));
         let frontends: BTreeMap<_, _> = services
-            .flat_map(|service| balanced_frontends(service, actual, &is_in_mesh))
+            .flat_map(|service| balanced_frontends(service, &consumed, actual, &is_in_mesh))
             .collect();
         let gateways = self.gateway_endpoints();
         if frontends.is_empty() && gateways.is_empty() {
@@ -95,7 +126,7 @@ impl Mesh {
             .iter()
             .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()));
         let consumers = consumers
-            .filter(|(_, namespace)| needs.consumers.contains(namespace))
+            .filter(|(_, namespace)| needs.consumers.contains_key(namespace))
             .collect();
         let [unreachable, lost] =
             [&self.reachability.unreachable, &self.reachability.lost].map(|nodes| {

@@ -33,15 +33,19 @@ pub(crate) struct Frontend<'a> {
 }
 
 impl Frontend<'_> {
+    /// Whether pods call the frontend at an address of the service.
+    pub(crate) fn is_for_pods(&self) -> bool {
+        self.key.scope == ServiceKey::INTERNAL && !self.key.is_node_port()
+    }
+
     /// The settings of the proxy, if the service wants it to balance the requests of pods to this frontend.
     pub(crate) fn request_balancing<'a>(
         &self,
         service: &'a LocalService,
     ) -> Option<&'a RequestBalancing> {
-        let is_for_pods = self.key.scope == ServiceKey::INTERNAL && !self.key.is_node_port();
         let settings = service.balance.per_request.as_deref();
         settings.filter(|settings| {
-            is_for_pods && !settings.opaque_ports.contains(&self.port.port.get())
+            self.is_for_pods() && !settings.opaque_ports.contains(&self.port.port.get())
         })
     }
 

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{Address, Backend, IpcacheEntry, ServiceKey, identity};
 use landbridge_bpf_verdict::identity::is_allocated;
+use landbridge_bpf_verdict::packet::protocol::TCP;
 use landbridge_kvstore_schema::{
     BackendPort, LocalService, NamespacedName, ObjectName, Protocol, RequestBalancing,
 };
@@ -181,27 +182,37 @@ impl BalancedFrontend {
 }
 
 /// Returns the frontends that the service with the ID `id` has in the maps, as far as they are balanced per request.
+///
+/// The `consumed` ports are balanced for some pods, which have routes of their own.
 pub(crate) fn balanced_frontends<'a>(
     (name, id, service): (&'a NamespacedName, u32, &'a LocalService),
+    consumed: &'a BTreeSet<&BackendPort>,
     maps: &'a MapContents,
     is_in_mesh: &'a impl Fn(IpAddr) -> bool,
 ) -> impl Iterator<Item = (SocketAddr, BalancedFrontend)> + 'a {
     frontends_of(service).filter_map(move |frontend| {
-        let (key, settings) = (frontend.key, frontend.request_balancing(service)?.clone());
-        let spec = maps
-            .services
-            .get(&key)
-            .filter(|spec| spec.settings.is_per_request && spec.settings.service == id)?;
+        let key = frontend.key;
+        let spec = maps.services.get(&key)?;
         let address = SocketAddr::new(key.address.into(), u16::from_be_bytes(key.port));
-        let port = Some(BackendPort {
+        let port = BackendPort {
             service: name.clone(),
             port: address.port(),
             is_udp: false,
-        });
+        };
+
+        let is_consumed = frontend.is_for_pods() && key.protocol == TCP && consumed.contains(&port);
+        if spec.settings.service != id || !(spec.settings.is_per_request || is_consumed) {
+            return None;
+        }
+
+        let settings = frontend
+            .request_balancing(service)
+            .cloned()
+            .unwrap_or_default();
         Some((
             address,
             BalancedFrontend {
-                port,
+                port: Some(port),
                 ..BalancedFrontend::new(spec, settings, maps, is_in_mesh)
             },
         ))

@@ -24,11 +24,16 @@ impl Reconciler {
         maps.set_stale_nodes(fences.stale_nodes)?;
         maps.set_fences(fences.pods)?;
 
+        maps.set_route_consumers(&self.mesh.route_consumers())?;
         if let Some(namespaces) = latest(&self.inputs.pod_namespaces) {
+            // Only packets with the address of a service find the proxy.
+            let consumers = self.mesh.consumer_pods();
             let cookies = namespaces
-                .values()
-                .filter(|namespace| namespace.redirects_connections)
-                .map(|namespace| namespace.cookie)
+                .iter()
+                .filter(|(interface, namespace)| {
+                    namespace.redirects_connections || consumers.contains_key(interface)
+                })
+                .map(|(_, namespace)| namespace.cookie)
                 .collect();
             maps.set_socket_bypass(&cookies)?;
         }

@@ -93,6 +93,10 @@ pub(super) fn attach_all(
                         .entry((gateway.clone(), listener.clone()))
                         .or_default() += 1;
                 }
+                // A consumer route must not change the Service. Each agent sends the pods of its namespace to the proxy.
+                RouteParent::Service {
+                    clients: Some(_), ..
+                } => {}
                 RouteParent::Service { service, ports, .. } => {
                     plan.routed_ports
                         .entry(service.clone())

@@ -158,7 +158,7 @@ fn other_namespaces_need_permission() {
     ));
     assert_eq!(
         (of_client.problems.len(), of_client.routed_ports.len()),
-        (0, 1)
+        (0, 0)
     );
 }
 

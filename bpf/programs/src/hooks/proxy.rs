@@ -46,7 +46,7 @@ use crate::packet::frame::{
 };
 use crate::packet::policy::{check_endpoint, check_endpoint_global, to_status};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
-use crate::services::service;
+use crate::services::{is_per_request, service};
 use crate::state::connections::{clear_proxied, confirmed_peer, set_confirmed_peer, set_proxied};
 use crate::state::metrics::count;
 use crate::state::proxy::{
@@ -165,7 +165,8 @@ pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32
         return 0;
     }
     u64::from(
-        is_with_proxy_global(flow, tag) != 0 || is_syn(flow) && is_per_request_global(flow) != 0,
+        is_with_proxy_global(flow, tag) != 0
+            || is_syn(flow) && is_per_request_global(flow, tag) != 0,
     )
 }
 
@@ -179,10 +180,10 @@ pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
         .into()
 }
 
-/// Whether a packet goes to a service that is balanced per request, and the proxy runs.
+/// Whether a packet goes to a service that is balanced per request for the pod with this tag, and the proxy runs.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
+pub extern "C" fn is_per_request_global(flow: *const Flow, tag: u32) -> u64 {
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
@@ -194,8 +195,9 @@ pub extern "C" fn is_per_request_global(flow: *const Flow) -> u64 {
         scope: ServiceKey::INTERNAL,
     });
     // SAFETY: the kernel keeps the entry while the program runs.
+    let found = found.map(|service| unsafe { &*service });
     u64::from(
-        found.is_some_and(|service| unsafe { (*service).is_per_request } != 0)
+        found.is_some_and(|service| is_per_request(service, flow.destination_port, tag as u16))
             && is_proxy_alive(flow),
     )
 }
@@ -264,7 +266,10 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
     if let Err(reason) = read_packet(&ctx, &mut flow) {
         return reason.0.into();
     }
-    if mark & Proxy::BALANCED != 0 && is_syn(&flow) && is_per_request_global(&raw const flow) == 0 {
+    if mark & Proxy::BALANCED != 0
+        && is_syn(&flow)
+        && is_per_request_global(&raw const flow, u32::from(mark as u16)) == 0
+    {
         clear_proxied(&raw const flow, u32::from(mark as u16));
         return NOT_BALANCED;
     }
