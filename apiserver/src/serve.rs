@@ -771,7 +771,7 @@ impl Publishing {
             if config.has_mcs_api || config.syncs_slices {
                 let controller = ImportController {
                     kubernetes: kubernetes.clone(),
-                    store: client,
+                    store: client.clone(),
                     facts: config.facts(),
                     objects: source.objects(),
                     is_publisher: is_publisher.clone(),
@@ -799,6 +799,7 @@ impl Publishing {
             if !config.cidrs.load_balancers.ranges.is_empty() {
                 let assigner = LoadBalancerAssigner {
                     client: kubernetes.clone(),
+                    store: Some(client),
                     objects: source.objects(),
                     is_publisher: is_publisher.clone(),
                     pool: config.cidrs.load_balancers.clone(),

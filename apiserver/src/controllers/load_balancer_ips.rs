@@ -13,14 +13,16 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Api, Client, Resource};
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::Backoff;
-use landbridge_kvstore_schema::{NamespacedName, rfc3339};
+use landbridge_kvstore_client::{Backoff, KvClient};
+use landbridge_kvstore_schema::{LandbridgeRecord as _, NamespacedName, ReuseRecord, rfc3339};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use crate::objects::control_plane::{AssignedIps, LoadBalancerIps, assign_load_balancer_ips};
+use crate::objects::control_plane::{
+    AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
+};
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::objects::{AddressCondition, LatestObjects, LoadBalancer, Objects, Service};
 
@@ -30,6 +32,8 @@ const DEBOUNCE_TIME: Duration = Duration::from_millis(50);
 /// Assigns addresses of `pool` while this replica is the publisher.
 pub struct LoadBalancerAssigner {
     pub client: Client,
+    /// Keeps the released addresses for the next publisher.
+    pub store: Option<KvClient>,
     pub objects: LatestObjects,
     pub is_publisher: watch::Receiver<bool>,
     pub pool: LoadBalancerPool,
@@ -43,6 +47,7 @@ impl LoadBalancerAssigner {
     pub async fn run(mut self) -> anyhow::Result<Infallible> {
         // The Kubernetes API returns a new status some time after it was written.
         let mut earlier = LoadBalancerIps::new();
+        let mut released = Released::default();
         let mut retries_at = None;
         let mut backoff = Backoff::default();
         let mut known: Option<Objects> = None;
@@ -59,9 +64,19 @@ impl LoadBalancerAssigner {
             let is_new =
                 |latest: &Objects| known.as_ref().is_none_or(|known| !is_same(known, latest));
             if let Some(latest) = latest.filter(|latest| is_due || is_new(latest)) {
+                if known.is_none() {
+                    released = self.read_released().await.unwrap_or(released);
+                }
+                let released_before = released.clone();
+
                 add_known(&mut earlier, &latest);
-                let assigned = assign_load_balancer_ips(&latest, &earlier, &self.pool);
+                let assigned =
+                    assign_load_balancer_ips(&latest, &earlier, &mut released, &self.pool);
                 let is_written = self.write(&latest, &assigned).await;
+                if released != released_before {
+                    self.save_released(&released).await;
+                }
+
                 retries_at = backoff
                     .after(is_written)
                     .map(|pause| Instant::now() + pause);
@@ -75,6 +90,25 @@ impl LoadBalancerAssigner {
                 () = sleep_until(retries_at.unwrap_or_else(Instant::now)), if retries_at.is_some() => {}
             }
             sleep(DEBOUNCE_TIME).await;
+        }
+    }
+
+    /// Returns the addresses that earlier publishers have released. Services get addresses even if these cannot be read.
+    async fn read_released(&self) -> Option<Released<IpAddr>> {
+        let key = ReuseRecord::LoadBalancerIps.key().to_string();
+        let found = self.store.as_ref()?.get(&key).await.ok()??;
+        Released::decode(&key, &found.value).ok()
+    }
+
+    async fn save_released(&self, released: &Released<IpAddr>) {
+        let key = ReuseRecord::LoadBalancerIps.key().to_string();
+        if let Some(store) = &self.store
+            && let Err(error) = store.put(&key, released.encode(), None).await
+        {
+            warn!(
+                error = chain(&error),
+                "released load balancer addresses not saved"
+            );
         }
     }
 

@@ -17,6 +17,7 @@ mod endpoint_slices;
 mod load_balancer_ips;
 mod node_ports;
 mod pod_cidrs;
+mod released;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -29,6 +30,7 @@ use super::{Objects, update_all};
 use crate::objects::addresses::{ClusterCidrs, Ipam, overlap};
 
 pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
+pub use released::{Released, ReleasedAllocations};
 
 /// Values that were chosen here. Values that an object requests itself are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +41,7 @@ pub struct Allocations {
     /// By service and number of the service port.
     pub node_ports: BTreeMap<(NamespacedName, NonZeroU16), NonZeroU16>,
     pub pod_cidrs: BTreeMap<ObjectName, IpPrefix>,
+    pub released: ReleasedAllocations,
 }
 
 /// Assigns a pod CIDR of each family to the nodes that have none. Returns these, and why other nodes get none.
@@ -96,6 +99,7 @@ pub struct Completed {
 /// Completes the declared objects. Earlier allocations stay as far as possible.
 pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs) -> Completed {
     let mut objects = declared.clone();
+    let mut released = earlier.released.clone();
     let mut problems = Vec::new();
 
     if cidrs.services.is_none() {
@@ -107,6 +111,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &mut objects,
         |ips| &mut ips.ipv4,
         &earlier.cluster_ips,
+        &mut released.cluster_ips,
         cidrs.services,
         &mut problems,
     );
@@ -114,6 +119,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &mut objects,
         |ips| &mut ips.ipv6,
         &earlier.cluster_ips6,
+        &mut released.cluster_ips6,
         cidrs.services6,
         &mut problems,
     );
@@ -128,8 +134,12 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         }
     });
 
-    let assigned =
-        assign_load_balancer_ips(&objects, &earlier.load_balancer_ips, &cidrs.load_balancers);
+    let assigned = assign_load_balancer_ips(
+        &objects,
+        &earlier.load_balancer_ips,
+        &mut released.load_balancer_ips,
+        &cidrs.load_balancers,
+    );
     update_all(&mut objects.services, |name, service| {
         assigned
             .ips
@@ -143,6 +153,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
     let node_ports = node_ports::assign(
         &mut objects,
         &earlier.node_ports,
+        &mut released.node_ports,
         cidrs.node_ports,
         &mut problems,
     );
@@ -159,6 +170,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         load_balancer_ips,
         node_ports,
         pod_cidrs,
+        released,
     };
     Completed {
         objects,

@@ -7,8 +7,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     Area, AuthenticationRules, ClientKey, Confirmations, DirectPeer, Epoch, GatewayLease, Keyspace,
-    NamespacedName, NodeGateways, Policy, RetiredKeys, SharedFacts, StalePeer, TrustBundle,
-    WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix,
+    NamespacedName, NodeGateways, Policy, RetiredKeys, ReuseRecord, SharedFacts, StalePeer,
+    TrustBundle, WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix,
     node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
 };
 
@@ -81,6 +81,7 @@ pub fn publisher_keys(keyspace: &Keyspace) -> PublisherKeys {
     PublisherKeys {
         prefixes: prefixes.chain([STATE_PREFIX.to_owned()]).collect(),
         keys: vec![
+            ReuseRecord::Allocations.key().to_string(),
             SharedFacts::key().to_string(),
             WantedLabels::key().to_string(),
             AuthenticationRules::key().to_string(),

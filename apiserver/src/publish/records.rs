@@ -8,14 +8,14 @@ use landbridge_kvstore_schema::{
     AddressRange, AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
     EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels,
     LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
-    NumericIdentity, Origin, ServiceCidrs, SharedFacts, cluster_config_key, load_balancer_ips_key,
-    node_port_key, pod_cidr_key, rfc3339, service_address_key,
+    NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, cluster_config_key,
+    load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339, service_address_key,
 };
 
 use crate::identities::LabelFilter;
 use crate::objects::addresses::ExternalIps;
 use crate::objects::addresses::{ClusterCidrs, Ipam, comma_separated, service_cidrs};
-use crate::objects::control_plane::Allocations;
+use crate::objects::control_plane::{Allocations, ReleasedAllocations};
 use crate::objects::{Node, Objects, Pod};
 
 /// Properties of the cluster that do not depend on its objects.
@@ -222,11 +222,20 @@ pub(super) fn allocation_records(
         .pod_cidrs
         .iter()
         .map(|(node, range)| (pod_cidr_key(node), range.to_string()));
+    let has_released = allocations.released != ReleasedAllocations::default();
+    let released = has_released.then(|| {
+        (
+            ReuseRecord::Allocations.key().to_string(),
+            allocations.released.encode(),
+        )
+    });
+
     addresses
         .chain(ips)
         .chain(ports)
         .chain(ranges)
         .map(|(key, text)| (key.to_string(), text.into_bytes()))
+        .chain(released)
 }
 
 fn cluster_ip_records<A: Family>(

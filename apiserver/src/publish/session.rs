@@ -16,7 +16,7 @@ use landbridge_kvstore_client::{
 use landbridge_kvstore_schema::{
     Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey,
     LandbridgeRecord as _, NamespacedName, NodeGateways, NodeKeys, NodeReport, NumericIdentity,
-    ObjectName, RecordName, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
+    ObjectName, RecordName, ReuseRecord, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
     pod_cidr_prefix, rfc3339, service_address_prefix,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -35,7 +35,7 @@ use super::publisher::Timing;
 use super::records::ClusterFacts;
 use super::replaced_nodes::ReplacedNodes;
 use super::state::PublisherState;
-use crate::objects::control_plane::{Allocations, complete};
+use crate::objects::control_plane::{Allocations, ReleasedAllocations, complete};
 use crate::objects::{LatestObjects, Objects};
 use crate::source::brake::{Brake, HOLD_TIME};
 use crate::store::{PeerExports, RecordFeed};
@@ -346,6 +346,8 @@ impl<'a> Session<'a> {
 
     /// Continues with the allocations of an earlier publisher.
     fn restore_allocations(&mut self, found: &[KeyValue]) {
+        let released_key = ReuseRecord::Allocations.key().to_string();
+
         for KeyValue { key, value, .. } in found {
             if let Some((number, labels)) = self.parse_identity(key, value) {
                 self.publication.insert_identity(number, labels);
@@ -361,6 +363,9 @@ impl<'a> Session<'a> {
                 self.allocations.node_ports.insert(service_port, number);
             } else if let Some((node, range)) = parse_pod_cidr(key, value) {
                 self.allocations.pod_cidrs.insert(node, range);
+            } else if *key == released_key {
+                self.allocations.released =
+                    ReleasedAllocations::decode(key, value).unwrap_or_default();
             }
         }
     }

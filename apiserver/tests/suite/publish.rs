@@ -9,6 +9,7 @@ mod maps;
 mod policies;
 mod publication;
 mod reported_endpoints;
+mod reuse;
 mod services;
 mod support;
 mod takeover;

@@ -54,6 +54,7 @@
 //! landbridge/config/service-addresses6/<ns>/<name> text            IPv6 cluster IP of a service
 //! landbridge/config/load-balancer-ips/<ns>/<name>  text            load balancer addresses of a service
 //! landbridge/config/node-ports/<ns>/<name>/<port>  text            node port for a port of a service
+//! landbridge/config/reuse/…                        ReuseRecord     what allocators have released
 //! landbridge/config/pod-ranges/<node>              text            pod CIDR of a node
 //! ```
 //!
@@ -78,7 +79,7 @@ pub use authentication::{
     WorkloadRequest, WorkloadRequests,
 };
 pub use config::{
-    Grantee, Invite, Peer, certificate_authority_key, load_balancer_ips_key,
+    Grantee, Invite, Peer, ReuseRecord, certificate_authority_key, load_balancer_ips_key,
     load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key, peer_keys_prefix,
     pod_cidr_key, pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix,
     service_address_key, service_address_prefix,

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use landbridge_kvstore_schema::{Family, NamespacedName, Prefix};
 
 use super::allocator::{Allocator, Item};
+use super::released::Released;
 use crate::objects::{ClusterIps, Objects, RequestedAddress, Service, update_all};
 
 /// Assigns a cluster IP to each service that needs one. Returns those that were chosen here.
@@ -15,6 +16,7 @@ pub(super) fn assign<A: Family + Item>(
     objects: &mut Objects,
     field: fn(&mut ClusterIps) -> &mut RequestedAddress<A>,
     earlier: &BTreeMap<NamespacedName, A>,
+    released: &mut Released<A>,
     cidr: Option<Prefix<A>>,
     problems: &mut Vec<String>,
 ) -> BTreeMap<NamespacedName, A> {
@@ -56,7 +58,8 @@ pub(super) fn assign<A: Family + Item>(
             }
         }
     }
-    let mut pool = cidr.into_iter().flat_map(usable_addresses);
+    released.add(earlier.values(), chosen.values());
+    let mut pool = released.last_in(cidr.into_iter().flat_map(usable_addresses));
     for (name, request) in &requests {
         if !needs_any(request) || chosen.contains_key(name) {
             continue;

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use landbridge_kvstore_schema::NamespacedName;
 
 use super::allocator::Allocator;
+use super::released::Released;
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::objects::{LoadBalancer, Objects, Service};
 
@@ -59,6 +60,7 @@ impl Client<'_> {
 pub fn assign(
     objects: &Objects,
     earlier: &LoadBalancerIps,
+    released: &mut Released<IpAddr>,
     pool: &LoadBalancerPool,
 ) -> AssignedIps {
     let mut assigned = AssignedIps::default();
@@ -129,8 +131,9 @@ pub fn assign(
             reserve(*address, &owner(name)).ok();
         }
     }
+    released.add(earlier.values().flatten(), assigned.ips.values().flatten());
     assign_requested(&clients, pool, &mut allocator, &mut assigned);
-    assign_free(&clients, pool, &mut allocator, &mut assigned);
+    assign_free(&clients, pool, released, &mut allocator, &mut assigned);
     assigned
 }
 
@@ -171,14 +174,13 @@ fn assign_requested(
 fn assign_free(
     clients: &BTreeMap<&NamespacedName, Client<'_>>,
     pool: &LoadBalancerPool,
+    released: &Released<IpAddr>,
     allocator: &mut Allocator<IpAddr, String>,
     assigned: &mut AssignedIps,
 ) {
     for is_ipv4 in [true, false] {
-        let (family, mut free) = (
-            if is_ipv4 { "IPv4" } else { "IPv6" },
-            pool.addresses(is_ipv4).peekable(),
-        );
+        let family = if is_ipv4 { "IPv4" } else { "IPv6" };
+        let mut free = released.last_in(pool.addresses(is_ipv4)).peekable();
         let has_family = free.peek().is_some();
         for (name, client) in clients {
             let own = assigned.ips.get(*name);

@@ -9,6 +9,7 @@ use std::num::NonZeroU16;
 use landbridge_kvstore_schema::{NamespacedName, NodePortRange};
 
 use super::allocator::Allocator;
+use super::released::Released;
 use crate::objects::{Objects, RequestedNodePort, Service, update_all};
 
 /// A service, and the number of one of its ports.
@@ -18,6 +19,7 @@ type ServicePortKey = (NamespacedName, NonZeroU16);
 pub(super) fn assign(
     objects: &mut Objects,
     earlier: &BTreeMap<ServicePortKey, NonZeroU16>,
+    released: &mut Released<NonZeroU16>,
     range: NodePortRange,
     problems: &mut Vec<String>,
 ) -> BTreeMap<ServicePortKey, NonZeroU16> {
@@ -45,7 +47,8 @@ pub(super) fn assign(
     update_all(&mut objects.services, |_, service| {
         reserve_requested(service, range, &mut allocator, problems);
     });
-    let mut pool = ports_in_order(range);
+    released.add(earlier.values(), chosen.values());
+    let mut pool = released.last_in(ports_in_order(range));
     for key in needed {
         if chosen.contains_key(&key) {
             continue;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use landbridge_apiserver::objects::control_plane::{
-    AssignedIps, LoadBalancerIps, assign_load_balancer_ips,
+    AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
 };
 use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_apiserver::objects::{ClusterIps, LoadBalancer, Objects, RequestedAddress, Service};
@@ -51,7 +51,7 @@ fn service(name: &str, families: [bool; 2], requested: Option<u8>) -> Service {
 }
 
 fn assign(objects: &Objects, earlier: &LoadBalancerIps) -> AssignedIps {
-    assign_load_balancer_ips(objects, earlier, &pool())
+    assign_load_balancer_ips(objects, earlier, &mut Released::default(), &pool())
 }
 
 fn any_services() -> impl Strategy<Value = Objects> {
@@ -123,7 +123,12 @@ fn services_of_other_load_balancers_get_nothing() {
             is_default,
             ..pool()
         };
-        let assigned = assign_load_balancer_ips(&declared(), &BTreeMap::new(), &pool);
+        let assigned = assign_load_balancer_ips(
+            &declared(),
+            &BTreeMap::new(),
+            &mut Released::default(),
+            &pool,
+        );
         assigned
             .ips
             .keys()
@@ -137,7 +142,12 @@ fn services_of_other_load_balancers_get_nothing() {
         is_default: true,
     };
     assert_eq!(
-        assign_load_balancer_ips(&declared(), &BTreeMap::new(), &none),
+        assign_load_balancer_ips(
+            &declared(),
+            &BTreeMap::new(),
+            &mut Released::default(),
+            &none
+        ),
         AssignedIps::default()
     );
 }

@@ -56,6 +56,7 @@ impl Cluster {
         let (is_publisher, receiver) = watch::channel(true);
         let assigner = LoadBalancerAssigner {
             client,
+            store: None,
             objects: source.objects(),
             is_publisher: receiver,
             pool: LoadBalancerPool {
@@ -66,7 +67,7 @@ impl Cluster {
         };
         let stopped = stop.clone();
         tokio::spawn(async move {
-            stopped.run_until_cancelled(assigner.run()).await;
+            stopped.run_until_cancelled(Box::pin(assigner.run())).await;
             source.ended().await;
         });
         Self {
@@ -198,7 +199,9 @@ async fn another_load_balancer_may_take_a_service_over() {
     let mut taken = cluster.api.object(SERVICES, "shop/web").unwrap();
     taken["status"]["loadBalancer"]["ingress"] = json!([{"ip": "198.51.100.1"}]);
     cluster.api.apply(taken);
-    // The address is free again.
+    // The address is free again, and comes after the unused one.
+    cluster.api.apply(service("yard", &json!({})));
+    cluster.until_address("yard", "192.0.2.2").await;
     cluster.api.apply(service("zoo", &json!({})));
     cluster.until_address("zoo", "192.0.2.1").await;
     assert_eq!(cluster.address("web"), "198.51.100.1");

@@ -5,8 +5,8 @@ mod invite;
 mod peer;
 
 pub use allocation::{
-    load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix, pod_cidr_key,
-    pod_cidr_prefix, service_address_key, service_address_prefix,
+    ReuseRecord, load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix,
+    pod_cidr_key, pod_cidr_prefix, service_address_key, service_address_prefix,
 };
 pub use invite::Invite;
 pub use peer::{

@@ -59,3 +59,25 @@ pub fn pod_cidr_key(node: &ObjectName) -> LandbridgeKey {
 pub fn pod_cidr_prefix() -> KeyPrefix {
     folder(Area::Config, POD_CIDRS)
 }
+
+/// The records that keep an allocator from reusing a value soon, also after a restart.
+#[derive(Clone, Copy, Debug)]
+pub enum ReuseRecord {
+    /// The addresses and ports that a standalone cluster has released, as JSON.
+    Allocations,
+    /// The load balancer addresses that a Kubernetes cluster has released, as JSON.
+    LoadBalancerIps,
+    /// How many identity numbers the allocator has passed.
+    IdentityCursor,
+}
+
+impl ReuseRecord {
+    pub fn key(self) -> LandbridgeKey {
+        let name = match self {
+            Self::Allocations => "allocations",
+            Self::LoadBalancerIps => LOAD_BALANCER_IPS,
+            Self::IdentityCursor => "identity-cursor",
+        };
+        key(Area::Config, &["reuse", name])
+    }
+}
