@@ -1,7 +1,7 @@
 //! Allocates a numeric identity for each set of labels.
 //!
-//! `objects/control_plane/allocator.rs` is separate: it chooses the lowest free item at once, while an
-//! identity must not be reused soon, and is allocated by creating its record.
+//! `objects/control_plane/allocator.rs` is separate: it assigns all items in one step, while an identity is
+//! allocated by creating its record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -21,10 +21,8 @@ const FIRST_WITHIN_CLUSTER: u32 = 256;
 pub struct IdentityAllocator {
     cluster: ClusterId,
     range: RangeInclusive<u32>,
-    /// No number from here on was allocated before. Lower ones are reused only when these are exhausted.
-    fresh: u32,
-    /// No number below this one is free.
-    lowest_free: u32,
+    /// How many numbers the allocation has passed. At the end of the range, it starts again from the first number.
+    cursor: u64,
     by_number: BTreeMap<NumericIdentity, Labels>,
     by_labels: BTreeMap<Labels, LabelSet>,
     /// Labels of pods that have no identity yet.
@@ -58,8 +56,7 @@ impl IdentityAllocator {
         Self {
             cluster,
             range: first..=all.end().0,
-            fresh: first,
-            lowest_free: first,
+            cursor: 0,
             by_number: BTreeMap::new(),
             by_labels: BTreeMap::new(),
             missing: BTreeSet::new(),
@@ -69,20 +66,51 @@ impl IdentityAllocator {
 
     /// Adds an identity that has a record in the store.
     pub fn insert(&mut self, number: NumericIdentity, labels: Labels) {
+        self.advance_cursor(number);
         self.remove(number);
         self.by_number.insert(number, labels.clone());
         self.update(labels, |set| {
             set.numbers.insert(number);
         });
-        if self.range.contains(&number.0) {
-            self.fresh = self.fresh.max(number.0 + 1);
+    }
+
+    fn advance_cursor(&mut self, allocated: NumericIdentity) {
+        if !self.range.contains(&allocated.0) {
+            return;
         }
-        while self
-            .by_number
-            .contains_key(&NumericIdentity(self.lowest_free))
+
+        if self.cursor < self.range_len() {
+            let position = u64::from(allocated.0 - self.range.start());
+            self.cursor = self.cursor.max(position + 1);
+        } else if let Some(position) = self.next_free_position()
+            && self.number_at(position) == allocated
         {
-            self.lowest_free += 1;
+            self.cursor = position + 1;
         }
+    }
+
+    /// Returns the position of the allocation. Save it before the record of a released identity is deleted.
+    pub const fn cursor(&self) -> u64 {
+        self.cursor
+    }
+
+    /// Continues at a saved [cursor](Self::cursor), after all existing identities were inserted.
+    pub fn restore_cursor(&mut self, saved: u64) {
+        self.cursor = self.cursor.max(saved);
+    }
+
+    fn range_len(&self) -> u64 {
+        u64::from(self.range.end() - self.range.start()) + 1
+    }
+
+    fn number_at(&self, position: u64) -> NumericIdentity {
+        let offset = u32::try_from(position % self.range_len()).unwrap_or_default();
+        NumericIdentity(self.range.start() + offset)
+    }
+
+    fn next_free_position(&self) -> Option<u64> {
+        let mut positions = self.cursor..self.cursor.saturating_add(self.range_len());
+        positions.find(|position| !self.by_number.contains_key(&self.number_at(*position)))
     }
 
     /// Notes that one more pod has these labels.
@@ -135,7 +163,7 @@ impl IdentityAllocator {
             .map(|(number, labels)| (*number, labels))
     }
 
-    /// Returns a free number, if possible one that was never allocated.
+    /// Returns the next free number after the last allocated one.
     ///
     /// Reuse is a risk: a cluster that was disconnected for a long time may still use the number for its old
     /// labels.
@@ -143,11 +171,8 @@ impl IdentityAllocator {
     /// # Errors
     /// [`Exhausted`] if all numbers of the cluster are in use.
     pub fn next_free(&self) -> Result<NumericIdentity, Exhausted> {
-        let free = [self.fresh, self.lowest_free]
-            .into_iter()
-            .find(|number| self.range.contains(number));
-        if let Some(number) = free {
-            return Ok(NumericIdentity(number));
+        if let Some(position) = self.next_free_position() {
+            return Ok(self.number_at(position));
         }
         Err(Exhausted {
             cluster: self.cluster,
@@ -185,8 +210,5 @@ impl IdentityAllocator {
         self.update(labels, |set| {
             set.numbers.remove(&number);
         });
-        if self.range.contains(&number.0) {
-            self.lowest_free = self.lowest_free.min(number.0);
-        }
     }
 }

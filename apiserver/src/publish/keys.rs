@@ -82,6 +82,7 @@ pub fn publisher_keys(keyspace: &Keyspace) -> PublisherKeys {
         prefixes: prefixes.chain([STATE_PREFIX.to_owned()]).collect(),
         keys: vec![
             ReuseRecord::Allocations.key().to_string(),
+            ReuseRecord::IdentityCursor.key().to_string(),
             SharedFacts::key().to_string(),
             WantedLabels::key().to_string(),
             AuthenticationRules::key().to_string(),

@@ -26,7 +26,7 @@ use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     AuthenticationRule, ClusterEndpointSlice, ClusterName, IpOrPrefix, Keyspace, Kind, Labels,
     LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys, NumericIdentity,
-    ObjectName, Origin, Policy, PrefilterRecord, RecordName,
+    ObjectName, Origin, Policy, PrefilterRecord, RecordName, ReuseRecord,
 };
 
 use self::address_owners::AddressOwners;
@@ -59,6 +59,8 @@ const BATCH_RECORDS: usize = 2_000;
 enum Subject {
     /// Addresses and ports that the cluster has assigned.
     Allocations,
+    /// Written when an identity is released, so that the next publisher does not reuse its number.
+    IdentityCursor,
     /// Before pods: a pod can start as soon as its record is in the store.
     Policy(PolicyName),
     WantedLabels,
@@ -79,6 +81,8 @@ pub struct Publication {
     allocations: Allocations,
     protected: ProtectedRecords,
     identities: IdentityAllocator,
+    /// The cursor of `identities` at the last release.
+    saved_cursor: Option<u64>,
     addresses: AddressOwners,
     /// Labels that identities leave out, but policies use, or have used. While a policy changes, pods need both the old and the
     /// new ones.
@@ -121,6 +125,7 @@ impl Publication {
             objects: Objects::default(),
             allocations: Allocations::default(),
             protected: ProtectedRecords::default(),
+            saved_cursor: None,
             addresses: AddressOwners::default(),
             policy_labels: BTreeSet::new(),
             wanted_labels: BTreeMap::new(),
@@ -148,6 +153,12 @@ impl Publication {
     pub fn insert_identity(&mut self, number: NumericIdentity, labels: Labels) {
         self.identities.insert(number, labels);
         self.affected.insert(Subject::Identity(number));
+    }
+
+    /// Continues the allocation of identities where an earlier publisher was. Insert the existing identities first.
+    pub fn restore_identity_cursor(&mut self, cursor: u64) {
+        self.identities.restore_cursor(cursor);
+        self.saved_cursor = Some(cursor);
     }
 
     /// Notes that the store has this record.
@@ -447,6 +458,7 @@ impl Publication {
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
             // `set_objects` knows the earlier allocations, wanted labels and rules for mTLS.
             Subject::Allocations
+            | Subject::IdentityCursor
             | Subject::WantedLabels
             | Subject::AuthenticationRules
             | Subject::Node(_)
@@ -477,6 +489,9 @@ impl Publication {
         // While objects may be missing, an identity without a pod may still be in use.
         if !self.protected.everything {
             for number in self.identities.release_unused(now) {
+                self.saved_cursor = Some(self.identities.cursor());
+                self.affected.insert(Subject::IdentityCursor);
+
                 let keys = self.identity_keys(number);
                 self.earlier_keys.extend(keys);
             }
@@ -552,7 +567,7 @@ impl Publication {
             .map(|(name, _)| name)
             .chain(unreadable)
             .map(Subject::Policy);
-        let first = [Subject::Allocations]
+        let first = [Subject::Allocations, Subject::IdentityCursor]
             .into_iter()
             .chain(policies)
             .chain(identities);
@@ -647,6 +662,12 @@ impl Publication {
             Subject::Allocations => records
                 .records
                 .extend(allocation_records(&self.allocations)),
+            Subject::IdentityCursor => {
+                if let Some(cursor) = self.saved_cursor {
+                    let key = ReuseRecord::IdentityCursor.key();
+                    records.add(key.to_string(), cursor.to_string().into_bytes());
+                }
+            }
             Subject::Identity(number) => {
                 if let Some(labels) = self.identities.labels(*number) {
                     records.identity(&self.origin_of_identity(labels), *number, labels);

@@ -368,6 +368,13 @@ impl<'a> Session<'a> {
                     ReleasedAllocations::decode(key, value).unwrap_or_default();
             }
         }
+
+        let cursor_key = ReuseRecord::IdentityCursor.key().to_string();
+        if let Some(record) = found.iter().find(|record| record.key == cursor_key)
+            && let Ok(cursor) = String::from_utf8_lossy(&record.value).parse()
+        {
+            self.publication.restore_identity_cursor(cursor);
+        }
     }
 
     fn parse_identity(&self, key: &str, value: &[u8]) -> Option<(NumericIdentity, Labels)> {

@@ -185,3 +185,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_released_number_comes_after_all_others_also_for_the_next_publisher() {
+    // The cursors are in the first round, at its end, and in a later round.
+    for cursor in [0, 65_279, 200_000] {
+        let mut first = IdentityAllocator::new(cluster());
+        first.restore_cursor(cursor);
+        let released = first.next_free().unwrap();
+        first.insert(released, labels("job"));
+        first.release_unused(UNIX_EPOCH);
+        assert_eq!(first.release_unused(UNIX_EPOCH + RELEASE_AFTER), [released]);
+
+        let mut second = IdentityAllocator::new(cluster());
+        second.restore_cursor(first.cursor());
+        assert_ne!(first.next_free(), Ok(released), "{cursor}");
+        assert_eq!(second.next_free(), first.next_free(), "{cursor}");
+    }
+}
