@@ -13,6 +13,7 @@
 
 pub mod addresses;
 pub(crate) mod annotations;
+pub mod budgets;
 pub mod control_plane;
 mod fields;
 mod kinds;

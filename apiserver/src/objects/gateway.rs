@@ -33,6 +33,7 @@ use self::references::References;
 pub use self::service::{PlannedGateway, SERVICE_LABEL, SERVICE_PREFIX};
 pub use self::status::Status;
 use self::status::{Fault, condition};
+use super::budgets::{Cost, Resource};
 use super::{Kind, Objects};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
@@ -125,10 +126,11 @@ impl Plan {
         let mut own: Vec<_> = own.collect();
         own.sort_by_key(|(gateway, _)| gateway.age());
         let mut gateways = BTreeMap::new();
-        for (number, (gateway, class)) in own.into_iter().enumerate() {
+        let mut served = 0;
+        for (gateway, class) in own {
             let obstacle = if !has_addresses {
                 Some("Gateways need addresses from Landbridge's own pod CIDRs, so they do not work beside another CNI".to_owned())
-            } else if number >= MAX_GATEWAYS {
+            } else if served >= MAX_GATEWAYS {
                 Some(format!(
                     "the cluster has {MAX_GATEWAYS} older Gateways, which is the limit; add a ListenerSet to one of them"
                 ))
@@ -136,7 +138,15 @@ impl Plan {
                 (gateway.name.name.as_str().len() > 63)
                     .then(|| "its name has more than 63 characters; use a shorter one".to_owned())
             };
-            let obstacle = obstacle.map(|message| Fault::new("NoResources", message));
+            let obstacle = obstacle
+                .map(|message| Fault::new("NoResources", message))
+                .or_else(|| {
+                    let cost = Cost::of(Resource::Gateways, 1);
+                    let charged = references.budgets.charge(&gateway.name.namespace, &cost);
+                    charged.err().map(Fault::from)
+                });
+            served += usize::from(obstacle.is_none());
+
             gateways.insert(
                 gateway.name.clone(),
                 ResolvedGateway::new(gateway, class.clone(), obstacle, &mut references),

@@ -15,6 +15,7 @@ use super::status::{Fault, Status, condition, with_reason};
 use super::types::{ClientValidation, FromNamespaces, Gateway, GatewaySpec, Listener, ListenerSet};
 use super::{GROUP, Plan};
 use crate::objects::Kind;
+use crate::objects::budgets::{Cost, Resource};
 
 const INSECURE_FALLBACK: &str = "AllowInsecureFallback";
 
@@ -32,7 +33,7 @@ pub(super) struct ResolvedGateway<'a> {
 
 pub(super) struct ResolvedListener<'a> {
     pub(super) source: &'a Listener,
-    /// `None` for an unsupported protocol.
+    /// `None` for an unsupported protocol, and beyond the budget of the namespace.
     pub(super) record: Option<schema::Listener>,
     /// Of the routes that it takes.
     pub(super) kinds: Vec<Kind>,
@@ -388,6 +389,11 @@ impl<'a> ResolvedListener<'a> {
                 return this;
             }
         };
+        if let Err(error) = references.budgets.charge(owner.1, &cost_of(protocol)) {
+            this.accepted = Err(error.into());
+            return this;
+        }
+
         let wanted = source.allowed_routes.kinds.iter().map(|one| {
             let found = kinds.iter().find(|kind| {
                 (one.group.as_deref().unwrap_or(GROUP), &*one.kind) == (GROUP, kind.name())
@@ -534,6 +540,14 @@ impl<'a> ResolvedListener<'a> {
             .collect();
         json!({"name": self.source.name, "supportedKinds": kinds, "attachedRoutes": self.attached_routes, "conditions": conditions})
     }
+}
+
+fn cost_of(protocol: ListenerProtocol) -> Cost {
+    let mut cost = Cost::of(Resource::Listeners, 1);
+    if protocol == ListenerProtocol::Udp {
+        cost.add(Resource::UdpListeners, 1);
+    }
+    cost
 }
 
 fn check_listener(listener: &Listener) -> Result<(), Fault> {

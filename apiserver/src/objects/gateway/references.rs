@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_kvstore_schema::{Certificates, NamespacedName, ObjectName, Validity};
+use landbridge_kvstore_schema::{
+    Certificates, LandbridgeRecord as _, NamespacedName, ObjectName, Validity,
+};
 
 use super::GROUP;
 use super::status::Fault;
 use super::types::{AllowedNamespaces, FromNamespaces, Reference};
+use crate::objects::budgets::{Budgets, Cost, Resource};
 use crate::objects::policy::selects_labels;
 use crate::objects::{Kind, Objects, in_namespace};
 
@@ -19,6 +22,7 @@ pub(super) struct References<'a> {
     pub(super) used: BTreeMap<String, &'a Certificates>,
     /// The validity of the certificate in each used Secret.
     pub(super) validities: BTreeMap<NamespacedName, Validity>,
+    pub(super) budgets: Budgets,
 }
 
 impl Reference {
@@ -41,11 +45,12 @@ impl Reference {
 }
 
 impl<'a> References<'a> {
-    pub(super) const fn new(objects: &'a Objects) -> Self {
+    pub(super) fn new(objects: &'a Objects) -> Self {
         Self {
             objects,
             used: BTreeMap::new(),
             validities: BTreeMap::new(),
+            budgets: Budgets::default(),
         }
     }
 
@@ -114,6 +119,14 @@ impl<'a> References<'a> {
         let content =
             content.map_err(|defect| Fault::new(reasons[1], format!("{kind} {name} {defect}")))?;
         let record = format!("{kind}/{name}");
+        let mut cost = Cost::default();
+        cost.add_shared(
+            Resource::CertificateBytes,
+            record.clone(),
+            content.encode().len(),
+        );
+        self.budgets.charge(from.1, &cost)?;
+
         self.used.insert(record.clone(), content);
         self.validities
             .extend(source.and_then(|source| Some((name, source.validity?))));

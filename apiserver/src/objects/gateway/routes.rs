@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    self as schema, NamespacedName, Protocol, RouteParent, RoutingKey,
+    self as schema, LandbridgeRecord as _, MatchKind, NamespacedName, Protocol, RouteParent,
+    RoutingKey,
 };
 use serde_json::{Value, json};
 
@@ -15,6 +16,7 @@ use super::rules::Translation;
 use super::status::{Fault, Status, condition, with_reason};
 use super::types::{FromNamespaces, Reference, Route};
 use super::{CONTROLLER, GROUP, Plan};
+use crate::objects::budgets::{Budgets, Cost, Resource};
 use crate::objects::service::is_http;
 use crate::objects::{Kind, Objects};
 
@@ -41,7 +43,11 @@ pub(super) fn attach_all(
     references: &mut References<'_>,
 ) {
     let (mut policies, mut attached) = (BackendPolicies::default(), BTreeMap::<_, u32>::new());
-    for (kind, route) in references.objects.routes() {
+    let mut budgets = Budgets::default();
+    let mut routes: Vec<_> = references.objects.routes().collect();
+    routes.sort_by_key(|(_, route)| &route.revision.created);
+
+    for (kind, route) in routes {
         let parents = route.spec.parent_refs.iter().filter_map(|parent| {
             Some((parent, attach((kind, route), parent, gateways, references)?))
         });
@@ -56,10 +62,21 @@ pub(super) fn attach_all(
         } else {
             translation.rules()
         };
+        let record = rules.and_then(|rules| {
+            let record = schema::Route {
+                created: route.revision.created.clone(),
+                parents: accepted.clone(),
+                rules,
+            };
+            if !accepted.is_empty() {
+                budgets.charge(&route.name.namespace, &cost_of(&record))?;
+            }
+            Ok(record)
+        });
         let parents = parents.iter().map(|(parent, found)| {
             let accepted = found
                 .as_ref()
-                .and(rules.as_ref())
+                .and(record.as_ref())
                 .map(drop)
                 .map_err(Fault::clone);
             let mut conditions = vec![
@@ -81,7 +98,7 @@ pub(super) fn attach_all(
             route,
             json!({"parents": parents.collect::<Value>()}),
         ));
-        let Some(rules) = rules.ok().filter(|_| !accepted.is_empty()) else {
+        let Some(record) = record.ok().filter(|_| !accepted.is_empty()) else {
             continue;
         };
         for parent in &accepted {
@@ -105,11 +122,7 @@ pub(super) fn attach_all(
                 }
             }
         }
-        let record = schema::Route {
-            created: route.revision.created.clone(),
-            parents: accepted,
-            rules,
-        };
+
         plan.add_record(
             &RoutingKey::Route(format!("{}/{}", kind.name(), route.name)),
             &record,
@@ -134,6 +147,44 @@ pub(super) fn attach_all(
             listener.attached_routes = count.copied().unwrap_or_default();
         }
     }
+}
+
+/// Returns what each node needs for a route.
+fn cost_of(route: &schema::Route) -> Cost {
+    let mut cost = Cost::of(Resource::RouteBytes, route.encode().len());
+
+    let mut copies = 0;
+    for parent in &route.parents {
+        match parent {
+            RouteParent::Listener { hostnames, .. } => copies += hostnames.len(),
+            RouteParent::Service {
+                service,
+                ports,
+                clients,
+            } => {
+                copies += ports.len();
+                if clients.is_some() {
+                    for port in ports {
+                        cost.add_shared(Resource::ConsumerPorts, format!("{service}:{port}"), 1);
+                    }
+                }
+            }
+        }
+    }
+
+    for route_match in route.rules.iter().flat_map(|rule| &rule.matches) {
+        let values = route_match.headers.iter().chain(&route_match.query_params);
+        let kinds = values
+            .map(|value| value.kind)
+            .chain([route_match.path.kind]);
+        let patterns = kinds
+            .filter(|kind| *kind == MatchKind::RegularExpression)
+            .count();
+
+        cost.add(Resource::RouteMatches, copies);
+        cost.add(Resource::RoutePatterns, copies * patterns);
+    }
+    cost
 }
 
 /// Returns `None` if the parent belongs to another controller, or may.

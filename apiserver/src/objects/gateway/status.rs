@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::CONTROLLER;
 use super::types::{Declared, Revision, Unknown};
+use crate::objects::budgets::{OVER_BUDGET, OverBudget};
 use crate::objects::{Kind, ObjectId};
 
 /// The lists that several controllers share.
@@ -33,6 +34,12 @@ pub(super) struct Fault {
     /// One of those in the Gateway API.
     pub(super) reason: &'static str,
     pub(super) message: String,
+}
+
+impl From<OverBudget> for Fault {
+    fn from(error: OverBudget) -> Self {
+        Self::new(OVER_BUDGET, error.to_string())
+    }
 }
 
 impl Fault {

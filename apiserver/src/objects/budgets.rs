@@ -1,0 +1,159 @@
+//! Limits what the objects of one namespace can make each node allocate.
+//!
+//! The objects of a namespace are charged from the oldest on, and an object that does not fit is refused. The entries of BPF maps are
+//! not counted here: they depend on the pods of a node, so each agent shares them out among the namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landbridge_kvstore_schema::ObjectName;
+
+/// The reason in the status of a refused object.
+pub const OVER_BUDGET: &str = "NamespaceBudgetExceeded";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    /// Each costs the proxy four file descriptors and 180 KB.
+    DnsPorts,
+    PolicyBytes,
+    /// The memory of the compiled expressions in HTTP rules.
+    RegexBytes,
+    /// Each takes a pod address and an interface.
+    Gateways,
+    Listeners,
+    /// Each has sockets and buffers of its own.
+    UdpListeners,
+    CertificateBytes,
+    RouteBytes,
+    /// A match is in the routing tables once for each host name or port of its parents.
+    RouteMatches,
+    /// The regular expressions in those matches.
+    RoutePatterns,
+    /// Each takes a map entry for every pod of the namespace.
+    ConsumerPorts,
+    /// Each is a listening socket of the agent.
+    HealthCheckPorts,
+    ExternalAddresses,
+    Identities,
+}
+
+impl Resource {
+    /// Returns the budget of a namespace.
+    pub const fn limit(self) -> usize {
+        match self {
+            Self::DnsPorts => 8,
+            Self::Gateways => 32,
+            Self::UdpListeners => 64,
+            Self::ConsumerPorts => 128,
+            Self::HealthCheckPorts => 256,
+            Self::Listeners => 512,
+            Self::RoutePatterns | Self::ExternalAddresses => 1024,
+            Self::Identities => 16_384,
+            Self::RouteMatches => 65_536,
+            Self::CertificateBytes | Self::RouteBytes => 8 << 20,
+            Self::PolicyBytes => 16 << 20,
+            Self::RegexBytes => 64 << 20,
+        }
+    }
+
+    /// Returns what is counted, in the plural.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::DnsPorts => "ports with DNS rules",
+            Self::PolicyBytes => "bytes of policies",
+            Self::RegexBytes => "bytes of compiled HTTP rules",
+            Self::Gateways => "Gateways",
+            Self::Listeners => "listeners",
+            Self::UdpListeners => "UDP listeners",
+            Self::CertificateBytes => "bytes of certificates",
+            Self::RouteBytes => "bytes of routes",
+            Self::RouteMatches => "route matches",
+            Self::RoutePatterns => "regular expressions in routes",
+            Self::ConsumerPorts => "routed ports of other namespaces",
+            Self::HealthCheckPorts => "health check node ports",
+            Self::ExternalAddresses => "external addresses",
+            Self::Identities => "identities",
+        }
+    }
+}
+
+/// What one object needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cost {
+    own: BTreeMap<Resource, usize>,
+    /// Named things that the namespace pays for only once.
+    shared: BTreeMap<(Resource, String), usize>,
+}
+
+impl Cost {
+    pub fn of(resource: Resource, amount: usize) -> Self {
+        let mut cost = Self::default();
+        cost.add(resource, amount);
+        cost
+    }
+
+    pub fn add(&mut self, resource: Resource, amount: usize) {
+        let sum = self.own.entry(resource).or_default();
+        *sum = sum.saturating_add(amount);
+    }
+
+    /// Adds something that other objects of the namespace may use too, such as a port.
+    pub fn add_shared(&mut self, resource: Resource, name: String, amount: usize) {
+        self.shared.insert((resource, name), amount);
+    }
+}
+
+/// An object does not fit into the budget of its namespace.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "namespace {namespace} would have {needed} {}, and its budget is {}; use fewer, or spread them over several namespaces",
+    resource.name(), resource.limit()
+)]
+pub struct OverBudget {
+    pub namespace: ObjectName,
+    pub resource: Resource,
+    pub needed: usize,
+}
+
+/// What each namespace has used.
+#[derive(Debug, Default)]
+pub struct Budgets(BTreeMap<ObjectName, Usage>);
+
+#[derive(Debug, Default)]
+struct Usage {
+    amounts: BTreeMap<Resource, usize>,
+    shared: BTreeSet<(Resource, String)>,
+}
+
+impl Budgets {
+    /// Charges the cost of an object to its namespace.
+    ///
+    /// # Errors
+    /// [`OverBudget`] if a part of the cost does not fit. Nothing is charged then.
+    pub fn charge(&mut self, namespace: &ObjectName, cost: &Cost) -> Result<(), OverBudget> {
+        let usage = self.0.entry(namespace.clone()).or_default();
+        let newly_shared = cost
+            .shared
+            .iter()
+            .filter(|(key, _)| !usage.shared.contains(key))
+            .map(|((resource, _), amount)| (resource, amount));
+
+        let mut amounts = usage.amounts.clone();
+        for (resource, amount) in cost.own.iter().chain(newly_shared) {
+            let sum = amounts.entry(*resource).or_default();
+            *sum = sum.saturating_add(*amount);
+        }
+        for (&resource, &needed) in &amounts {
+            if needed > resource.limit() {
+                return Err(OverBudget {
+                    namespace: namespace.clone(),
+                    resource,
+                    needed,
+                });
+            }
+        }
+
+        usage.amounts = amounts;
+        usage.shared.extend(cost.shared.keys().cloned());
+        Ok(())
+    }
+}
