@@ -7,9 +7,11 @@ mod imports;
 mod load_balancer_ips;
 mod node_cidrs;
 mod policy_status;
+mod refused_policies;
 
 pub use gateways::GatewayController;
 pub use imports::ImportController;
 pub use load_balancer_ips::LoadBalancerAssigner;
 pub use node_cidrs::assign_node_cidrs;
 pub use policy_status::report_service_policies;
+pub use refused_policies::report_refused_policies;

@@ -14,6 +14,7 @@
 //!   that moves to another owner is replaced, not deleted first.
 //! - Only keys in [`PublisherKeys`] are ever deleted.
 
+mod admission;
 mod cilium_peers;
 mod gateways;
 mod imports;
@@ -30,6 +31,7 @@ mod services;
 mod session;
 mod state;
 
+pub use admission::Admission;
 pub use cilium_peers::CiliumPeers;
 pub use gateways::GatewayObjects;
 pub use imports::ImportedServices;

@@ -34,7 +34,7 @@ use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writ
 use crate::config::{Config, ObjectSource};
 use crate::controllers::{
     GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs,
-    report_service_policies,
+    report_refused_policies, report_service_policies,
 };
 use crate::metrics::{ApiserverMetrics, MetricSources};
 use crate::peers::key_files::KeyFiles;
@@ -796,6 +796,10 @@ impl Publishing {
             tasks.spawn_cancellable("status of GlobalServicePolicies", async {
                 reported.await.map(|never| match never {})
             });
+            tasks.spawn_cancellable(
+                "status of refused policies",
+                report_refused_policies(kubernetes.clone(), state.clone()),
+            );
             if !config.cidrs.load_balancers.ranges.is_empty() {
                 let assigner = LoadBalancerAssigner {
                     client: kubernetes.clone(),

@@ -1944,3 +1944,5 @@ spec:
         x-kubernetes-preserve-unknown-fields: true
     served: true
     storage: true
+    subresources:
+      status: {}

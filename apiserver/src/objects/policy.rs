@@ -7,6 +7,7 @@ mod part;
 
 use std::fmt;
 
+use k8s_openapi::jiff::Timestamp;
 use landbridge_kvstore_schema::{ObjectName, Policy};
 
 pub(crate) use self::label_selector::selects;
@@ -18,6 +19,8 @@ use super::Kind;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedPolicy {
     pub name: PolicyName,
+    /// `None` in most manifests.
+    pub created: Option<Timestamp>,
     /// A Cilium policy with `specs` has several rules.
     pub rules: Vec<Policy>,
 }

@@ -25,6 +25,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
+use super::admission::Admission;
 use super::cilium_peers::CiliumWatch;
 use super::gateways::Gateways;
 use super::imports::ImportedServices;
@@ -76,6 +77,7 @@ pub(super) struct Session<'a> {
     imports: ImportedServices,
     gateways: Gateways,
     replaced_nodes: ReplacedNodes,
+    admission: Admission,
     allocations: Allocations,
     /// Why some pods have no identity.
     exhausted: Option<String>,
@@ -102,6 +104,7 @@ impl<'a> Session<'a> {
             imports,
             gateways,
             replaced_nodes: ReplacedNodes::default(),
+            admission: Admission::default(),
             allocations,
             exhausted: None,
             revision: 0,
@@ -421,6 +424,7 @@ impl<'a> Session<'a> {
 
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         self.replaced_nodes.remove_from(&mut declared);
+        compute(|| self.admission.apply_to(&mut declared));
         compute(|| self.gateways.add_services(&mut declared, self.facts));
         let (mut objects, allocations, mut problems) = if declared.has_control_plane {
             (declared, Allocations::default(), Vec::new())
@@ -473,6 +477,7 @@ impl<'a> Session<'a> {
 
         problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
         problems.extend(self.publication.problems().cloned());
+        problems.extend(self.admission.problems());
         let revision = self.revision;
         self.state.send_if_modified(|state| {
             let new = PublisherState {
@@ -480,6 +485,7 @@ impl<'a> Session<'a> {
                 synced: true,
                 revision,
                 problems,
+                refused_policies: self.admission.refused_policies().clone(),
                 gateways,
             };
             let is_new = *state != new;

@@ -1,8 +1,11 @@
 //! State of the publisher, for `status` and metrics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::GatewayObjects;
+use crate::objects::PolicyName;
+use crate::objects::budgets::OverBudget;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublisherState {
@@ -14,5 +17,6 @@ pub struct PublisherState {
     pub revision: i64,
     /// One sentence each.
     pub problems: Vec<String>,
+    pub refused_policies: BTreeMap<PolicyName, OverBudget>,
     pub gateways: Arc<GatewayObjects>,
 }

@@ -40,6 +40,7 @@ rules:
     resourceNames: [ciliumnetworkpolicies.cilium.io, ciliumclusterwidenetworkpolicies.cilium.io, ciliumcidrgroups.cilium.io]
     verbs: [get]
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies, prefilters], verbs: [list, watch]}
+  - {apiGroups: [cilium.io], resources: [ciliumnetworkpolicies/status], verbs: [patch]}
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch]}
   {{- if .Values.clustermesh.mcsapi.enabled }}

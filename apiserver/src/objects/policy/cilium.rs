@@ -273,7 +273,11 @@ impl NamedPolicy {
         for (path, rule) in specs {
             rules.extend(read_rule(&path, &rule, name.namespace.as_ref(), warnings)?);
         }
-        Ok(Self { name, rules })
+        Ok(Self {
+            name,
+            created: metadata.creation_timestamp.map(|time| time.0),
+            rules,
+        })
     }
 }
 

@@ -180,6 +180,7 @@ impl NamedPolicy {
                 namespace: Some(name.namespace),
                 name: name.name,
             },
+            created: metadata.creation_timestamp.map(|time| time.0),
             rules: vec![rule],
         })
     }

@@ -54,7 +54,10 @@ fn the_generated_documents_of_crds_are_current() {
         let root = json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true});
         let version = |name, is_stored| json!({"name": name, "served": true, "storage": is_stored, "schema": {"openAPIV3Schema": root}});
         let earlier = (kind == Kind::CiliumCidrGroup).then(|| version("v2alpha1", false));
-        let versions: Vec<_> = [version("v2", true)].into_iter().chain(earlier).collect();
+        let mut versions: Vec<_> = [version("v2", true)].into_iter().chain(earlier).collect();
+        if kind == Kind::CiliumNetworkPolicy {
+            versions[0]["subresources"] = json!({"status": {}});
+        }
         let crd = json!({
             "apiVersion": "apiextensions.k8s.io/v1",
             "kind": "CustomResourceDefinition",

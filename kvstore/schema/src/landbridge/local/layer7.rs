@@ -88,13 +88,38 @@ impl HttpRule {
     pub fn compile<'a>(
         expressions: impl IntoIterator<Item = &'a str>,
     ) -> Result<RegexSet, regex::Error> {
+        Self::compile_within(expressions, MAX_REGEX_BYTES)
+    }
+
+    /// Returns an upper bound for the memory of the compiled expressions of a list of rules, in bytes.
+    pub fn compiled_bytes(rules: &[Self]) -> usize {
+        // The library tells only whether expressions fit into a limit.
+        const LIMITS: [usize; 4] = [8 << 10, 32 << 10, 128 << 10, 512 << 10];
+
+        let methods = rules.iter().filter_map(|rule| rule.method.as_deref());
+        let hosts = rules.iter().filter_map(|rule| rule.host.as_deref());
+        let paths = rules.iter().filter_map(|rule| rule.path.as_deref());
+        let fields: [BTreeSet<&str>; 3] = [methods.collect(), hosts.collect(), paths.collect()];
+
+        let bytes = fields.iter().map(|expressions| {
+            let fits =
+                |limit: &usize| Self::compile_within(expressions.iter().copied(), *limit).is_ok();
+            LIMITS.into_iter().find(fits).unwrap_or(MAX_REGEX_BYTES)
+        });
+        bytes.sum()
+    }
+
+    fn compile_within<'a>(
+        expressions: impl IntoIterator<Item = &'a str>,
+        limit_bytes: usize,
+    ) -> Result<RegexSet, regex::Error> {
         RegexSetBuilder::new(
             expressions
                 .into_iter()
                 .map(|expression| format!("^(?:{expression})$")),
         )
         .unicode(false)
-        .size_limit(MAX_REGEX_BYTES)
+        .size_limit(limit_bytes)
         .dfa_size_limit(MAX_REGEX_BYTES)
         .build()
     }

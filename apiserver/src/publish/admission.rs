@@ -1,0 +1,184 @@
+//! Refuses the policies and services that exceed a [budget](crate::objects::budgets) of their namespace. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::ordmap::DiffItem;
+use landbridge_kvstore_schema::{
+    HttpRule, LandbridgeRecord as _, Layer7Rules, NamespacedName, Policy, PolicyRule,
+};
+
+use crate::objects::budgets::{Budgets, Cost, OverBudget, Resource};
+use crate::objects::{NamedPolicy, ObjectMap, Objects, PolicyName};
+
+/// A refused policy with larger selectors applies to all pods of its namespace instead.
+const MAX_CLOSED_BYTES: usize = 4 << 10;
+
+/// The refused objects, and what is needed to update them cheaply.
+#[derive(Debug, Default)]
+pub struct Admission {
+    /// The policies as they are declared, and the cost of each.
+    policies: ObjectMap<PolicyName, NamedPolicy>,
+    policy_costs: BTreeMap<PolicyName, Cost>,
+    refused_policies: BTreeMap<PolicyName, OverBudget>,
+    refused_services: BTreeMap<NamespacedName, OverBudget>,
+}
+
+impl Admission {
+    /// Replaces each refused object by what is published in its place.
+    pub fn apply_to(&mut self, objects: &mut Objects) {
+        if self.update_policy_costs(objects) {
+            self.admit_policies();
+        }
+        for name in self.refused_policies.keys() {
+            objects
+                .policies
+                .insert(name.clone(), Arc::new(closed(&self.policies[name])));
+        }
+
+        self.admit_services(objects);
+        for name in self.refused_services.keys() {
+            let external = &mut Arc::make_mut(&mut objects.services[name]).external;
+            external.addresses.clear();
+            external.health_check_port = None;
+        }
+    }
+
+    pub const fn refused_policies(&self) -> &BTreeMap<PolicyName, OverBudget> {
+        &self.refused_policies
+    }
+
+    /// Returns a sentence for each refused object.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        let policies = self
+            .refused_policies
+            .iter()
+            .map(|(name, error)| format!("{name} is refused and allows nothing: {error}"));
+        let services = self.refused_services.iter().map(|(name, error)| {
+            format!("service {name} has no external addresses and no health check port: {error}")
+        });
+        policies.chain(services)
+    }
+
+    /// Returns whether any policy has changed.
+    fn update_policy_costs(&mut self, objects: &Objects) -> bool {
+        let before = std::mem::replace(&mut self.policies, objects.policies.clone());
+
+        let mut has_changed = false;
+        for change in before.diff(&self.policies) {
+            match change {
+                DiffItem::Add(name, policy)
+                | DiffItem::Update {
+                    new: (name, policy),
+                    ..
+                } => self.policy_costs.insert(name.clone(), cost_of(policy)),
+                DiffItem::Remove(name, _) => self.policy_costs.remove(name),
+            };
+            has_changed = true;
+        }
+        has_changed
+    }
+
+    fn admit_policies(&mut self) {
+        let mut policies: Vec<_> = self.policies.values().collect();
+        policies.sort_by_key(|policy| policy.created);
+
+        let mut budgets = Budgets::default();
+        self.refused_policies.clear();
+        for policy in policies {
+            if let Some(namespace) = &policy.name.namespace
+                && let Err(error) = budgets.charge(namespace, &self.policy_costs[&policy.name])
+            {
+                self.refused_policies.insert(policy.name.clone(), error);
+            }
+        }
+    }
+
+    fn admit_services(&mut self, objects: &Objects) {
+        let mut budgets = Budgets::default();
+        self.refused_services.clear();
+
+        for (name, service) in &objects.services {
+            let external = &service.external;
+            if external.addresses.is_empty() && external.health_check_port.is_none() {
+                continue;
+            }
+
+            let mut cost = Cost::of(Resource::ExternalAddresses, external.addresses.len());
+            cost.add(
+                Resource::HealthCheckPorts,
+                external.health_check_port.is_some().into(),
+            );
+            if let Err(error) = budgets.charge(&name.namespace, &cost) {
+                self.refused_services.insert(name.clone(), error);
+            }
+        }
+    }
+}
+
+fn cost_of(policy: &NamedPolicy) -> Cost {
+    let mut cost = Cost::default();
+    let mut regex_bytes = 0;
+    for spec in &policy.rules {
+        cost.add(Resource::PolicyBytes, spec.encode().len());
+
+        for rule in spec.ingress.iter().chain(&spec.egress).flatten() {
+            for port in rule.dns.iter().flat_map(|dns| &dns.ports) {
+                cost.add_shared(Resource::DnsPorts, format!("{:?}", port.port), 1);
+            }
+            // Compiling takes time, and a policy beyond the limit is refused anyway.
+            if let Some(Layer7Rules::Http(rules)) = rule.layer7.as_deref()
+                && regex_bytes <= Resource::RegexBytes.limit()
+            {
+                regex_bytes += HttpRule::compiled_bytes(rules);
+            }
+        }
+    }
+
+    cost.add(Resource::RegexBytes, regex_bytes);
+    cost
+}
+
+/// Returns a small policy for the same pods that allows nothing, and denies at least as much.
+fn closed(policy: &NamedPolicy) -> NamedPolicy {
+    let close = |rules: &Vec<PolicyRule>| {
+        let overrides_other_policies = rules.iter().any(|rule| rule.deny || rule.is_authenticated);
+        if overrides_other_policies {
+            vec![PolicyRule {
+                deny: true,
+                ..PolicyRule::default()
+            }]
+        } else {
+            Vec::new()
+        }
+    };
+    let specs = policy.rules.iter().map(|spec| Policy {
+        subject: spec.subject.clone(),
+        ingress: spec.ingress.as_ref().map(close),
+        egress: spec.egress.as_ref().map(close),
+        ..Policy::default()
+    });
+
+    let mut specs: Vec<Policy> = specs.collect();
+    if specs.iter().map(|spec| spec.encode().len()).sum::<usize>() > MAX_CLOSED_BYTES {
+        let ingress = specs
+            .iter()
+            .filter_map(|spec| spec.ingress.clone())
+            .max_by_key(Vec::len);
+        let egress = specs
+            .iter()
+            .filter_map(|spec| spec.egress.clone())
+            .max_by_key(Vec::len);
+        specs = vec![Policy {
+            ingress,
+            egress,
+            ..Policy::default()
+        }];
+    }
+
+    NamedPolicy {
+        name: policy.name.clone(),
+        created: policy.created,
+        rules: specs,
+    }
+}
