@@ -9,6 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_kvstore_schema::{ClusterId, Labels, NumericIdentity};
 
+use crate::objects::budgets::Resource;
+use crate::objects::label_keys::NAMESPACE_LABEL;
+
 /// An unused identity is released after this time. Until then, packets, connections and peers may still use
 /// it.
 pub const RELEASE_AFTER: Duration = Duration::from_mins(10);
@@ -25,6 +28,8 @@ pub struct IdentityAllocator {
     cursor: u64,
     by_number: BTreeMap<NumericIdentity, Labels>,
     by_labels: BTreeMap<Labels, LabelSet>,
+    /// The number of identities of each namespace.
+    namespace_counts: BTreeMap<String, usize>,
     /// Labels of pods that have no identity yet.
     missing: BTreeSet<Labels>,
     /// Identities without users, with the time when they were first seen unused.
@@ -59,6 +64,7 @@ impl IdentityAllocator {
             cursor: 0,
             by_number: BTreeMap::new(),
             by_labels: BTreeMap::new(),
+            namespace_counts: BTreeMap::new(),
             missing: BTreeSet::new(),
             unused: BTreeMap::new(),
         }
@@ -69,6 +75,7 @@ impl IdentityAllocator {
         self.advance_cursor(number);
         self.remove(number);
         self.by_number.insert(number, labels.clone());
+        self.count(&labels, 1);
         self.update(labels, |set| {
             set.numbers.insert(number);
         });
@@ -180,9 +187,34 @@ impl IdentityAllocator {
         })
     }
 
-    /// Returns the labels of pods that have no identity yet.
+    /// Returns the labels of pods that have no identity yet, as far as the budgets of their namespaces allow one.
     pub fn missing(&self) -> impl Iterator<Item = &Labels> {
-        self.missing.iter()
+        self.missing
+            .iter()
+            .filter(|labels| self.has_budget_for(labels))
+    }
+
+    /// Whether the namespace in these labels may have another identity.
+    pub fn has_budget_for(&self, labels: &Labels) -> bool {
+        let count = labels
+            .get(NAMESPACE_LABEL)
+            .and_then(|namespace| self.namespace_counts.get(namespace.value()));
+        count.is_none_or(|count| *count < Resource::Identities.limit())
+    }
+
+    fn count(&mut self, labels: &Labels, change: isize) {
+        let Some(namespace) = labels.get(NAMESPACE_LABEL) else {
+            return;
+        };
+
+        let count = self
+            .namespace_counts
+            .entry(namespace.value().to_owned())
+            .or_default();
+        *count = count.saturating_add_signed(change);
+        if *count == 0 {
+            self.namespace_counts.remove(namespace.value());
+        }
     }
 
     /// Releases identities that no pod used for [`RELEASE_AFTER`], and returns their numbers.
@@ -207,6 +239,7 @@ impl IdentityAllocator {
         let Some(labels) = self.by_number.remove(&number) else {
             return;
         };
+        self.count(&labels, -1);
         self.update(labels, |set| {
             set.numbers.remove(&number);
         });

@@ -43,6 +43,7 @@ use super::records::{
 use super::services::ServiceBackends;
 use crate::identities::{IdentityAllocator, identity_labels, labels_with};
 use crate::objects::addresses::service_cidrs;
+use crate::objects::budgets::{OverBudget, Resource};
 use crate::objects::control_plane::Allocations;
 use crate::objects::gateway::Plan;
 use crate::objects::label_keys::NAMESPACE_LABEL;
@@ -108,6 +109,8 @@ pub struct Publication {
     compares_all: bool,
     /// Subjects whose records may differ from the store.
     affected: BTreeSet<Subject>,
+    /// Pods without an identity.
+    waiting_pods: BTreeSet<Subject>,
     /// Keys that the store may have although no subject needs them: of earlier versions of subjects, and of records
     /// that somebody else has written.
     earlier_keys: BTreeSet<String>,
@@ -140,6 +143,7 @@ impl Publication {
             stored: StoredRecords::new(hashes),
             compares_all: true,
             affected: BTreeSet::new(),
+            waiting_pods: BTreeSet::new(),
             earlier_keys: BTreeSet::new(),
             problems: BTreeMap::new(),
         }
@@ -153,6 +157,9 @@ impl Publication {
     pub fn insert_identity(&mut self, number: NumericIdentity, labels: Labels) {
         self.identities.insert(number, labels);
         self.affected.insert(Subject::Identity(number));
+
+        // Pods that were over the budget of their namespace may have these labels.
+        self.affected.append(&mut self.waiting_pods);
     }
 
     /// Continues the allocation of identities where an earlier publisher was. Insert the existing identities first.
@@ -610,6 +617,7 @@ impl Publication {
             records,
             mut problems,
         } = self.records(&subject);
+        let is_waiting = records.is_empty() && self.lacks_identity(&subject);
         if let Subject::Policy(name) = &subject
             && self.objects.unreadable_policies.contains(name)
         {
@@ -649,11 +657,29 @@ impl Publication {
                 upserts.push((key, value));
             }
         }
+        if is_waiting {
+            self.waiting_pods.insert(subject.clone());
+        } else {
+            self.waiting_pods.remove(&subject);
+        }
         if problems.is_empty() {
             self.problems.remove(&subject);
         } else {
             self.problems.insert(subject, problems);
         }
+    }
+
+    fn lacks_identity(&self, subject: &Subject) -> bool {
+        let Subject::Pod(name) = subject else {
+            return false;
+        };
+        let pod = self
+            .objects
+            .pods
+            .get(name)
+            .filter(|pod| pod.has_own_network());
+        let labels = pod.and_then(|pod| self.labels(&self.objects, pod).ok());
+        labels.is_some_and(|labels| self.identities.number(&labels).is_none())
     }
 
     fn records(&self, subject: &Subject) -> Records {
@@ -721,8 +747,18 @@ impl Publication {
                 return;
             }
         };
-        // All identities are in use. The session reports this once.
         let Some(identity) = self.identities.number(&labels) else {
+            // If all identities of the cluster are in use, the session reports that once.
+            if !self.identities.has_budget_for(&labels) {
+                let error = OverBudget {
+                    namespace: pod.name.namespace.clone(),
+                    resource: Resource::Identities,
+                    needed: Resource::Identities.limit() + 1,
+                };
+                records
+                    .problems
+                    .push(format!("pod {} is not published: {error}", pod.name));
+            }
             return;
         };
         let Some(node) = &pod.node else { return };

@@ -519,6 +519,9 @@ impl<'a> Session<'a> {
             }
             let mut creations = JoinSet::new();
             for labels in missing {
+                if !self.publication.identities().has_budget_for(&labels) {
+                    continue;
+                }
                 let number = match self.publication.identities().next_free() {
                     Ok(number) => number,
                     Err(error) => {

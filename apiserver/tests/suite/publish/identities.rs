@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use landbridge_apiserver::identities::{IdentityAllocator, RELEASE_AFTER};
+use landbridge_apiserver::objects::budgets::Resource;
 use landbridge_kvstore_schema::{ClusterId, Label, Labels, MaxClusters, NumericIdentity};
 use proptest::prelude::*;
 
@@ -202,4 +203,30 @@ fn a_released_number_comes_after_all_others_also_for_the_next_publisher() {
         assert_ne!(first.next_free(), Ok(released), "{cursor}");
         assert_eq!(second.next_free(), first.next_free(), "{cursor}");
     }
+}
+
+#[test]
+fn a_namespace_cannot_take_the_identities_of_others() {
+    let of_pod = |namespace: &str, app: &str| -> Labels {
+        let pairs = [("io.kubernetes.pod.namespace", namespace), ("app", app)];
+        pairs
+            .into_iter()
+            .map(|(key, value)| Label::new("k8s", key, value).unwrap())
+            .collect()
+    };
+    let mut allocator = IdentityAllocator::new(cluster());
+    for number in 0..Resource::Identities.limit() {
+        allocator.insert(
+            allocator.next_free().unwrap(),
+            of_pod("aaa", &number.to_string()),
+        );
+    }
+
+    allocator.add_user(of_pod("aaa", "web"));
+    allocator.add_user(of_pod("shop", "web"));
+    assert!(allocator.missing().eq([&of_pod("shop", "web")]));
+
+    allocator.release_unused(UNIX_EPOCH);
+    allocator.release_unused(UNIX_EPOCH + RELEASE_AFTER);
+    assert_eq!(allocator.missing().count(), 2);
 }
