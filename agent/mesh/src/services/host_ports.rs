@@ -35,7 +35,7 @@ pub(crate) fn add_to(
         IpAddr::V6(Ipv6Addr::LOCALHOST),
     ]);
     let mut problems = BTreeSet::new();
-    for (pod_address, endpoint) in endpoints {
+    for (pod_address, endpoint) in smallest_namespaces_first(endpoints, pods) {
         for port in pods
             .get(&endpoint.pod)
             .into_iter()
@@ -109,4 +109,22 @@ pub(crate) fn add_to(
         }
     }
     problems
+}
+
+/// Orders the endpoints so that the namespace with the most host ports is the first to find the map full.
+fn smallest_namespaces_first<'a>(
+    endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
+    pods: &BTreeMap<NamespacedName, LocalPod>,
+) -> Vec<(&'a IpAddr, &'a LocalEndpoint)> {
+    let mut port_counts = BTreeMap::<_, usize>::new();
+    for endpoint in endpoints.values() {
+        let ports = pods
+            .get(&endpoint.pod)
+            .map_or(0, |pod| pod.host_ports.len());
+        *port_counts.entry(&endpoint.pod.namespace).or_default() += ports;
+    }
+
+    let mut ordered: Vec<_> = endpoints.iter().collect();
+    ordered.sort_by_key(|(_, endpoint)| port_counts[&endpoint.pod.namespace]);
+    ordered
 }

@@ -562,6 +562,51 @@ fn no_service_leads_to_the_end_of_a_tunnel() {
 }
 
 #[test]
+fn the_namespace_with_the_most_host_ports_finds_the_map_full() {
+    let record = |name: &str, ports: std::ops::Range<u16>| {
+        let host_port = |number| HostPort {
+            address: None,
+            host_port: port_number(number),
+            container_port: port_number(80),
+            protocol: Protocol::Tcp,
+        };
+        let pod = LocalPod {
+            node: object("a1"),
+            identity: identity("a", 1),
+            uid: String::new(),
+            host_ports: ports.map(host_port).collect(),
+            rate_limits: RateLimits::default(),
+            named_ports: Vec::new(),
+            labels: BTreeMap::new(),
+        };
+        (LocalPod::key(&named(name)).to_string(), pod.encode())
+    };
+    let records = [
+        record("aaa/greedy", 7000..7100),
+        record("shop/web", 8080..8081),
+    ];
+    let endpoints = [
+        (ip("10.1.1.20"), endpoint("aaa/greedy", 8)),
+        (ip("10.1.1.21"), endpoint("shop/web", 9)),
+    ];
+
+    let mut mesh = mesh_with_nodes(records).with_limits(MapLimits {
+        services: 50,
+        ..MapLimits::NONE
+    });
+    mesh.set_endpoints(endpoints.into());
+    mesh.desired();
+
+    let lacks_room = |name: &str| {
+        mesh.problems().iter().any(|problem| {
+            matches!(problem, Problem::HostPortWithoutRoom { pod, .. } if *pod == named(name))
+        })
+    };
+    assert!(lacks_room("aaa/greedy"));
+    assert!(!lacks_room("shop/web"));
+}
+
+#[test]
 fn host_ports_lead_to_the_pod_at_addresses_of_this_node() {
     let port = |address: Option<&str>, host_port, container_port| HostPort {
         address: address.map(ip),
