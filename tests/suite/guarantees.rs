@@ -7,7 +7,7 @@ use landbridge_lab::Programs;
 use landbridge_lab::requirement::{Requirement, met};
 
 /// Each fault runs with one client for each mechanism that has to handle it.
-const SELECTION: [(Fault, &[&str]); 2] = [
+const SELECTION: [(Fault, &[&str]); 3] = [
     (
         Fault::CrashedBackend,
         &[
@@ -28,10 +28,11 @@ const SELECTION: [(Fault, &[&str]); 2] = [
             "admin-mtls",
         ],
     ),
+    (Fault::ReusedAddress, &["tcp", "udp", "dsr"]),
 ];
 
 #[test]
-fn clients_and_status_agree_after_a_crash_and_a_label_change() {
+fn clients_and_status_agree_during_selected_faults() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }

@@ -29,6 +29,7 @@ mod manifests;
 mod outcome;
 mod probe;
 mod scene;
+mod tenant;
 mod traffic;
 mod verdict;
 

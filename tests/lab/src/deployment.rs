@@ -20,6 +20,9 @@ pub use kubelet::RunningPod;
 pub use programs::Programs;
 pub(crate) use programs::run_to_end;
 
+use serde_json::json;
+
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -217,6 +220,58 @@ impl Deployment {
     /// [`DeploymentError`] if it cannot be written.
     pub fn apply(&self, name: &str, manifest: &str) -> Result<(), DeploymentError> {
         manifest::write_one(name, manifest, &self.manifests)
+    }
+
+    /// Declares a pod without labels on the first node, and connects an unused host of that node as the pod. Returns its addresses.
+    ///
+    /// # Errors
+    /// [`DeploymentError`] if the manifest cannot be written, or the CNI plugin fails.
+    pub fn add_pod(
+        &self,
+        programs: &Programs,
+        host: &Host,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Vec<IpAddr>, DeploymentError> {
+        let agent = &self.agents[0];
+        let mut pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"namespace": namespace, "name": name},
+            "spec": {"nodeName": agent.node.name(), "containers": [{"name": "main", "image": "none"}]},
+        });
+        self.apply(name, &pod.to_string())?;
+        let addresses = kubelet::add_interface(
+            agent,
+            host,
+            programs,
+            &manifest::Pod::named(namespace, name),
+        )?;
+
+        let pod_ips: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+        pod["status"] = json!({"phase": "Running", "podIPs": pod_ips});
+        self.apply(name, &pod.to_string())?;
+        Ok(addresses)
+    }
+
+    /// Disconnects a pod of the first node, and deletes the manifest with its name.
+    ///
+    /// # Errors
+    /// [`DeploymentError`] if the CNI plugin fails, or there is no such manifest.
+    pub fn remove_pod(
+        &self,
+        programs: &Programs,
+        host: &Host,
+        namespace: &str,
+        name: &str,
+    ) -> Result<(), DeploymentError> {
+        kubelet::delete_interface(
+            &self.agents[0],
+            host,
+            programs,
+            &manifest::Pod::named(namespace, name),
+        )?;
+        self.delete(name)
     }
 
     /// Deletes a manifest of [`Self::apply`], and so its objects.

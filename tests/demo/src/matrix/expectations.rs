@@ -157,6 +157,13 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "No packet reaches another cluster until the agent has replaced the process.",
         ),
 
+        Fault::ReusedAddress => Expectation::Ejects {
+            reason: "Cluster a does not know that the backend is gone, so only the missing responses show it.",
+        },
+        Fault::RemovedRoutes => recovers(
+            RETRY_DEADLINE,
+            "Packets of the node itself have no route until the agent has restored it.",
+        ),
         Fault::Drain => Expectation::Avoids(B),
         Fault::LabelChange if client.needs_admin_role => Expectation::Denied {
             deadline: RESTART_DEADLINE,
@@ -172,7 +179,10 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "Datagrams are dropped until both nodes know the labels of the new identity.",
         ),
 
-        Fault::CrashedProxy | Fault::CrashedProxyWithoutStore | Fault::HangingProxy
+        Fault::CrashedProxy
+        | Fault::CrashedProxyWithoutStore
+        | Fault::NewProxyWithoutStore
+        | Fault::HangingProxy
             if client.uses_client_proxy() =>
         {
             recovers(
@@ -204,11 +214,13 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
 
         Fault::None
         | Fault::DeniedClient
+        | Fault::GreedyTenant
         | Fault::LabelChange
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
         | Fault::CrashedProxyWithoutStore
+        | Fault::NewProxyWithoutStore
         | Fault::HangingProxy
         | Fault::LostCertificates
         | Fault::DeadServerProxy
@@ -237,6 +249,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::CrashedBackend | Fault::DeletedBackend => {
             interrupted(&[B], Ending::Error, BACKEND_IS_GONE)
         }
+        Fault::ReusedAddress => interrupted(&[B], Ending::ErrorOrSilence, BACKEND_IS_GONE),
         Fault::SecondCrash => interrupted(&[B, C], Ending::Error, BACKEND_IS_GONE),
         Fault::HangingBackend => interrupted(
             &[C],
@@ -294,6 +307,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
 
         Fault::CrashedProxy
         | Fault::CrashedProxyWithoutStore
+        | Fault::NewProxyWithoutStore
         | Fault::HangingProxy
         | Fault::DeadClientProxy
             if client.uses_client_proxy() =>
@@ -306,12 +320,15 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
 
         Fault::None
         | Fault::DeniedClient
+        | Fault::GreedyTenant
+        | Fault::RemovedRoutes
         | Fault::Drain
         | Fault::LabelChange
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
         | Fault::CrashedProxyWithoutStore
+        | Fault::NewProxyWithoutStore
         | Fault::HangingProxy
         | Fault::LostCertificates
         | Fault::DeadServerProxy
@@ -337,6 +354,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
     match fault {
         Fault::None
         | Fault::DeniedClient
+        | Fault::RemovedRoutes
         | Fault::DeletedBackend
         | Fault::Drain
         | Fault::LabelChange
@@ -354,10 +372,16 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
                 ..node_problem(&["M0306", "b1"], &[B])
             }
         }
+        Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
+        Fault::ReusedAddress => Diagnosis {
+            unreachable: Some(B),
+            ..node_problem(&["aaa/spy", "earlier pod"], &[B])
+        },
         Fault::LossyLink => node_problem(&["M0312", "b1"], &[B]),
         Fault::DeadApiserver
         | Fault::CutOffWithoutStore
         | Fault::CrashedProxyWithoutStore
+        | Fault::NewProxyWithoutStore
         | Fault::HangingWireguardWithoutStore => Diagnosis {
             is_blind: true,
             ..node_problem(&["does not respond"], &[B])

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{CLIENT_NODE, ROUTER, Scene};
+use super::tenant;
 use crate::layer7::start_successor;
 
 const AGENT: &str = "landbridge-agent";
@@ -35,6 +36,10 @@ pub enum Fault {
     None,
     /// A pod that policies deny calls the same services as the client pod
     DeniedClient,
+    /// A pod of another namespace on the clients' node has DNS rules for 5,200 ports
+    GreedyTenant,
+    /// Another program removes the agent's routes and resets `proxy_ndp` on the clients' node and on the node in cluster b
+    RemovedRoutes,
     /// The process of the backend in cluster b is killed, while its pod stays ready
     CrashedBackend,
     /// The process of the backend in cluster c is stopped, so that only its kernel accepts connections
@@ -61,6 +66,10 @@ pub enum Fault {
     CrashedProxyWithoutStore,
     /// The agent of the clients' node restarts while its apiserver is dead, and then the WireGuard process of that node is stopped
     HangingWireguardWithoutStore,
+    /// The agent and the proxy of the clients' node are killed while their apiserver is dead, and then start again
+    NewProxyWithoutStore,
+    /// While cluster a cannot read the store of cluster b, a pod of another namespace gets the address of b's backend. It receives no packet
+    ReusedAddress,
     /// Cluster b is drained
     Drain,
     /// The client pod loses its label `role: admin`, and so gets a new identity
@@ -160,6 +169,14 @@ impl Fault {
                 restart_agent_without_store(scene)?;
                 Self::HangingWireguard.inject(scene)?;
             }
+            Self::NewProxyWithoutStore => {
+                scene.cluster_mut(Backend::A).kill_replica(CLIENT_NODE)?;
+                kill_agent_and_proxy(scene, CLIENT_NODE)?;
+                restart_agent_without_store(scene)?;
+            }
+            Self::ReusedAddress => tenant::take_backend_address(scene)?,
+            Self::GreedyTenant => tenant::add_greedy_pod(scene)?,
+            Self::RemovedRoutes => remove_routes(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
@@ -206,6 +223,7 @@ impl Fault {
         match self {
             Self::None
             | Self::DeniedClient
+            | Self::RemovedRoutes
             | Self::AgentUpgrade
             | Self::ProxyUpgrade
             | Self::CrashedProxy
@@ -219,6 +237,7 @@ impl Fault {
             Self::DeadApiserver
             | Self::CutOffWithoutStore
             | Self::CrashedProxyWithoutStore
+            | Self::NewProxyWithoutStore
             | Self::HangingWireguardWithoutStore => {
                 restore_uplink(scene)?;
                 scene.cluster_mut(Backend::A).restart_apiserver()?;
@@ -229,6 +248,11 @@ impl Fault {
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
+            Self::GreedyTenant => tenant::remove_greedy_pod(scene)?,
+            Self::ReusedAddress => {
+                tenant::check_spy_and_restore_store(scene)?;
+                return Ok(Aftermath::NeedsNewLab);
+            }
             Self::DeletedBackend | Self::RebootedNode => return Ok(Aftermath::NeedsNewLab),
         }
         Ok(Aftermath::Repaired)
@@ -293,6 +317,23 @@ fn remove_certificates(scene: &Scene, node: &str) -> Result<()> {
 
     fs::write(&empty_file, "{}")?;
     Ok(fs::rename(empty_file, folder.join("certificates.json"))?)
+}
+
+fn remove_routes(scene: &Scene) -> Result<()> {
+    for node in [CLIENT_NODE, Backend::B.node()] {
+        for family in ["-4", "-6"] {
+            // `ip route flush` repeats until no route is left, and may lose that race against the agent.
+            scene
+                .lab
+                .host(node)?
+                .run("ip", [family, "route", "flush", "proto", "76"])?;
+        }
+        scene
+            .lab
+            .host(node)?
+            .inside(|| fs::write("/proc/sys/net/ipv6/conf/eth0/proxy_ndp", "0"))??;
+    }
+    Ok(())
 }
 
 fn restart_agent_without_store(scene: &mut Scene) -> Result<()> {

@@ -27,7 +27,7 @@ pub(super) const ROUTER: &str = "wan";
 pub(super) const CLIENT_POD: &str = "client";
 /// A pod beside the client pod that no policy allows to reach the backends.
 pub(super) const STRANGER_POD: &str = "stranger";
-const BACKEND_POD: &str = "backend";
+pub(super) const BACKEND_POD: &str = "backend";
 
 pub(super) struct Scene {
     // Fields are dropped in this order: programs end before their lab is removed.
@@ -48,7 +48,7 @@ impl Scene {
     /// Starts and connects the clusters. They have no services yet.
     pub(super) fn start(programs: &Programs) -> Result<Self> {
         let mut spec = LabSpec::new(LabName::unique("matrix")?)
-            .with_clusters(3, 1, 2)
+            .with_clusters(3, 1, 3)
             .with_pods(PodWiring::Unwired);
         spec.clusters[0].nodes = 2;
         let lab = Lab::start(spec)?;
@@ -341,7 +341,11 @@ fn start_cluster(
     for node in nodes {
         let addresses = lab.host(node)?.node_addresses();
         let addresses = addresses.context("a node has no addresses")?;
-        let pod_cidrs = addresses.pod_cidrs().map(|cidr| cidr.to_string());
+        let mut pod_cidrs = addresses.pod_cidrs().map(|cidr| cidr.to_string());
+        if backend == Backend::B {
+            // A few pods are enough to make this node reuse an address.
+            pod_cidrs[0] = pod_cidrs[0].replace("/24", "/29");
+        }
         objects.push(manifests::node(node, addresses.underlay(), &pod_cidrs));
     }
     fs::write(folder.join("cluster.yaml"), manifests::file(&objects))?;

@@ -177,7 +177,7 @@ struct CniAddress {
 }
 
 /// Calls the CNI plugins as a container runtime does. Returns the addresses of the pod, at least one.
-fn add_interface(
+pub(super) fn add_interface(
     agent: &Agent,
     host: &Host,
     programs: &Programs,
@@ -191,7 +191,8 @@ fn add_interface(
         let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
         let ipam = json!({ "type": "host-local", "ranges": ranges, "routes": routes, "dataDir": agent.node.data_folder()? });
         let ptp = Path::new(REFERENCE_PLUGINS).join("ptp");
-        config["prevResult"] = add(
+        config["prevResult"] = call_plugin(
+            "ADD",
             agent,
             host,
             pod,
@@ -200,7 +201,7 @@ fn add_interface(
         )?;
         config["chained"] = true.into();
     }
-    let result = add(agent, host, pod, &programs.cni(), config)?;
+    let result = call_plugin("ADD", agent, host, pod, &programs.cni(), config)?;
     let failed = || DeploymentError::Failed {
         program: "landbridge-cni".to_owned(),
         output: format!("no address in {result}"),
@@ -214,8 +215,20 @@ fn add_interface(
     addresses.filter(|all| !all.is_empty()).ok_or_else(failed)
 }
 
-/// Runs ADD of one plugin, and returns its result.
-fn add(
+/// Deletes the interface of a pod that is not behind another CNI.
+pub(super) fn delete_interface(
+    agent: &Agent,
+    host: &Host,
+    programs: &Programs,
+    pod: &Pod,
+) -> Result<(), DeploymentError> {
+    let config = json!({ "type": "landbridge-cni", "agentSocket": agent.socket });
+    call_plugin("DEL", agent, host, pod, &programs.cni(), config).map(drop)
+}
+
+/// Runs one operation of a plugin, and returns its result.
+fn call_plugin(
+    operation: &str,
     agent: &Agent,
     host: &Host,
     pod: &Pod,
@@ -225,7 +238,7 @@ fn add(
     (config["cniVersion"], config["name"]) = ("1.0.0".into(), "landbridge".into());
     let mut command = agent.node.command(plugin)?;
     command
-        .env("CNI_COMMAND", "ADD")
+        .env("CNI_COMMAND", operation)
         .env("CNI_CONTAINERID", host.name())
         .env("CNI_NETNS", host.namespace_path())
         .env("CNI_IFNAME", "eth0")
@@ -259,7 +272,11 @@ fn add(
             return Ok(answer);
         }
         if answer["code"] != TRY_AGAIN_LATER || Instant::now() >= deadline {
-            let program = format!("{} ADD for pod {}", plugin.display(), pod.metadata.name);
+            let program = format!(
+                "{} {operation} for pod {}",
+                plugin.display(),
+                pod.metadata.name
+            );
             let output =
                 String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
             return Err(DeploymentError::Failed { program, output });

@@ -77,6 +77,18 @@ pub(super) struct Port {
     pub(super) container_port: u16,
 }
 
+impl Pod {
+    pub(super) fn named(namespace: &str, name: &str) -> Self {
+        Self {
+            metadata: Metadata {
+                name: name.to_owned(),
+                namespace: namespace.to_owned(),
+            },
+            ..Self::default()
+        }
+    }
+}
+
 /// Reads all YAML files in a folder and its subfolders, sorted by path.
 pub(super) fn read(folder: &Path) -> Result<Vec<Manifest>, DeploymentError> {
     let mut files = Vec::new();

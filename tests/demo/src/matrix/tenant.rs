@@ -1,0 +1,135 @@
+//! What a hostile tenant does in the namespace `aaa`.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use landbridge_lab::{WAIT_TIMEOUT, try_wait_until};
+use serde_json::json;
+
+use super::clients::Backend;
+use super::scene::{BACKEND_POD, ROUTER, STRANGER_POD, Scene};
+
+const NAMESPACE: &str = "aaa";
+/// The spare hosts on the clients' node, and on the node in cluster b.
+const GREEDY_HOST: &str = "a1p3";
+const SPY_HOST: &str = "b1p3";
+/// The node in cluster b has this many pod addresses.
+const POD_ADDRESSES: usize = 4;
+
+/// Starts a pod beside the clients, with DNS rules for 5,200 ports.
+pub(super) fn add_greedy_pod(scene: &Scene) -> Result<()> {
+    let ports: Vec<_> = (10_000..15_200)
+        .map(|port| json!({"port": port.to_string(), "protocol": "UDP"}))
+        .collect();
+    let to_ports: Vec<_> = ports
+        .chunks(40)
+        .map(|ports| json!({"ports": ports, "rules": {"dns": [{"matchPattern": "*"}]}}))
+        .collect();
+    let policy = json!({
+        "apiVersion": "cilium.io/v2",
+        "kind": "CiliumNetworkPolicy",
+        "metadata": {"namespace": NAMESPACE, "name": "many-ports"},
+        "spec": {"endpointSelector": {}, "egress": [{"toEntities": ["all"], "toPorts": to_ports}]},
+    });
+
+    let cluster = scene.cluster(Backend::A);
+    cluster.apply("many-ports", &policy.to_string())?;
+    cluster.add_pod(
+        &scene.programs,
+        &scene.lab.host(GREEDY_HOST)?,
+        NAMESPACE,
+        "greedy",
+    )?;
+    Ok(())
+}
+
+pub(super) fn remove_greedy_pod(scene: &Scene) -> Result<()> {
+    let cluster = scene.cluster(Backend::A);
+    cluster.remove_pod(
+        &scene.programs,
+        &scene.lab.host(GREEDY_HOST)?,
+        NAMESPACE,
+        "greedy",
+    )?;
+    Ok(cluster.delete("many-ports")?)
+}
+
+/// Deletes the backend in cluster b unnoticed by cluster a, and starts pods until one of them has the backend's address.
+pub(super) fn take_backend_address(scene: &mut Scene) -> Result<()> {
+    change_store_blackhole(scene, "add")?;
+    let backend = scene.backend_pod(Backend::B)?;
+    scene
+        .cluster(Backend::B)
+        .remove_pod(&scene.programs, backend, "shop", BACKEND_POD)?;
+    scene.cluster_mut(Backend::B).restart_agent(0)?;
+
+    let cluster = scene.cluster(Backend::B);
+    let wanted = cluster.pod(BACKEND_POD)?.address();
+    let host = scene.lab.host(SPY_HOST)?;
+    for number in 0..POD_ADDRESSES {
+        let name = format!("spy-{number}");
+        if cluster
+            .add_pod(&scene.programs, &host, NAMESPACE, &name)?
+            .contains(&wanted)
+        {
+            return Ok(());
+        }
+        cluster.remove_pod(&scene.programs, &host, NAMESPACE, &name)?;
+    }
+    bail!("no pod has got the address {wanted}")
+}
+
+/// Checks that the pod with the backend's address has received nothing, and that cluster a reaches it after reading the store again.
+pub(super) fn check_spy_and_restore_store(scene: &Scene) -> Result<()> {
+    let received = scene.lab.host(SPY_HOST)?.inside(received_packets)??;
+    ensure!(
+        received == 0,
+        "the pod of another tenant has received {received} packets for the backend"
+    );
+
+    change_store_blackhole(scene, "delete")?;
+    let client = scene.cluster(Backend::A).pod(STRANGER_POD)?.host();
+    let closed_port = SocketAddr::new(scene.cluster(Backend::B).pod(BACKEND_POD)?.address(), 1);
+    let is_refused = || {
+        TcpStream::connect_timeout(&closed_port, Duration::from_secs(1))
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    Ok(try_wait_until(
+        "cluster a to reach the new pod",
+        WAIT_TIMEOUT,
+        || client.inside(is_refused).unwrap_or(false),
+    )?)
+}
+
+/// Adds or deletes the router's rule that drops what the store of cluster b sends to cluster a.
+fn change_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
+    let rule =
+        format!("rule {verb} from 172.30.2.0/24 to 172.30.1.0/24 ipproto tcp sport 2379 blackhole");
+    scene.ip(ROUTER, &rule).map(drop)
+}
+
+/// Counts the TCP and UDP packets that this network namespace has received. It has no sockets.
+fn received_packets() -> Result<u64> {
+    let counters = fs::read_to_string("/proc/thread-self/net/snmp")?;
+    let counters6 = fs::read_to_string("/proc/thread-self/net/snmp6")?;
+
+    // A line with the names of a protocol's counters is followed by a line with their values.
+    let names = counters.lines().step_by(2).flat_map(str::split_whitespace);
+    let values = counters
+        .lines()
+        .skip(1)
+        .step_by(2)
+        .flat_map(str::split_whitespace);
+    let all = names.zip(values).chain(
+        counters6
+            .lines()
+            .filter_map(|line| line.split_once(char::is_whitespace)),
+    );
+
+    all.filter(|(name, _)| matches!(*name, "InSegs" | "NoPorts" | "Udp6NoPorts"))
+        .map(|(name, value)| value.trim().parse::<u64>().context(name.to_owned()))
+        .sum()
+}
