@@ -6,6 +6,7 @@ mod gateway;
 mod interop;
 mod mtls;
 mod peers;
+mod tenants;
 mod trouble;
 
 use std::io::{Read as _, Write as _};
