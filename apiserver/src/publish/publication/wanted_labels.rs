@@ -73,8 +73,25 @@ impl Publication {
     }
 
     pub(super) fn wanted_labels_record(&self, records: &mut Records) {
-        let all: BTreeSet<&String> = self.wanted_labels.values().flatten().collect();
-        let wanted = WantedLabels::limited(all.into_iter().cloned(), WantedLabels::MAX_KEYS);
+        let mut by_namespace = BTreeMap::<_, BTreeSet<&String>>::new();
+        for (policy, keys) in &self.wanted_labels {
+            by_namespace
+                .entry(&policy.namespace)
+                .or_default()
+                .extend(keys);
+        }
+
+        // Namespaces take turns, so that none can displace the keys of the others.
+        let mut in_turns: Vec<_> = by_namespace
+            .into_values()
+            .flat_map(|keys| keys.into_iter().enumerate())
+            .collect();
+        in_turns.sort_unstable();
+        let wanted = WantedLabels::limited(
+            in_turns.into_iter().map(|(_, key)| key.clone()),
+            WantedLabels::MAX_KEYS,
+        );
+
         for (policy, keys) in &self.wanted_labels {
             records.problems.extend(keys.difference(&wanted.keys).map(|key| {
                 format!(

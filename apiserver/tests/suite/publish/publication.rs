@@ -446,6 +446,15 @@ fn a_cluster_asks_for_labels_of_other_clusters_while_policies_need_them() {
         wanted(&policy(&nine, everywhere)),
         (Some(json!(nine[..8])), 1)
     );
+
+    // The keys of one namespace do not displace the key of another one, although they sort first.
+    let modest = policy(&["controller-uidz"], everywhere).replace("shop", "zoo");
+    let shared = [&nine[..7], &["controller-uidz"]].concat();
+    assert_eq!(
+        wanted(&format!("{}---\n{modest}", policy(&nine, everywhere))),
+        (Some(json!(shared)), 2)
+    );
+
     assert_eq!(wanted(&policy(&["controller-uid"], "")), (None, 0));
 }
 

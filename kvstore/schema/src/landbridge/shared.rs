@@ -57,15 +57,13 @@ impl WantedLabels {
     /// Longest key, and longest value.
     pub const MAX_TEXT_BYTES: usize = 100;
 
-    /// Takes up to `max` keys that are short enough. Those of Kubernetes' controllers come first, so that no tenant or peer
+    /// Takes the first `max` keys that are short enough. Those of Kubernetes' controllers come first, so that no tenant or peer
     /// can displace them.
     pub fn limited(keys: impl IntoIterator<Item = String>, max: usize) -> Self {
-        let keys: BTreeSet<_> = keys
-            .into_iter()
-            .filter(|key| key.len() <= Self::MAX_TEXT_BYTES)
-            .collect();
+        let mut seen = BTreeSet::new();
         let (usual, others): (Vec<_>, Vec<_>) = keys
             .into_iter()
+            .filter(|key| key.len() <= Self::MAX_TEXT_BYTES && seen.insert(key.clone()))
             .partition(|key| CONTROLLER_LABELS.contains(&key.as_str()));
         Self {
             keys: usual.into_iter().chain(others).take(max).collect(),
