@@ -16,7 +16,8 @@ use crate::gateway_addresses::GatewayAddressMap;
 use crate::growth;
 use crate::hooks::{
     self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS,
-    HOST_PROGRAMS, OVERLAY_PROGRAMS, PACING_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
+    HOST_PROGRAMS, OVERLAY_PROGRAMS, PACING_PROGRAMS, RAW_IP_PROGRAMS, UPLINK_PROGRAMS,
+    WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -40,6 +41,7 @@ const FLOW_SLOTS: &str = "FLOW_SLOTS";
 // Directories with pinned links.
 const OVERLAY: &str = "overlay";
 const UPLINK: &str = "uplink";
+const RAW_IP: &str = "raw_ip";
 const ENDPOINTS: &str = "endpoints";
 const HOST: &str = "host";
 const GUARDS: &str = "guards";
@@ -294,6 +296,9 @@ impl Datapath {
         };
         if datapath.older.is_empty() {
             datapath.attach()?;
+        } else {
+            // Guards and host policies may get their programs before the takeover.
+            datapath.attach_raw_ip()?;
         }
         Ok(datapath)
     }
@@ -443,6 +448,7 @@ impl Datapath {
 
     fn replace_programs(&mut self) -> Result<(), DatapathError> {
         tail_calls::set_all(&mut self.object)?;
+        let raw_ip_uplinks = self.attach_raw_ip()?;
         let options = self.options.clone();
         let endpoints = self.endpoint_links();
         hooks::refresh(
@@ -494,8 +500,30 @@ impl Datapath {
         }
         self.has_host_programs = None;
         self.set_host_programs(self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some())?;
+        hooks::remove_others(&self.pins.join(RAW_IP), &raw_ip_uplinks, &RAW_IP_PROGRAMS)?;
         hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)?;
         self.attach_xdp()
+    }
+
+    /// Attaches [`RAW_IP_PROGRAMS`] to the uplinks that need them, and returns the directories of their links.
+    ///
+    /// Such an uplink gets these programs before all others, and loses them last.
+    fn attach_raw_ip(&mut self) -> Result<Vec<PathBuf>, DatapathError> {
+        let links = self.pins.join(RAW_IP);
+        let mut directories = Vec::new();
+
+        for uplink in &self.options.uplink_interfaces {
+            if hooks::is_raw_ip(uplink)? {
+                directories.push(hooks::attach_interface(
+                    &mut self.object,
+                    &links,
+                    uplink,
+                    &RAW_IP_PROGRAMS,
+                    self.attachment,
+                )?);
+            }
+        }
+        Ok(directories)
     }
 
     fn attach_xdp(&mut self) -> Result<(), DatapathError> {
@@ -889,6 +917,7 @@ impl Datapath {
                 (FAULTS, &FAULT_PROGRAMS),
                 (DELAY, &DELAY_PROGRAMS),
                 (PACING, &PACING_PROGRAMS),
+                (RAW_IP, &RAW_IP_PROGRAMS),
             ] {
                 let directories = hooks::directories(&version.join(links))?;
                 directories

@@ -18,6 +18,7 @@ use aya::programs::{
     CgroupAttachMode, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType,
 };
 use landbridge_bpf_maps::{NodeConfig, Step};
+use rustix::ioctl::{Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
 use crate::clsact;
@@ -51,6 +52,14 @@ pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] = [
 pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] = [
     ("from_uplink", TcAttachType::Ingress),
     ("to_uplink", TcAttachType::Egress),
+];
+/// Programs that give the packets of a [raw IP](is_raw_ip) uplink an Ethernet header while the other programs run.
+///
+/// No packet may leave with that header. So they are attached in this order, and detached in the opposite one.
+pub(crate) const RAW_IP_PROGRAMS: [InterfaceProgram; 3] = [
+    ("raw_ip_send", TcAttachType::Egress),
+    ("raw_ip_out", TcAttachType::Egress),
+    ("raw_ip_in", TcAttachType::Ingress),
 ];
 /// Programs for the node's end of a pod's veth pair.
 pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] = [
@@ -118,6 +127,7 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         .flatten()
         .chain(for_encryption)
         .chain(PACING_PROGRAMS)
+        .chain(RAW_IP_PROGRAMS)
         .map(|(name, _)| name);
     let steps = Step::ALL.map(Step::program);
     load(
@@ -292,7 +302,7 @@ pub(crate) fn attach_interface(
             Ok(true) => fresh.push(*program),
             Ok(false) => {}
             Err(error) => {
-                for program in fresh {
+                for program in fresh.into_iter().rev() {
                     // The first error is the one to return.
                     let _ = detach_classifier(program, &directory);
                 }
@@ -384,10 +394,7 @@ fn attach_classifier(
 ) -> Result<bool, DatapathError> {
     let (name, hook) = program;
     let link = directory.join(name);
-    let from_host = classifier(object, HOST_PROGRAMS[0].0)?;
-    let behind_host = LinkOrder::after_program(from_host)
-        .ok()
-        .filter(|_| name == FAULT_PROGRAMS[1].0);
+    let relative_places = relative_places(object, program)?;
     let loaded = classifier(object, name)?;
     if attachment == Attachment::Clsact {
         let is_new = clsact::attach(loaded, program, interface, directory)?;
@@ -399,16 +406,18 @@ fn attach_classifier(
     if is_new {
         let mut attach =
             |order| loaded.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order));
-        let id = match behind_host.map(&mut attach) {
-            Some(Ok(id)) => Ok(id),
-            // The interface has no program for host policies.
-            _ => attach(if position(program) < 0 {
-                LinkOrder::first()
-            } else {
-                LinkOrder::default()
-            }),
+        // No program of other software may come between the raw IP programs, where packets have an Ethernet header.
+        let comes_first = position(program) < 0 || RAW_IP_PROGRAMS.contains(&program);
+
+        // The kernel refuses a place next to a program that the interface does not have.
+        let id = match relative_places
+            .into_iter()
+            .find_map(|place| attach(place).ok())
+        {
+            Some(id) => id,
+            None if comes_first => attach(LinkOrder::first()).map_err(&refused)?,
+            None => attach(LinkOrder::last()).map_err(&refused)?,
         };
-        let id = id.map_err(&refused)?;
         let new = loaded.take_link(id).map_err(&refused)?;
         pin(
             new.try_into().map_err(|source| DatapathError::Link {
@@ -422,17 +431,46 @@ fn attach_classifier(
     Ok(is_new)
 }
 
+/// Returns the places next to other programs that a tcx link has to take if the interface has these programs, the best one first.
+fn relative_places(
+    object: &mut Ebpf,
+    program: InterfaceProgram,
+) -> Result<Vec<LinkOrder>, DatapathError> {
+    let (name, hook) = program;
+    let neighbours: &[&'static str] = match name {
+        "fault_out" => &["from_host", "raw_ip_out"],
+        "from_host" | "refuse_plain" => &["raw_ip_out"],
+        "fault_in" | "require_tunnel" => &["raw_ip_in"],
+        "to_uplink" => &["raw_ip_send"],
+        _ => &[],
+    };
+
+    let mut places = Vec::new();
+    for &neighbour in neighbours {
+        let loaded = classifier(object, neighbour)?;
+        let place = if position((neighbour, hook)) < position(program) {
+            LinkOrder::after_program(loaded)
+        } else {
+            LinkOrder::before_program(loaded)
+        };
+        places.push(place.map_err(|_| DatapathError::Missing(neighbour))?);
+    }
+    Ok(places)
+}
+
 /// All values of [`position`]. A new program gets a new one, by which a rollback finds its filter.
-pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -4..=1;
+pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -5..=2;
 
 /// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
 pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
     match name {
+        "raw_ip_in" | "raw_ip_out" => -5,
         "pace" => -4,
         "require_decrypted" | "require_tunnel" | "refuse_plain" | "stop_loop" => -3,
         "from_host" => -2,
         "fault_in" | "fault_out" => -1,
         "to_host" => 1,
+        "raw_ip_send" => 2,
         _ => 0,
     }
 }
@@ -484,6 +522,35 @@ pub(crate) fn index_of(interface: &str) -> Result<u32, DatapathError> {
     };
     let any = socket(AddressFamily::INET, SocketType::DGRAM, None).map_err(failed)?;
     netdevice::name_to_index(any, interface).map_err(failed)
+}
+
+/// Whether the packets of an interface begin with their IP header, as those of WireGuard and of TUN devices do.
+#[expect(unsafe_code, reason = "rustix has no SIOCGIFHWADDR")]
+pub(crate) fn is_raw_ip(interface: &str) -> Result<bool, DatapathError> {
+    /// `struct ifreq` with a hardware address.
+    #[derive(Default)]
+    #[repr(C)]
+    struct Request {
+        name: [u8; 16],
+        hardware_type: u16,
+        address: [u8; 22],
+    }
+    const SIOCGIFHWADDR: Opcode = 0x8927;
+
+    let failed = |error: rustix::io::Errno| DatapathError::NoInterface {
+        interface: interface.to_owned(),
+        source: error.into(),
+    };
+    let any = socket(AddressFamily::INET, SocketType::DGRAM, None).map_err(failed)?;
+
+    let mut request = Request::default();
+    for (place, byte) in request.name.iter_mut().zip(interface.bytes()) {
+        *place = byte;
+    }
+    // SAFETY: this request reads and writes an `ifreq`, and the struct has its layout.
+    unsafe { ioctl(any, Updater::<SIOCGIFHWADDR, _>::new(&mut request)) }.map_err(failed)?;
+
+    Ok(request.hardware_type == libc::ARPHRD_NONE)
 }
 
 /// Creates the directory below `links` for the links of an interface.
@@ -540,13 +607,14 @@ pub(crate) fn is_attached((name, _): InterfaceProgram, directory: &Path) -> bool
     directory.join(name).exists() || clsact::marker(directory, name).exists()
 }
 
-/// Detaches the programs of an interface and deletes its directory.
+/// Detaches the programs of an interface, the last one first, and deletes its directory.
 pub(crate) fn remove_interface(
     directory: &Path,
     programs: &[InterfaceProgram],
 ) -> Result<(), DatapathError> {
     programs
         .iter()
+        .rev()
         .try_for_each(|program| detach_classifier(*program, directory))?;
     remove_directory(directory)
 }

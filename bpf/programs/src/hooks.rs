@@ -12,6 +12,7 @@ pub mod pacing;
 pub mod pod;
 pub mod pod_services;
 pub mod proxy;
+pub mod raw_ip;
 pub mod sockets;
 pub mod tcp;
 #[cfg(feature = "trial")]

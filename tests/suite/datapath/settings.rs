@@ -124,7 +124,7 @@ fn assert_programs_load(all: &[Settings], budget: u32) {
         let counts = datapath.verified_instructions().unwrap();
         assert_eq!(
             counts.len(),
-            if settings.flags & XDP == 0 { 49 } else { 51 }
+            if settings.flags & XDP == 0 { 52 } else { 54 }
         );
         println!(
             "{settings:?}: the largest program is {:?}",

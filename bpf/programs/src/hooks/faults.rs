@@ -40,8 +40,8 @@ use crate::state::tables::{Maps, endpoint, ipcache_entry};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
-/// Mark of packets that [`fault_release`] sends on, so that they are not delayed again.
-const RELEASED: u32 = 0x4c42_0003;
+/// Mark of packets that come to an egress hook for the second time, so that they are not delayed or checked again.
+pub const RELEASED: u32 = 0x4c42_0003;
 
 #[btf_map]
 static FAULTS: HashMap<u32, Fault, { FAULTS_LEN as usize }> = HashMap::new();
