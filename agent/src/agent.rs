@@ -746,6 +746,13 @@ fn chained(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNetwork> {
             "--chained: Landbridge was the CNI of this node; drain it, and run landbridge-agent cleanup first"
         );
     }
+    if let Some(vpn) = uplinks.vpn() {
+        bail!(
+            "--chained: the programs for the VPN interface {} would bypass those of the other CNI; set --uplink to an Ethernet interface",
+            vpn.name
+        );
+    }
+
     let mut addresses = uplinks
         .iter()
         .take(1)

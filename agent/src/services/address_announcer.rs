@@ -174,7 +174,7 @@ impl AddressAnnouncer {
         for uplink in self
             .uplinks
             .iter()
-            .filter(|uplink| sysctl::has_interface(&uplink.name))
+            .filter(|uplink| uplink.is_ethernet && sysctl::has_interface(&uplink.name))
         {
             sysctl::answer_for_proxy_neighbours(&uplink.name)?;
 
@@ -221,10 +221,10 @@ impl AddressAnnouncer {
         }
     }
 
-    /// Opens the sockets of all uplinks. Returns them, and the MAC addresses of the node.
+    /// Opens the sockets of all Ethernet uplinks. Returns them, and the MAC addresses of the node.
     async fn open_links(&self) -> anyhow::Result<(Vec<Link>, BTreeSet<MacAddress>)> {
         let (mut links, mut own) = (Vec::new(), BTreeSet::new());
-        for uplink in self.uplinks.iter() {
+        for uplink in self.uplinks.iter().filter(|uplink| uplink.is_ethernet) {
             let mac = self.netlink.existing(&uplink.name).await?.mac;
             sysctl::answer_for_proxy_neighbours(&uplink.name)?;
             let [ipv4, ipv6] = uplink.addresses;

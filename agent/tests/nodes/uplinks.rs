@@ -115,7 +115,7 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
     );
     until_used(public, 4);
 
-    // A VPN cannot be an uplink, so the node reports it for as long as it exists.
+    // A VPN without the node IP does not become an uplink by itself, so the node reports it for as long as it exists.
     let is_vpn_reported = || {
         let problems = report(&world, "a1")?.problems;
         Some(

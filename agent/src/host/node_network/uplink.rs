@@ -46,7 +46,10 @@ pub(crate) struct UnservedInterface {
 enum Obstacle {
     /// The user has named other interfaces.
     NotListed,
-    NoEthernet,
+    /// The interface carries neither Ethernet frames nor raw IP packets.
+    LinkType,
+    /// The interface carries raw IP packets, so its MTU is usually small.
+    Vpn,
     /// The interface has no default route, and its kind usually leads to containers, virtual machines or a VPN.
     Virtual,
     /// The interface would lower the MTU of all pods, and has no default route.
@@ -60,6 +63,8 @@ pub(crate) struct Uplink {
     pub(crate) index: u32,
     /// In bytes.
     pub(crate) mtu: u32,
+    /// Other uplinks have no link-layer addresses, and therefore no ARP or NDP.
+    pub(crate) is_ethernet: bool,
     /// The IPv4 and the IPv6 address of masqueraded packets.
     pub(crate) addresses: [Option<IpAddr>; 2],
 }
@@ -71,9 +76,9 @@ pub(crate) enum UplinkError {
     #[error("no default route: set --uplink to the interface that leads to other nodes")]
     NoDefaultRoute,
     #[error(
-        "interface {0} has packets without an Ethernet header: set --uplink to an Ethernet interface"
+        "interface {0} has the unsupported link type {1}: set --uplink to an Ethernet, WireGuard or TUN interface"
     )]
-    NoEthernet(String),
+    LinkType(String, LinkLayerType),
     #[error("{0} uplinks: set --uplink to at most {MAX_UPLINKS} interfaces")]
     TooMany(usize),
     #[error("uplink not found: {0}")]
@@ -99,6 +104,11 @@ impl Uplinks {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Uplink> {
         self.found.iter()
+    }
+
+    /// Returns the first uplink that is a WireGuard or TUN interface.
+    pub(crate) fn vpn(&self) -> Option<&Uplink> {
+        self.iter().find(|uplink| !uplink.is_ethernet)
     }
 
     /// Returns the interfaces with external traffic that lack BPF programs. `attached` lists the uplinks that have programs.
@@ -168,15 +178,16 @@ impl UnservedInterface {
         };
         let reason = match self.obstacle {
             Obstacle::NotListed => "it is not listed",
-            Obstacle::NoEthernet => "its packets have no Ethernet header",
+            Obstacle::LinkType => "it is not an Ethernet, WireGuard or TUN interface",
+            Obstacle::Vpn => "it is a VPN without the node IP",
             Obstacle::Virtual => "it is virtual and has no default route",
             Obstacle::SmallerMtu => "it would lower the MTU of all pods",
             Obstacle::TooMany => "the node has the maximum number of uplinks",
         };
         let name = &self.name;
         let alternative = match self.obstacle {
-            Obstacle::NoEthernet | Obstacle::TooMany => "",
-            Obstacle::NotListed | Obstacle::Virtual | Obstacle::SmallerMtu => {
+            Obstacle::LinkType | Obstacle::TooMany => "",
+            Obstacle::NotListed | Obstacle::Vpn | Obstacle::Virtual | Obstacle::SmallerMtu => {
                 ", or list it there together with all other uplinks"
             }
         };
@@ -268,12 +279,14 @@ fn choose(
         }
         let is_optional = !default_routes(link, routes).any(is_default);
 
-        let obstacle = if link.header.link_layer_type != LinkLayerType::Ether {
-            Obstacle::NoEthernet
+        let obstacle = if !has_supported_type(link) {
+            Obstacle::LinkType
         } else if chosen.len() == MAX_UPLINKS {
             Obstacle::TooMany
         } else if has_names(wanted) {
             Obstacle::NotListed
+        } else if link.header.link_layer_type == LinkLayerType::None {
+            Obstacle::Vpn
         } else if is_optional && is_virtual(link) {
             Obstacle::Virtual
         } else if is_optional && mtu(link) < smallest_mtu {
@@ -407,8 +420,6 @@ fn with_default_route<'a>(
         .ok_or(UplinkError::NoDefaultRoute)
 }
 
-/// Returns the interface for a value of `--uplink`, and the address if it is one of the node. An address of the loopback
-/// is that of another interface.
 /// Whether an interface has a name. One with `+` at its end stands for all that begin like it, as in iptables and Cilium.
 fn has_name(name: &str, wanted: &str) -> bool {
     wanted
@@ -440,6 +451,8 @@ fn expanded<'a>(
     }
 }
 
+/// Returns the interface for a value of `--uplink`, and the address if it is one of the node. An address of the loopback
+/// is that of another interface.
 fn find_wanted<'a>(
     wanted: &str,
     links: &'a [LinkMessage],
@@ -467,8 +480,11 @@ fn uplink(
     wanted: &[IpAddr],
     addresses: &[HostAddress],
 ) -> Result<Uplink, UplinkError> {
-    if link.header.link_layer_type != LinkLayerType::Ether {
-        return Err(UplinkError::NoEthernet(name(link).to_owned()));
+    if !has_supported_type(link) {
+        return Err(UplinkError::LinkType(
+            name(link).to_owned(),
+            link.header.link_layer_type,
+        ));
     }
     let first = |is_v4: bool| {
         let is_own = |found: &&HostAddress| {
@@ -497,6 +513,7 @@ fn uplink(
         name: name(link).to_owned(),
         index: link.header.index,
         mtu: mtu(link),
+        is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
         addresses: [first(true), first(false)],
     })
 }
@@ -541,6 +558,14 @@ fn is_virtual(link: &LinkMessage) -> bool {
         InfoKind::IpVlan,
     ];
     is_local(link) || KINDS.into_iter().any(|kind| has_kind(link, kind))
+}
+
+/// Whether the BPF programs can read the packets of the interface. WireGuard and TUN interfaces have the type `None`.
+const fn has_supported_type(link: &LinkMessage) -> bool {
+    matches!(
+        link.header.link_layer_type,
+        LinkLayerType::Ether | LinkLayerType::None
+    )
 }
 
 /// Whether packets never leave the node through the interface.
@@ -650,6 +675,7 @@ mod tests {
                     "own-table" => route.header.table = 52,
                     "small-mtu" => link.attributes[1] = LinkAttribute::Mtu(1280),
                     "raw-ip" => link.header.link_layer_type = LinkLayerType::None,
+                    "ppp" => link.header.link_layer_type = LinkLayerType::Ppp,
                     "with-card" => self.links[0]
                         .attributes
                         .push(LinkAttribute::Controller(index)),
@@ -731,12 +757,13 @@ mod tests {
             ),
             ("macvlan", Role::Unserved(Obstacle::Virtual)),
             ("ipvlan", Role::Unserved(Obstacle::Virtual)),
-            ("wireguard raw-ip", Role::Unserved(Obstacle::NoEthernet)),
+            ("wireguard raw-ip", Role::Unserved(Obstacle::Vpn)),
+            ("tun raw-ip /32 own-table", Role::Unserved(Obstacle::Vpn)),
             (
-                "tun raw-ip /32 own-table",
-                Role::Unserved(Obstacle::NoEthernet),
+                "wireguard raw-ip /32 default",
+                Role::Unserved(Obstacle::Vpn),
             ),
-            ("raw-ip /32 default", Role::Unserved(Obstacle::NoEthernet)),
+            ("ppp /32 default", Role::Unserved(Obstacle::LinkType)),
             ("bridge", Role::Internal),
             ("dummy", Role::Internal),
             ("veth remote-peer /32", Role::Internal),
@@ -746,6 +773,16 @@ mod tests {
         ] {
             let machine = Machine::default().with("").with(description);
             assert_eq!(machine.role_of("if1", NODE_IP), expected, "{description}");
+        }
+
+        // A VPN is an uplink if it has the node IP, and so is the interface that carries it.
+        for vpn in [
+            "wireguard raw-ip small-mtu",
+            "tun raw-ip /32 own-table small-mtu",
+        ] {
+            let machine = Machine::default().with(vpn).with("default");
+            assert_eq!(machine.role_of("if0", NODE_IP), Role::Uplink, "{vpn}");
+            assert_eq!(machine.role_of("if1", NODE_IP), Role::Uplink, "{vpn}");
         }
 
         let five = ["", "", "", "", "default"]
@@ -776,7 +813,7 @@ mod tests {
             link(1, "lo", LinkLayerType::Loopback),
             link(2, "eth0", LinkLayerType::Ether),
             link(3, "eth1", LinkLayerType::Ether),
-            link(4, "wg0", LinkLayerType::None),
+            link(4, "ppp0", LinkLayerType::Ppp),
             dummy,
             link(6, "lxc1", LinkLayerType::Ether),
         ];
@@ -836,9 +873,9 @@ mod tests {
         }
         assert!(find(&["eth7"]).unwrap_err().contains("no interface eth7"));
         assert!(
-            find(&["wg0"])
+            find(&["ppp0"])
                 .unwrap_err()
-                .contains("wg0 has packets without an Ethernet header")
+                .contains("ppp0 has the unsupported link type")
         );
         assert!(
             choose(&[], &links, &addresses, &[])
