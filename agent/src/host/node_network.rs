@@ -102,12 +102,21 @@ impl NodeNetwork {
             .chain(mtu)
             .min()
             .unwrap_or_default();
-        let (overhead, smallest) =
-            if pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some()) {
-                (OVERLAY_OVERHEAD, SMALLEST_MTU)
-            } else {
-                (OVERLAY_OVERHEAD + LONGER_HEADER, SMALLEST_MTU6)
-            };
+        let has_ipv4_tunnels =
+            pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some());
+        let overhead = if has_ipv4_tunnels {
+            OVERLAY_OVERHEAD
+        } else {
+            OVERLAY_OVERHEAD + LONGER_HEADER
+        };
+        let tunnels_set_pod_mtu = pods.cidr().is_some() && routing != Routing::Direct;
+        let needs_ipv6 = !has_ipv4_tunnels || (pods.has_ipv6() && tunnels_set_pod_mtu);
+        let smallest = if needs_ipv6 {
+            SMALLEST_MTU6
+        } else {
+            SMALLEST_MTU
+        };
+
         let needed = overhead + smallest;
         if mtu < needed {
             return Err(NodeNetworkError::Mtu {
