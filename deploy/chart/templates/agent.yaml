@@ -99,7 +99,11 @@ spec:
             - {name: LANDBRIDGE_AGENT_APISERVERS_FILE, value: /etc/landbridge/urls}
             - {name: LANDBRIDGE_AGENT_TLS_CA, value: /etc/landbridge/ca.crt}
             - {name: LANDBRIDGE_AGENT_TOKEN, value: /run/secrets/landbridge.io/token}
-            {{- if .Values.devices }}
+            {{- if contains "!" (join "," .Values.devices) }}
+            # Exclusions alone do not say which interface leads to the other nodes.
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            - {name: LANDBRIDGE_AGENT_UPLINK, value: "{{ join "," .Values.devices }},$(NODE_IP)"}
+            {{- else if .Values.devices }}
             - {name: LANDBRIDGE_AGENT_UPLINK, value: {{ join "," .Values.devices | toJson }}}
             {{- else }}
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}

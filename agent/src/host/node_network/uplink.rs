@@ -237,8 +237,9 @@ fn choose(
     let mut chosen: Vec<(&LinkMessage, Vec<IpAddr>)> = Vec::new();
     let (mut of_node, mut missing) = (Vec::new(), Ok(()));
     let candidates = included(wanted).flat_map(|pattern| expanded(pattern, links, addresses));
-    for wanted in candidates.filter(|name| !is_excluded(name, wanted)) {
-        match find_wanted(wanted, links, addresses, routes) {
+    for candidate in candidates {
+        match find_wanted(candidate, links, addresses, routes) {
+            Ok((link, _)) if is_excluded(name(link), wanted) => {}
             Ok((link, address)) => {
                 let is_same =
                     |(known, _): &(&LinkMessage, _)| known.header.index == link.header.index;
@@ -700,7 +701,7 @@ mod tests {
 
         fn role_of(&self, name: &str, wanted: &str) -> Role {
             let uplinks = choose(
-                &[wanted.to_owned()],
+                &wanted.split(',').map(str::to_owned).collect::<Vec<_>>(),
                 &self.links,
                 &self.addresses,
                 &self.routes,
@@ -791,6 +792,7 @@ mod tests {
         assert_eq!(five.role_of("if4", NODE_IP), Role::Uplink);
         assert_eq!(five.role_of("if1", "!if1"), Role::Internal);
         assert_eq!(five.role_of("if3", "!if1"), Role::Uplink);
+        assert_eq!(five.role_of("if0", "!if0,10.0.0.2"), Role::Internal);
         assert_eq!(
             five.role_of("if3", NODE_IP),
             Role::Unserved(Obstacle::TooMany)

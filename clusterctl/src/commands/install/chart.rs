@@ -161,6 +161,16 @@ mod tests {
     }
 
     #[test]
+    fn agents_get_their_node_ip_also_if_a_device_is_excluded() {
+        for (devices, uplinks) in [("eth0", "eth0"), ("!wg0", "!wg0,$(NODE_IP)")] {
+            let objects = json!(rendered(&format!("devices={devices}"))).to_string();
+            let variable = json!({"name": "LANDBRIDGE_AGENT_UPLINK", "value": uplinks});
+
+            assert!(objects.contains(&variable.to_string()), "{devices}");
+        }
+    }
+
+    #[test]
     fn kubernetes_lets_the_proxy_drain_until_its_timeout() {
         for (assignment, drain_timeout, grace_period) in [
             ("proxy.enabled=true", "180s", 190),
