@@ -1,6 +1,6 @@
 //! The datapath on the kernels that users run. Each test boots one of Debian's kernels, and runs a test of this binary there.
 
-mod guest;
+pub(crate) mod guest;
 
 use std::env;
 use std::path::Path;
@@ -114,6 +114,14 @@ fn rules_for_requests_work_on_6_1() {
 #[test]
 fn rules_for_requests_work_on_6_12() {
     assert_passes("6.12", "layer7::a_request_passes_both_proxies");
+}
+
+#[test]
+fn a_vpn_is_an_uplink_on_6_1() {
+    assert_passes(
+        "6.1",
+        "vpn::a_node_whose_address_is_on_a_vpn_is_served_and_protected",
+    );
 }
 
 #[test]

@@ -29,4 +29,5 @@ mod outages;
 mod proxies;
 mod traffic;
 mod two_clusters;
+mod vpn;
 mod why;

@@ -47,7 +47,7 @@ fn client(mesh: &Mesh) -> &Host {
     mesh.a.pod("client-a1").unwrap().host()
 }
 
-fn pods_reach_pods(mesh: &Mesh) {
+pub(crate) fn pods_reach_pods(mesh: &Mesh) {
     for pod in [
         mesh.a.pod("web-a1"),
         mesh.a.pod("web-a2"),
@@ -65,7 +65,7 @@ fn pods_reach_pods(mesh: &Mesh) {
     }
 }
 
-fn a_global_service_has_backends_in_both_clusters(mesh: &Mesh) {
+pub(crate) fn a_global_service_has_backends_in_both_clusters(mesh: &Mesh) {
     for target in mesh.web_service("a").unwrap() {
         let by_socket = mesh.send_requests(client(mesh), target, REQUESTS).unwrap();
         let by_packet = mesh
@@ -99,7 +99,7 @@ fn a_policy_drops_packets(mesh: &Mesh) {
     );
 }
 
-fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
+pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
     let service = format!(
         "apiVersion: v1\nkind: Service\n\
          metadata: {{name: public, namespace: shop, annotations: {{service.cilium.io/global: 'true'}}}}\n\
@@ -122,7 +122,7 @@ fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
     }
 }
 
-fn pods_are_masqueraded(mesh: &Mesh) {
+pub(crate) fn pods_are_masqueraded(mesh: &Mesh) {
     let outside = mesh.lab.host("wan").unwrap();
     let (node, gateway) = (
         mesh.lab.host("a1").unwrap().addresses().unwrap(),
@@ -145,7 +145,7 @@ fn pods_are_masqueraded(mesh: &Mesh) {
 }
 
 /// Sends a message in each direction of a connection to `listener`. Returns the client's address, as the server sees it.
-fn exchange(mut client: TcpStream, listener: &TcpListener) -> IpAddr {
+pub(crate) fn exchange(mut client: TcpStream, listener: &TcpListener) -> IpAddr {
     let (mut server, seen) = listener.accept().unwrap();
     // Several packets.
     let (sent, mut received) = (vec![7; 10_000], vec![0; 10_000]);
@@ -238,7 +238,7 @@ fn sctp_reaches_pods_and_services(mesh: &Mesh) {
     println!("SCTP: the global service {SCTP_SERVICE} exchanges messages, once a policy allows it");
 }
 
-fn the_service_fails_over(mesh: &Mesh) {
+pub(crate) fn the_service_fails_over(mesh: &Mesh) {
     let load = mesh
         .start_load(client(mesh), mesh.web_service("a").unwrap()[0])
         .unwrap();

@@ -67,11 +67,7 @@ pub(crate) const MCS_TESTS: GoModule = GoModule {
     name: "the conformance suite of the MCS API",
     packages: &["."],
     minutes: 3,
-    tools: &[
-        ("bind9-dnsutils", "nslookup"),
-        ("netcat-openbsd", "nc"),
-        ("socat", "socat"),
-    ],
+    tools: &[("bind9-dnsutils", "nslookup"), ("netcat-openbsd", "nc")],
     ..PLAIN
 };
 

@@ -27,12 +27,13 @@ pub(crate) const BUILD: [&str; 6] = [
 pub(crate) const NODE: [&str; 2] = ["nodejs", "npm"];
 
 /// Programs that tests run.
-pub(crate) const TEST: [&str; 7] = [
+pub(crate) const TEST: [&str; 8] = [
     "containernetworking-plugins",
     "ethtool",
     "iproute2",
     "iputils-ping",
     "procps",
+    "socat",
     "tcpdump",
     ETCD_CLIENT,
 ];
@@ -87,8 +88,8 @@ pub(crate) fn commands(extras: &[Extra]) -> impl Iterator<Item = &'static str> {
 }
 
 /// The commands in [`BUILD`] and [`TEST`], for distributions without apt.
-pub(crate) const COMMANDS: [&str; 10] = [
-    "cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "tcpdump", "etcdctl",
+pub(crate) const COMMANDS: [&str; 11] = [
+    "cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "socat", "tcpdump", "etcdctl",
 ];
 
 /// Those of [`COMMANDS`] without which the build fails.

@@ -88,6 +88,7 @@ const PARTS: &[Part] = &[
             "kernels::rules_for_dns_work_on_6_1",
             "kernels::rules_for_requests_work_on_6_1",
             "kernels::host_policies_work_on_6_1",
+            "kernels::a_vpn_is_an_uplink_on_6_1",
             "kernels::encryption_works_on_6_1",
             "kernels::geneve_works_on_6_1",
             "kernels::second_tries_work_on_6_1",
