@@ -3,12 +3,15 @@
 pub mod types;
 mod validation;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{NamespacedName, ObjectName, Protocol, TopologyHints};
+
+use super::Objects;
 
 /// Endpoints of a service with the same ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +40,35 @@ impl EndpointSlice {
                 None => drop(zones.insert(Arc::clone(zone))),
             }
         }
+    }
+
+    /// Returns the slice without the endpoints whose pod no longer has their address.
+    ///
+    /// Slices stay as they are while the controller manager is down, but nodes give the addresses of deleted pods to new ones.
+    pub(crate) fn without_stale_endpoints(&self, objects: &Objects) -> Cow<'_, Self> {
+        let is_current = |endpoint: &Endpoint| {
+            let Some(name) = &endpoint.pod else {
+                return true;
+            };
+            let name = NamespacedName {
+                namespace: self.name.namespace.clone(),
+                name: name.clone(),
+            };
+            let Some(pod) = objects.pods.get(&name) else {
+                return !objects.is_complete;
+            };
+
+            let has_address = |address| pod.addresses.contains(address);
+            pod.host_network
+                || (pod.has_own_network() && endpoint.addresses.iter().all(has_address))
+        };
+
+        if self.endpoints.iter().all(is_current) {
+            return Cow::Borrowed(self);
+        }
+        let mut slice = self.clone();
+        slice.endpoints = slice.endpoints.into_iter().filter(is_current).collect();
+        Cow::Owned(slice)
     }
 
     pub fn service_name(&self) -> NamespacedName {
@@ -73,6 +105,8 @@ pub struct Endpoint {
     pub serving: bool,
     pub terminating: bool,
     pub node: Option<ObjectName>,
+    /// The pod, in the namespace of the slice, if Kubernetes' own controller has made this endpoint from one.
+    pub pod: Option<ObjectName>,
     /// Host name in a headless service.
     pub hostname: Option<Box<str>>,
     pub zone: Option<Arc<str>>,

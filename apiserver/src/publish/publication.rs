@@ -834,10 +834,12 @@ impl Publication {
             .slices
             .get(service.export.as_ref().map_or(name, |export| &export.name))
             .into_iter()
-            .flat_map(BTreeMap::values);
+            .flat_map(BTreeMap::values)
+            .map(|slice| slice.without_stale_endpoints(&self.objects))
+            .collect::<Vec<_>>();
         let policy = self.objects.service_policy(service);
         let settings = policy.map(|(policy, _)| &policy.failover);
-        let served = ServiceBackends::new(service, settings, slices.map(Arc::as_ref));
+        let served = ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
         let local = served.local(&self.facts);
         records.landbridge(&LocalService::key(name), &local);
         records.problems.extend(served.problems(&self.facts));

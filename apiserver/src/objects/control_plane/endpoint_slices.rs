@@ -163,6 +163,7 @@ fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
         serving: readiness.ready,
         terminating: readiness.terminating,
         node: pod.node.clone(),
+        pod: None,
         hostname: hostname.map(|hostname| hostname.1.as_str().into()),
         zone: zone.map(Into::into),
         hints: match service.distribution {

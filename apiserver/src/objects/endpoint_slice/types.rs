@@ -28,6 +28,12 @@ pub struct Endpoint {
     pub node_name: Option<String>,
     pub zone: Option<String>,
     pub hints: Option<EndpointHints>,
+    pub target_ref: Option<TargetRef>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct TargetRef {
+    pub name: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

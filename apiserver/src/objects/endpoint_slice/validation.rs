@@ -16,6 +16,9 @@ use crate::objects::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 /// Controllers that copy the backends of other clusters. A cluster must not offer these as its own.
 const COPYING_MANAGERS: [&str; 2] = [SLICE_MANAGER, "endpointslice-mesh-controller.cilium.io"];
 
+/// The controller of Kubernetes. Other controllers may refer to pods of other clusters, or to their secondary networks.
+const KUBERNETES_MANAGER: &str = "endpointslice-controller.k8s.io";
+
 impl EndpointSlice {
     /// Returns `None` for a slice without a service, with DNS names in place of addresses, or with backends of other clusters.
     ///
@@ -37,6 +40,8 @@ impl EndpointSlice {
         {
             return Ok(None);
         }
+        let refers_to_pods =
+            label(SLICE_MANAGER_LABEL).is_some_and(|manager| manager == KUBERNETES_MANAGER);
         let is_headless = label(HEADLESS_LABEL).is_some();
         let service = label(SERVICE_NAME_LABEL);
         let Some(service) = service.filter(|service| !service.is_empty()) else {
@@ -60,7 +65,13 @@ impl EndpointSlice {
             }
         }
         let endpoints_path = FieldPath::of(&["endpoints"]);
-        let endpoints = object.endpoints.into_iter().flatten().enumerate();
+        let mut endpoints = object.endpoints.unwrap_or_default();
+        if !refers_to_pods {
+            for endpoint in &mut endpoints {
+                endpoint.target_ref = None;
+            }
+        }
+
         Ok(Some(Self {
             name: namespaced_name(&object.metadata)?,
             service,
@@ -71,6 +82,8 @@ impl EndpointSlice {
                 warnings,
             )?,
             endpoints: endpoints
+                .into_iter()
+                .enumerate()
                 .map(|(at, declared)| endpoint(&endpoints_path.index(at), declared, warnings))
                 .collect::<Result<_, _>>()?,
         }))
@@ -199,6 +212,9 @@ fn endpoint(
         serving: conditions.serving.unwrap_or(true),
         terminating: conditions.terminating.unwrap_or(false),
         node: node.map_err(|error| path.field("nodeName").error(format!("{error}")))?,
+        pod: declared
+            .target_ref
+            .and_then(|target| ObjectName::new(&target.name?).ok()),
         hostname: declared.hostname.map(Into::into),
         zone: declared.zone.map(Into::into),
         hints: declared

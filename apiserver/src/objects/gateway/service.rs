@@ -148,6 +148,7 @@ impl PlannedGateway {
                 serving: ready,
                 terminating: false,
                 node: pod.node.clone(),
+                pod: None,
                 hostname: None,
                 zone: None,
                 hints: Some(Box::new(TopologyHints {

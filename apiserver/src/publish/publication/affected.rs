@@ -1,10 +1,10 @@
 //! Finds the objects that a change affects. Their records are computed again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use landbridge_kvstore_schema::{ObjectName, PeerReference};
+use landbridge_kvstore_schema::{NamespacedName, ObjectName, PeerReference};
 
 use super::Subject;
 use crate::objects::{Node, Objects, in_namespace};
@@ -82,20 +82,19 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
             affected.extend(services.map(|service| Subject::Service(service.name.clone())));
         }
     }
-    for (old, new) in before
-        .endpoint_slices
-        .diff(&after.endpoint_slices)
-        .map(|change| sides(&change))
-    {
-        for service in old.into_iter().chain(new).map(|slice| slice.service_name()) {
-            let import = after
-                .service_exports
-                .contains_key(&service)
-                .then(|| service.import_name())
-                .flatten();
-            affected.extend(import.into_iter().chain([service]).map(Subject::Service));
-        }
+
+    let mut services = services_of_moved_pods(before, after);
+    for change in before.endpoint_slices.diff(&after.endpoint_slices) {
+        let (old, new) = sides(&change);
+        services.extend(old.into_iter().chain(new).map(|slice| slice.service_name()));
     }
+    for service in services {
+        if after.service_exports.contains_key(&service) {
+            affected.extend(service.import_name().map(Subject::Service));
+        }
+        affected.insert(Subject::Service(service));
+    }
+
     for (old, new) in before
         .policies
         .diff(&after.policies)
@@ -118,6 +117,39 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
     }
     affected.extend(referring_policies(before, after));
     affected
+}
+
+/// Returns the services whose slices refer to a pod that has gained or lost an address.
+fn services_of_moved_pods(before: &Objects, after: &Objects) -> BTreeSet<NamespacedName> {
+    let mut moved = BTreeMap::<_, BTreeSet<_>>::new();
+    for change in before.pods.diff(&after.pods) {
+        let (old, new) = sides(&change);
+        let [old_network, new_network] = [old, new]
+            .map(|pod| pod.map(|pod| (pod.host_network, pod.readiness.ended, &pod.addresses)));
+
+        if let Some(pod) = old.or(new)
+            && old_network != new_network
+        {
+            moved
+                .entry(&pod.name.namespace)
+                .or_default()
+                .insert(&pod.name.name);
+        }
+    }
+
+    let mut services = BTreeSet::new();
+    for (namespace, pods) in moved {
+        for slice in in_namespace(&after.endpoint_slices, namespace) {
+            let mut targets = slice
+                .endpoints
+                .iter()
+                .filter_map(|endpoint| endpoint.pod.as_ref());
+            if targets.any(|target| pods.contains(target)) {
+                services.insert(slice.service_name());
+            }
+        }
+    }
+    services
 }
 
 /// Returns the policies whose references may select something else now.

@@ -12,7 +12,8 @@ use landbridge_apiserver::objects::{
 use landbridge_apiserver::publish::{Publication, publisher_keys};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    ClusterName, Identity, Keyspace, NumericIdentity, ObjectName, Policy, RecordName,
+    ClusterName, Identity, Keyspace, LocalService, NamespacedName, NumericIdentity, ObjectName,
+    Policy, RecordName,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -23,6 +24,8 @@ use super::support::{allocate, facts, objects, publish};
 type Content = BTreeMap<String, Vec<u8>>;
 
 const NOW: SystemTime = UNIX_EPOCH;
+const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
+const KUBERNETES_MANAGER: &str = "endpointslice-controller.k8s.io";
 
 fn apply(content: &mut Content, writes: Vec<Write>) {
     for write in writes {
@@ -139,10 +142,11 @@ fn any_service() -> impl Strategy<Value = Object> {
 }
 
 fn any_slice() -> impl Strategy<Value = Object> {
-    (1..4, select(vec!["web", "api"]), 1..4).prop_map(|(number, service, address)| {
-        let labels = json!({"kubernetes.io/service-name": service});
+    (1..4, select(vec!["web", "api"]), 1..4, proptest::option::of(1..5)).prop_map(|(number, service, address, pod)| {
+        let labels = json!({"kubernetes.io/service-name": service, MANAGER_LABEL: KUBERNETES_MANAGER});
+        let target = pod.map(|pod| json!({"kind": "Pod", "name": format!("p{pod}")}));
         let metadata = json!({"name": format!("s{number}"), "namespace": "shop", "labels": labels});
-        let endpoints = json!([{"addresses": [format!("10.1.1.{address}")]}]);
+        let endpoints = json!([{"addresses": [format!("10.1.1.{address}")], "targetRef": target}]);
         let slice = json!({"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 80}]});
         Object::EndpointSlice(parse(slice, EndpointSlice::from_kubernetes))
     })
@@ -410,6 +414,65 @@ fn pods_have_the_labels_that_policies_use_besides_identities() {
         record.ends_with(r#""podLabels":["controller-revision-hash"]}"#),
         "{record}"
     );
+}
+
+#[test]
+fn a_stale_slice_does_not_lead_to_an_address_that_its_pod_has_lost() {
+    const ADDRESS: &str = "10.1.1.7";
+
+    let pod = |namespace: &str, name: &str, phase: &str, address: &str| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"namespace": namespace, "name": name},
+            "spec": {"nodeName": "n1", "containers": []},
+            "status": {"phase": phase, "podIPs": [{"ip": address}]},
+        })
+    };
+    let running = pod("shop", "web-1", "Running", ADDRESS);
+    let successors = [
+        ("another tenant", pod("bank", "web-1", "Running", ADDRESS)),
+        ("another workload", pod("shop", "db-1", "Running", ADDRESS)),
+        ("a new address", pod("shop", "web-1", "Running", "10.1.1.8")),
+        ("an ended pod", pod("shop", "web-1", "Failed", ADDRESS)),
+    ];
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": "shop", "name": "web"},
+        "spec": {"ports": [{"port": 80}]},
+    });
+
+    for (manager, keeps_backend) in [(KUBERNETES_MANAGER, false), ("example.com", true)] {
+        let labels = json!({"kubernetes.io/service-name": "web", MANAGER_LABEL: manager});
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {"namespace": "shop", "name": "web", "labels": labels},
+            "addressType": "IPv4",
+            "endpoints": [{"addresses": [ADDRESS], "targetRef": {"kind": "Pod", "name": "web-1"}}],
+            "ports": [{"port": 80}],
+        });
+        let mut content = Content::new();
+        let mut publication = restarted(&content);
+        let mut has_backend_with = |pod: &Value| {
+            let declared = objects(&format!("{service}\n---\n{slice}\n---\n{pod}"));
+            publication.set_objects(declared, Allocations::default());
+            apply(&mut content, all_writes(&mut publication));
+
+            let key = LocalService::key(&NamespacedName::new("shop", "web").unwrap());
+            String::from_utf8_lossy(&content[&key.to_string()]).contains(ADDRESS)
+        };
+
+        for (case, successor) in &successors {
+            assert!(has_backend_with(&running), "{manager}, before {case}");
+            assert_eq!(
+                has_backend_with(successor),
+                keeps_backend,
+                "{manager}, {case}"
+            );
+        }
+    }
 }
 
 #[test]
