@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use landbridge_agent_mesh::{LocalNode, NodeRef, OtherCni, ReturnProbe, wireguard_mtu};
-use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
+use landbridge_bpf_loader::maps::{Address, Exemption, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, DatapathOptions, Kernel};
 use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
@@ -68,6 +68,9 @@ use crate::store::feeds::{self, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 use crate::store::journal::{Journal, JournalWriter};
 use crate::store::node_epochs::{self, EpochReport};
 use crate::store::{apiservers, node_gateways};
+
+/// The default ports of WireGuard and Tailscale. A host policy that closed them would cut a node behind a VPN off from its store.
+const VPN_PORTS: [u16; 2] = [51_820, 41_641];
 
 /// Longest wait for the record of a new node.
 const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
@@ -323,6 +326,12 @@ impl Agent {
         )?;
         let mut registry = landbridge_daemon::metrics::registry("agent", env!("CARGO_PKG_VERSION"));
 
+        let mut host_policies = config.host_settings();
+        if uplinks.vpn().is_some() {
+            host_policies
+                .exemptions
+                .extend(VPN_PORTS.map(Exemption::to_any));
+        }
         let subnets = uplinks.subnets(&netlink.host_addresses().await?);
         let node = reconciler::Node {
             local: local_node(&config),
@@ -333,7 +342,7 @@ impl Agent {
             network,
             uplinks,
             policy_audit_mode: config.policy_audit_mode,
-            host_policies: config.host_settings(),
+            host_policies,
             ports: config.ports,
             other_cni: config.other_cni,
             localhost_node_ports: config.services.localhost_node_ports,

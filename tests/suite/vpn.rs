@@ -64,6 +64,8 @@ fn clusterctl(mesh: &Mesh, command: &str) -> Result<(), String> {
 }
 
 /// Gives both hosts the TUN interface `vpn0`, and returns the processes that carry its packets.
+///
+/// They use the interface `cable`, which becomes an uplink too, so that host policies see the outer packets.
 fn start_vpn(node: &Host, router: &Host) -> [Process; 2] {
     let there = router.namespace_path().display();
     shell(
@@ -84,13 +86,13 @@ fn start_vpn(node: &Host, router: &Host) -> [Process; 2] {
 
         let mut command = host.command("socat").unwrap();
         command.arg("TUN,tun-name=vpn0,iff-no-pi");
-        command.arg(format!("UDP4-DATAGRAM:{peer}:4000,bind={own}:4000"));
+        command.arg(format!("UDP4-DATAGRAM:{peer}:51820,bind={own}:51820"));
         host.spawn("vpn", command).unwrap()
     };
 
     [
-        start(node, "169.254.9.1", "169.254.9.2"),
-        start(router, "169.254.9.2", "169.254.9.1"),
+        start(node, "192.0.2.1", "192.0.2.2"),
+        start(router, "192.0.2.2", "192.0.2.1"),
     ]
 }
 
