@@ -26,6 +26,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for a stream that makes progress. All streams of a test share the link between two clusters.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
+/// A datagram is sent a second time after this long, like a SYN. The streams of the same test can fill a queue on its path.
+const RESEND_AFTER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(250);
 /// After its first success, a probe has to succeed this often in a row. Otherwise its retries would hide loss.
 const REPEATS: usize = 3;
@@ -216,7 +218,14 @@ async fn echo_datagram(to: SocketAddr) -> anyhow::Result<()> {
     );
     socket.connect(to).await?;
     socket.send(&sent).await?;
-    socket.recv(&mut received).await?;
+
+    if let Ok(result) = timeout(RESEND_AFTER, socket.recv(&mut received)).await {
+        result?;
+    } else {
+        socket.send(&sent).await?;
+        socket.recv(&mut received).await?;
+    }
+
     ensure!(received == sent, "the data has changed");
     Ok(())
 }
@@ -264,6 +273,21 @@ pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn one_lost_datagram_does_not_fail_a_probe() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let to = server.local_addr().unwrap();
+        let echo_second = async {
+            let mut buffer = vec![0; DATAGRAM_LEN];
+            server.recv_from(&mut buffer).await?;
+            let (_, client) = server.recv_from(&mut buffer).await?;
+            anyhow::Ok(server.send_to(&buffer, client).await?)
+        };
+
+        let both = async { tokio::try_join!(echo_datagram(to), echo_second) };
+        timeout(PATIENCE, both).await.unwrap().unwrap();
+    }
 
     /// Probes a server that echoes in three parts, and pauses before each.
     async fn echo_with_pauses(pause: Duration) -> anyhow::Result<()> {
