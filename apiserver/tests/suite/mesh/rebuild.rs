@@ -10,7 +10,7 @@ use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::serve::Apiserver;
 use landbridge_apiserver::store::{LocalStore, StoreOptions};
 use landbridge_kvstore_client::{FeedEvent, KvClient};
-use landbridge_kvstore_schema::{ClusterName, PUBLISHER_LOCK};
+use landbridge_kvstore_schema::{ClusterName, PUBLISHER_LOCK, StalePeer};
 use landbridge_lab::wait_until_async;
 use tokio::sync::mpsc;
 
@@ -85,6 +85,22 @@ fn agent_events(store: &KvClient) -> mpsc::UnboundedReceiver<(&'static str, Feed
     events
 }
 
+/// Whether agents lose nothing if this key is deleted.
+///
+/// They keep the last epoch until there is a new one. A peer is marked as stale only while it restarts, and only if that takes long.
+fn is_transient(key: &str) -> bool {
+    is_epoch(key) || StalePeer::prefix().contains(key.as_bytes())
+}
+
+/// Checks that none of the events that have arrived so far takes a record away from an agent.
+fn assert_nothing_lost(events: &mut mpsc::UnboundedReceiver<(&'static str, FeedEvent)>) {
+    while let Ok((_, event)) = events.try_recv() {
+        if let FeedEvent::Delete { key, .. } = event {
+            assert!(is_transient(&key), "{key} was deleted");
+        }
+    }
+}
+
 /// Waits until every prefix was listed, and returns the deleted keys.
 async fn wait_until_listed(
     events: &mut mpsc::UnboundedReceiver<(&'static str, FeedEvent)>,
@@ -98,8 +114,7 @@ async fn wait_until_listed(
     while !missing.is_empty() {
         match events.recv().await.unwrap() {
             (prefix, FeedEvent::Synced { .. }) => missing.retain(|missing| *missing != prefix),
-            // Agents keep the last epoch until there is a new one.
-            (_, FeedEvent::Delete { key, .. }) if is_epoch(&key) => {}
+            (_, FeedEvent::Delete { key, .. }) if is_transient(&key) => {}
             (_, FeedEvent::Delete { key, .. })
                 if !FOR_PEERS.iter().any(|start| key.starts_with(start)) =>
             {
@@ -141,9 +156,7 @@ async fn a_cluster_that_lost_its_store_keeps_identities_allocations_and_peers() 
         "{copied:?}"
     );
     assert_eq!(wait_until_listed(&mut reader).await, [""; 0]);
-    while let Ok((_, event)) = reader.try_recv() {
-        assert!(!matches!(event, FeedEvent::Delete { .. }), "{event:?}");
-    }
+    assert_nothing_lost(&mut reader);
     wait_until_async("the rebuild is complete", async || {
         (!lyon
             .status()
@@ -249,9 +262,7 @@ async fn agents_keep_what_an_old_copy_of_the_store_lacks() {
         2
     );
     paris.wait_until_synced("lyon").await;
-    while let Ok((_, event)) = reader.try_recv() {
-        assert!(!matches!(event, FeedEvent::Delete { .. }), "{event:?}");
-    }
+    assert_nothing_lost(&mut reader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
