@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use landbridge_lab::{
     Condition, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs,
-    try_wait_until,
+    WAIT_TIMEOUT, try_wait_until,
 };
 use serde_json::{Value, json};
 
@@ -221,9 +221,20 @@ impl Mesh {
 
     /// The state of a cluster: its element of `clusters` in the output of `clusterctl status -o json`.
     ///
+    /// A store without a leader gives no status, and on a busy machine an election can happen at any time. So the question is repeated.
+    ///
     /// # Errors
-    /// If the cluster does not respond.
+    /// If the cluster does not respond within [`WAIT_TIMEOUT`].
     pub fn status(&self, cluster: &str) -> anyhow::Result<Value> {
+        let ask = || {
+            self.ask_status(cluster)
+                .map_err(|error| format!("{error:#}"))
+        };
+
+        Ok(try_wait_until("a status", WAIT_TIMEOUT, ask)?)
+    }
+
+    fn ask_status(&self, cluster: &str) -> anyhow::Result<Value> {
         let output = self
             .clusterctl(&["status", cluster, "-o", "json", "--timeout", "15s"])?
             .output()?;
