@@ -4,9 +4,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use landbridge_demo::Mesh;
+use landbridge_demo::{Mesh, move_node_to_vpn};
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Host, LabName, Process, Programs, WAIT_TIMEOUT, wait_until};
+use landbridge_lab::{Host, LabName, Programs, WAIT_TIMEOUT, wait_until};
 
 use crate::kernels::guest;
 
@@ -33,8 +33,7 @@ fn a_node_whose_address_is_on_a_vpn_is_served_and_protected() {
     let node = mesh.lab.host("a1").unwrap();
     let router = mesh.lab.host("wan").unwrap();
 
-    let _vpn = start_vpn(&node, &router);
-    move_addresses_to_vpn(&mesh, &node, &router);
+    let _vpn = move_node_to_vpn(&mesh.lab, &mesh.a).unwrap();
     until_masqueraded(&mesh, &node, &router);
     wait_until("a healthy mesh", || clusterctl(&mesh, "status"));
 
@@ -46,13 +45,6 @@ fn a_node_whose_address_is_on_a_vpn_is_served_and_protected() {
     guest::the_service_fails_over(&mesh);
 }
 
-fn shell(host: &Host, script: &str) {
-    let output = host.run("sh", ["-ec", script]).unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-
-    assert!(output.status.success(), "{script}: {errors}");
-}
-
 fn clusterctl(mesh: &Mesh, command: &str) -> Result<(), String> {
     let output = mesh.clusterctl(&[command]).unwrap().output().unwrap();
 
@@ -61,68 +53,6 @@ fn clusterctl(mesh: &Mesh, command: &str) -> Result<(), String> {
     } else {
         Err(String::from_utf8_lossy(&output.stdout).into_owned())
     }
-}
-
-/// Gives both hosts the TUN interface `vpn0`, and returns the processes that carry its packets.
-///
-/// They use the interface `cable`, which becomes an uplink too, so that host policies see the outer packets.
-fn start_vpn(node: &Host, router: &Host) -> [Process; 2] {
-    let there = router.namespace_path().display();
-    shell(
-        node,
-        &format!("ip link add name cable type veth peer name cable netns {there}"),
-    );
-
-    let start = |host: &Host, own: &str, peer: &str| {
-        shell(
-            host,
-            &format!(
-                "ip address add {own}/30 dev cable
-                 ip link set cable mtu 9000 up
-                 ip tuntap add vpn0 mode tun
-                 ip link set vpn0 up"
-            ),
-        );
-
-        let mut command = host.command("socat").unwrap();
-        command.arg("TUN,tun-name=vpn0,iff-no-pi");
-        command.arg(format!("UDP4-DATAGRAM:{peer}:51820,bind={own}:51820"));
-        host.spawn("vpn", command).unwrap()
-    };
-
-    [
-        start(node, "192.0.2.1", "192.0.2.2"),
-        start(router, "192.0.2.2", "192.0.2.1"),
-    ]
-}
-
-/// Makes the VPN the only way to the node, also for the other nodes of its cluster.
-fn move_addresses_to_vpn(mesh: &Mesh, node: &Host, router: &Host) {
-    let neighbours = ["a2", "a3"].map(|name| mesh.lab.host(name).unwrap());
-    let gateways = mesh.lab.cluster("a").unwrap().router();
-    let [ipv4, ipv6] = node.addresses().unwrap();
-
-    for (address, gateway) in [ipv4, ipv6].into_iter().zip(gateways) {
-        shell(
-            router,
-            &format!("ip route add {address} dev vpn0 src {gateway}"),
-        );
-        for neighbour in &neighbours {
-            shell(neighbour, &format!("ip route add {address} via {gateway}"));
-        }
-    }
-
-    shell(
-        node,
-        &format!(
-            "ip address add {ipv4} dev vpn0
-             ip address add {ipv6} dev vpn0 nodad
-             ip -6 route replace default dev vpn0
-             ip route replace default dev vpn0
-             ip address flush dev eth0
-             ip link set eth0 down"
-        ),
-    );
 }
 
 /// Waits until the agent has made the VPN an uplink: a fragmented datagram of a pod then gets the node's address, and returns.

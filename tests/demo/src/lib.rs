@@ -19,6 +19,7 @@ mod playground;
 mod requests;
 mod serve;
 mod tour;
+mod vpn;
 
 use std::env;
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
 pub use crate::outage::Outage;
 pub use crate::requests::{Answer, Request, Requests};
+pub use crate::vpn::move_node_to_vpn;
 
 /// Try Landbridge on this machine, without Kubernetes
 ///

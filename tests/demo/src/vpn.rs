@@ -1,0 +1,87 @@
+//! Moves a node behind a VPN whose interface has no Ethernet headers, as with Tailscale or WireGuard.
+//!
+//! ```text
+//! node: vpn0 (TUN) ─ socat ─ cable ════ cable ─ socat ─ vpn0 (TUN) :router
+//! ```
+//!
+//! The interface `cable` becomes an uplink too, so that host policies see the outer packets.
+
+use anyhow::{Context as _, Result, ensure};
+use landbridge_lab::{Deployment, Host, Lab, Process};
+
+/// The addresses of the two ends of `cable`.
+const NODE_END: &str = "192.0.2.1";
+const ROUTER_END: &str = "192.0.2.2";
+
+/// Makes a VPN the only way to the first node of a cluster, also for the other nodes of that cluster. The node keeps its addresses.
+///
+/// Returns the processes that carry the packets. The VPN ends when they are dropped.
+///
+/// # Errors
+/// If `ip` or `socat` fails, for example because the lab already has such a VPN.
+pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]> {
+    let node = cluster.nodes().next().context("a cluster has no nodes")?;
+    let router = lab.host("wan")?;
+
+    let there = router.namespace_path().display();
+    shell(
+        node,
+        &format!("ip link add name cable type veth peer name cable netns {there}"),
+    )?;
+    let processes = [
+        start_tunnel(node, NODE_END, ROUTER_END)?,
+        start_tunnel(&router, ROUTER_END, NODE_END)?,
+    ];
+
+    let gateways = lab
+        .cluster(cluster.cluster())
+        .context("the lab lacks the cluster")?
+        .router();
+    let [ipv4, ipv6] = node.addresses().context("a node has no addresses")?;
+    for (address, gateway) in [ipv4, ipv6].into_iter().zip(gateways) {
+        shell(
+            &router,
+            &format!("ip route add {address} dev vpn0 src {gateway}"),
+        )?;
+        for neighbour in cluster.nodes().skip(1) {
+            shell(neighbour, &format!("ip route add {address} via {gateway}"))?;
+        }
+    }
+
+    let move_addresses = format!(
+        "ip address add {ipv4} dev vpn0
+         ip address add {ipv6} dev vpn0 nodad
+         ip -6 route replace default dev vpn0
+         ip route replace default dev vpn0
+         ip address flush dev eth0
+         ip link set eth0 down"
+    );
+    shell(node, &move_addresses)?;
+
+    Ok(processes)
+}
+
+fn start_tunnel(host: &Host, own_end: &str, other_end: &str) -> Result<Process> {
+    let add_interface = format!(
+        "ip address add {own_end}/30 dev cable
+         ip link set cable mtu 9000 up
+         ip tuntap add vpn0 mode tun
+         ip link set vpn0 up"
+    );
+    shell(host, &add_interface)?;
+
+    let mut command = host.command("socat")?;
+    command.arg("TUN,tun-name=vpn0,iff-no-pi");
+    command.arg(format!(
+        "UDP4-DATAGRAM:{other_end}:51820,bind={own_end}:51820"
+    ));
+    Ok(host.spawn("vpn", command)?)
+}
+
+fn shell(host: &Host, script: &str) -> Result<()> {
+    let output = host.run("sh", ["-ec", script])?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+
+    ensure!(output.status.success(), "{script}: {errors}");
+    Ok(())
+}
