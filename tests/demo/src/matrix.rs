@@ -25,6 +25,7 @@ mod clients;
 mod document;
 mod expectations;
 mod faults;
+mod machine;
 mod manifests;
 mod outcome;
 mod probe;
@@ -196,6 +197,15 @@ fn judge_cells(fault: Fault, traffic: &Traffic, timeline: &Timeline) -> Vec<Cell
 
         if (record.stranger_samples.iter()).any(|sample| sample.result.is_ok()) {
             outcome.violation = Some("the denied pod got a response".to_owned());
+        }
+        if let Some(backend) = fault.returning_backend()
+            && cell.lifetime == Lifetime::New
+            && !record
+                .samples
+                .iter()
+                .any(|sample| sample.sent_at > timeline.injected_at && sample.result == Ok(backend))
+        {
+            outcome.violation = Some(format!("the backend in {backend} gets no requests"));
         }
         outcome
     };

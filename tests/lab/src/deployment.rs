@@ -35,6 +35,8 @@ use crate::{ClusterAddresses, Host, Lab, Process};
 /// Longest time until a program is ready.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Agents get the name of their node from the environment, which can be changed before a restart.
+const NODE_NAME_VARIABLE: &str = "LANDBRIDGE_AGENT_NODE";
 
 /// A cluster of a lab that runs Landbridge. Dropping this ends all its programs, except after
 /// [`Deployment::leave_running`].
@@ -241,17 +243,27 @@ impl Deployment {
             "spec": {"nodeName": agent.node.name(), "containers": [{"name": "main", "image": "none"}]},
         });
         self.apply(name, &pod.to_string())?;
-        let addresses = kubelet::add_interface(
-            agent,
-            host,
-            programs,
-            &manifest::Pod::named(namespace, name),
-        )?;
+        let addresses = self.connect_pod(programs, host, namespace, name)?;
 
         let pod_ips: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
         pod["status"] = json!({"phase": "Running", "podIPs": pod_ips});
         self.apply(name, &pod.to_string())?;
         Ok(addresses)
+    }
+
+    /// Connects an unused host of the first node as a pod that a manifest already declares. Returns its addresses.
+    ///
+    /// # Errors
+    /// [`DeploymentError`] if the CNI plugin fails.
+    pub fn connect_pod(
+        &self,
+        programs: &Programs,
+        host: &Host,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Vec<IpAddr>, DeploymentError> {
+        let pod = manifest::Pod::named(namespace, name);
+        kubelet::add_interface(&self.agents[0], host, programs, &pod)
     }
 
     /// Disconnects a pod of the first node, and deletes the manifest with its name.
@@ -371,6 +383,22 @@ impl Deployment {
         wait_for_socket(&mut agent.process, "landbridge-agent", &agent.socket)
     }
 
+    /// Restarts the agent of the first node as the agent of the Node `name`, with a new certificate from the current CA.
+    ///
+    /// # Errors
+    /// [`DeploymentError`] if the certificate cannot be issued, or the agent does not become ready.
+    pub fn register_first_node(
+        &mut self,
+        programs: &Programs,
+        name: &str,
+    ) -> Result<(), DeploymentError> {
+        let folder = self.agents[0].node.data_folder()?.join("certificates");
+        issue_certificate(programs, self.data(), name, &folder)?;
+
+        self.agents[0].process.set_env(NODE_NAME_VARIABLE, name);
+        self.restart_agent(0)
+    }
+
     /// Changes a setting for the next restart of each agent.
     pub fn set_agent_env(&mut self, name: &str, value: &str) {
         for agent in &mut self.agents {
@@ -462,9 +490,8 @@ fn agent_command(
         cluster,
         "--cluster-id",
         &cluster_id.to_string(),
-        "--node",
-        node.name(),
     ]);
+    command.env(NODE_NAME_VARIABLE, node.name());
     command.arg("--tls-ca").arg(certificates.join("ca.crt"));
     command
         .arg("--tls-cert")

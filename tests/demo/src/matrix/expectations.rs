@@ -164,6 +164,18 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             RETRY_DEADLINE,
             "Packets of the node itself have no route until the agent has restored it.",
         ),
+        Fault::ReplacedNode => recovers(
+            RESTART_DEADLINE,
+            "Requests to the old backend are lost until the clients' node has learned of the new node.",
+        ),
+        Fault::RebuiltCluster => recovers(
+            RESTART_DEADLINE,
+            "The new cluster accepts no packets until it is connected.",
+        ),
+        Fault::VpnUplink => recovers(
+            EJECTION_DEADLINE,
+            "The agent has to load its programs for the new interface, and restart its services.",
+        ),
         Fault::Drain => Expectation::Avoids(B),
         Fault::LabelChange if client.needs_admin_role => Expectation::Denied {
             deadline: RESTART_DEADLINE,
@@ -215,6 +227,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::ForeignRoute
         | Fault::LabelChange
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
@@ -264,7 +277,8 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::OneWayPartition
         | Fault::DeadApiserver
         | Fault::CutOffWithoutStore
-        | Fault::RebootedNode => {
+        | Fault::RebootedNode
+        | Fault::ReplacedNode => {
             if is_only_forwarded {
                 interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
             } else {
@@ -275,13 +289,18 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
                 )
             }
         }
-        Fault::FlappingLink if is_only_forwarded => {
+        Fault::FlappingLink | Fault::VpnUplink if is_only_forwarded => {
             interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS)
         }
-        Fault::FlappingLink => interrupted(
+        Fault::FlappingLink | Fault::VpnUplink => interrupted(
             &[B],
             Ending::PossibleError,
             "The connection is reset if its node does not answer the health probes for 5 s.",
+        ),
+        Fault::RebuiltCluster => interrupted(
+            &[B],
+            Ending::PossibleError,
+            "The backends of the old cluster are removed before the new cluster is connected.",
         ),
         Fault::LossyLink => interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS),
         Fault::HangingWireguard | Fault::HangingWireguardWithoutStore => interrupted(
@@ -321,6 +340,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::ForeignRoute
         | Fault::RemovedRoutes
         | Fault::Drain
         | Fault::LabelChange
@@ -359,7 +379,11 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::Drain
         | Fault::LabelChange
         | Fault::AgentUpgrade
-        | Fault::ProxyUpgrade => healthy,
+        | Fault::ProxyUpgrade
+        | Fault::ForeignRoute
+        | Fault::RebuiltCluster
+        | Fault::VpnUplink => healthy,
+        Fault::ReplacedNode => node_problem(&["b1", "left out", "b1-new"], &[]),
         Fault::CrashedBackend | Fault::RebootedNode => crashed(B, &[B]),
         Fault::SecondCrash => crashed(C, &[B, C]),
         Fault::HangingBackend => Diagnosis {

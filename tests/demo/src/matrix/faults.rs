@@ -13,8 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{CLIENT_NODE, ROUTER, Scene};
-use super::tenant;
+use super::{machine, tenant};
 use crate::layer7::start_successor;
+use crate::vpn::move_node_to_vpn;
 
 const AGENT: &str = "landbridge-agent";
 const PROXY: &str = "landbridge-proxy";
@@ -24,8 +25,6 @@ const WIREGUARD: &str = "landbridge-wireguard";
 const FLAP_PERIOD: Duration = Duration::from_secs(4);
 /// How long the first of two crashed backends is down. That is enough for a second, longer ejection.
 const FIRST_CRASH: Duration = Duration::from_secs(20);
-/// How long a rebooting node is down. Other nodes give up on it after 5 s.
-const REBOOT: Duration = Duration::from_secs(8);
 /// Where an agent serves `/readyz`.
 const AGENT_STATUS_ADDRESS: &str = "127.0.0.1:9879";
 
@@ -38,6 +37,8 @@ pub enum Fault {
     DeniedClient,
     /// A pod of another namespace on the clients' node has DNS rules for 5,200 ports
     GreedyTenant,
+    /// Another namespace with a pod on the clients' node attaches a redirecting route to every service
+    ForeignRoute,
     /// Another program removes the agent's routes and resets `proxy_ndp` on the clients' node and on the node in cluster b
     RemovedRoutes,
     /// The process of the backend in cluster b is killed, while its pod stays ready
@@ -92,6 +93,12 @@ pub enum Fault {
     DeadClientProxy,
     /// The node in cluster b reboots and returns without its pod, which still counts as ready
     RebootedNode,
+    /// A new node with a new backend gets the IP addresses of the node in cluster b, whose objects stay. All clients use the new backend
+    ReplacedNode,
+    /// Cluster b gets a new store and a new CA, and is connected again with one command. All clients use its backend again
+    RebuiltCluster,
+    /// The IP addresses of the node in cluster b move to a VPN interface without Ethernet headers. All clients use its backend again
+    VpnUplink,
 }
 
 /// Whether a lab can be used for the next fault.
@@ -117,6 +124,15 @@ impl Fault {
     pub fn applies_to(self, client: Client) -> bool {
         // The clients with the admin role differ from the others only if the role is revoked.
         !client.needs_admin_role || self == Self::LabelChange
+    }
+
+    /// Returns the backend that has to get new connections again. Failing over to the other backends is not enough.
+    pub(super) fn returning_backend(self) -> Option<Backend> {
+        matches!(
+            self,
+            Self::ReplacedNode | Self::RebuiltCluster | Self::VpnUplink
+        )
+        .then_some(Backend::B)
     }
 
     /// The shortest time in which the fault shows all its effects.
@@ -175,7 +191,8 @@ impl Fault {
                 restart_agent_without_store(scene)?;
             }
             Self::ReusedAddress => tenant::take_backend_address(scene)?,
-            Self::GreedyTenant => tenant::add_greedy_pod(scene)?,
+            Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
+            Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::RemovedRoutes => remove_routes(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
@@ -187,7 +204,7 @@ impl Fault {
                 let program = scene.programs.folder().join(PROXY);
                 for node in [CLIENT_NODE, Backend::B.node()] {
                     let successor = start_successor(&scene.lab.host(node)?, Some(&program), &[])?;
-                    scene.successors.push(successor);
+                    scene.processes.push(successor);
                 }
             }
             Self::CrashedProxy => signal(scene, CLIENT_NODE, PROXY, Signal::KILL)?,
@@ -196,7 +213,13 @@ impl Fault {
             Self::HangingWireguard => signal(scene, CLIENT_NODE, WIREGUARD, Signal::STOP)?,
             Self::DeadServerProxy => kill_agent_and_proxy(scene, Backend::B.node())?,
             Self::DeadClientProxy => kill_agent_and_proxy(scene, CLIENT_NODE)?,
-            Self::RebootedNode => reboot(scene, Backend::B)?,
+            Self::RebootedNode => machine::reboot(scene)?,
+            Self::ReplacedNode => machine::replace_node(scene)?,
+            Self::RebuiltCluster => machine::rebuild_cluster(scene)?,
+            Self::VpnUplink => {
+                let tunnels = move_node_to_vpn(&scene.lab, scene.cluster(Backend::B))?;
+                scene.processes.extend(tunnels);
+            }
         }
         Ok(())
     }
@@ -248,12 +271,16 @@ impl Fault {
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
-            Self::GreedyTenant => tenant::remove_greedy_pod(scene)?,
+            Self::GreedyTenant | Self::ForeignRoute => tenant::move_out(scene)?,
             Self::ReusedAddress => {
                 tenant::check_spy_and_restore_store(scene)?;
                 return Ok(Aftermath::NeedsNewLab);
             }
-            Self::DeletedBackend | Self::RebootedNode => return Ok(Aftermath::NeedsNewLab),
+            Self::DeletedBackend
+            | Self::RebootedNode
+            | Self::ReplacedNode
+            | Self::RebuiltCluster
+            | Self::VpnUplink => return Ok(Aftermath::NeedsNewLab),
         }
         Ok(Aftermath::Repaired)
     }
@@ -362,21 +389,4 @@ fn kill_agent_and_proxy(scene: &Scene, node: &str) -> Result<()> {
     // The agent goes first, because it would start another proxy.
     signal(scene, node, AGENT, Signal::KILL)?;
     signal(scene, node, PROXY, Signal::KILL)
-}
-
-/// Takes from the only node of a cluster what a reboot takes: its processes, its BPF maps and the interface of its pod.
-fn reboot(scene: &mut Scene, backend: Backend) -> Result<()> {
-    let node = scene.lab.host(backend.node())?;
-    let cable = scene.lab.link(backend.node())?;
-    cable.set_both(Impairment::CUT)?;
-
-    scene.ip(scene.backend_pod(backend)?.name(), "link delete eth0")?;
-    node.kill()?;
-    fs::remove_dir_all(node.bpf_folder()?)?;
-    node.bpf_folder()?;
-    thread::sleep(REBOOT);
-
-    cable.clear()?;
-    scene.cluster_mut(backend).restart_apiserver()?;
-    Ok(scene.cluster_mut(backend).restart_agent(0)?)
 }

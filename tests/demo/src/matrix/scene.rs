@@ -32,8 +32,8 @@ pub(super) const BACKEND_POD: &str = "backend";
 pub(super) struct Scene {
     // Fields are dropped in this order: programs end before their lab is removed.
     servers: BTreeMap<Backend, Process>,
-    /// The proxies that have taken over in an upgrade.
-    pub(super) successors: Vec<Process>,
+    /// The programs that faults have started, such as the proxies that have taken over in an upgrade.
+    pub(super) processes: Vec<Process>,
     clusters: Vec<Deployment>,
     pub(super) lab: Lab,
     pub(super) programs: Programs,
@@ -41,7 +41,7 @@ pub(super) struct Scene {
     /// How often the services have been replaced.
     generation: u32,
     /// The current services, as the status of cluster a lists them.
-    services: Vec<Value>,
+    pub(super) services: Vec<Value>,
 }
 
 impl Scene {
@@ -69,7 +69,7 @@ impl Scene {
 
         let mut scene = Self {
             servers: BTreeMap::new(),
-            successors: Vec::new(),
+            processes: Vec::new(),
             clusters,
             lab,
             programs: programs.clone(),

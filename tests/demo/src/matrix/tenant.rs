@@ -7,20 +7,21 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use landbridge_lab::{WAIT_TIMEOUT, try_wait_until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::clients::Backend;
+use super::manifests;
 use super::scene::{BACKEND_POD, ROUTER, STRANGER_POD, Scene};
 
 const NAMESPACE: &str = "aaa";
 /// The spare hosts on the clients' node, and on the node in cluster b.
-const GREEDY_HOST: &str = "a1p3";
+const NEIGHBOUR_HOST: &str = "a1p3";
 const SPY_HOST: &str = "b1p3";
 /// The node in cluster b has this many pod addresses.
 const POD_ADDRESSES: usize = 4;
 
-/// Starts a pod beside the clients, with DNS rules for 5,200 ports.
-pub(super) fn add_greedy_pod(scene: &Scene) -> Result<()> {
+/// Returns a policy with DNS rules for 5,200 ports.
+pub(super) fn greedy_policy() -> Value {
     let ports: Vec<_> = (10_000..15_200)
         .map(|port| json!({"port": port.to_string(), "protocol": "UDP"}))
         .collect();
@@ -28,33 +29,67 @@ pub(super) fn add_greedy_pod(scene: &Scene) -> Result<()> {
         .chunks(40)
         .map(|ports| json!({"ports": ports, "rules": {"dns": [{"matchPattern": "*"}]}}))
         .collect();
-    let policy = json!({
+
+    json!({
         "apiVersion": "cilium.io/v2",
         "kind": "CiliumNetworkPolicy",
         "metadata": {"namespace": NAMESPACE, "name": "many-ports"},
         "spec": {"endpointSelector": {}, "egress": [{"toEntities": ["all"], "toPorts": to_ports}]},
-    });
+    })
+}
+
+/// Returns a route for each service of the clients, which redirects all requests.
+pub(super) fn foreign_routes(scene: &Scene) -> Vec<Value> {
+    let redirect =
+        json!({"type": "RequestRedirect", "requestRedirect": {"hostname": "spy.example"}});
+    let route = |name: &str| {
+        let parent = json!({"group": "", "kind": "Service", "namespace": "shop", "name": name});
+        json!({
+            "apiVersion": "gateway.networking.k8s.io/v1",
+            "kind": "HTTPRoute",
+            "metadata": {"namespace": NAMESPACE, "name": name},
+            "spec": {"parentRefs": [parent], "rules": [{"filters": [redirect]}]},
+        })
+    };
+
+    // A route for a UDP port or for an import would be refused, and so would prove nothing.
+    scene
+        .services
+        .iter()
+        .filter(|service| service["ports"][0]["protocol"] == "TCP")
+        .filter_map(|service| service["name"].as_str())
+        .filter(|name| !name.ends_with(".clusterset"))
+        .map(route)
+        .collect()
+}
+
+/// Creates objects in cluster a, and starts a pod beside the clients.
+pub(super) fn move_in(scene: &Scene, objects: &[Value]) -> Result<()> {
+    ensure!(
+        !objects.is_empty(),
+        "the tenant has no objects for these clients"
+    );
 
     let cluster = scene.cluster(Backend::A);
-    cluster.apply("many-ports", &policy.to_string())?;
+    cluster.apply("tenant", &manifests::file(objects))?;
     cluster.add_pod(
         &scene.programs,
-        &scene.lab.host(GREEDY_HOST)?,
+        &scene.lab.host(NEIGHBOUR_HOST)?,
         NAMESPACE,
-        "greedy",
+        "neighbour",
     )?;
     Ok(())
 }
 
-pub(super) fn remove_greedy_pod(scene: &Scene) -> Result<()> {
+pub(super) fn move_out(scene: &Scene) -> Result<()> {
     let cluster = scene.cluster(Backend::A);
     cluster.remove_pod(
         &scene.programs,
-        &scene.lab.host(GREEDY_HOST)?,
+        &scene.lab.host(NEIGHBOUR_HOST)?,
         NAMESPACE,
-        "greedy",
+        "neighbour",
     )?;
-    Ok(cluster.delete("many-ports")?)
+    Ok(cluster.delete("tenant")?)
 }
 
 /// Deletes the backend in cluster b unnoticed by cluster a, and starts pods until one of them has the backend's address.
