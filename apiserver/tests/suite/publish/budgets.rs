@@ -35,6 +35,24 @@ fn gateway(listeners: usize, protocol: &str) -> Value {
     json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "spec": spec})
 }
 
+/// A Gateway with a certificate of its own.
+fn https_gateway(number: usize) -> Value {
+    let mut gateway = gateway(1, "HTTPS");
+    gateway["spec"]["listeners"][0]["tls"] =
+        json!({"certificateRefs": [{"name": format!("chain-{number}")}]});
+    gateway
+}
+
+/// A Secret whose certificate chain has about 470 kB.
+fn large_secret() -> Value {
+    let issued = rcgen::generate_simple_self_signed(["shop.example".to_owned()]).unwrap();
+    let certificate = issued.cert.pem();
+    let chain = certificate.repeat(470_000 / certificate.len());
+
+    let data = json!({"tls.crt": chain, "tls.key": issued.signing_key.serialize_pem()});
+    json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "stringData": data})
+}
+
 fn route(parent: &Value, matches: &[Value]) -> Value {
     let spec = json!({"parentRefs": [parent], "rules": [{"matches": matches}]});
     json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "spec": spec})
@@ -81,7 +99,7 @@ fn manifest(mut object: Value, namespace: &str, name: &str) -> String {
 #[test]
 fn only_the_object_beyond_the_budget_is_refused() {
     // Each row has the number of objects that fit.
-    let rows: [(Resource, usize, Template); 12] = [
+    let rows: [(Resource, usize, Template); 13] = [
         (Resource::DnsPorts, 7, dns_policy),
         (Resource::PolicyBytes, 20, |_| {
             http_policy(&json!({"headers": [format!("x: {}", "a".repeat(810_000))]}))
@@ -92,6 +110,7 @@ fn only_the_object_beyond_the_budget_is_refused() {
         (Resource::Gateways, 32, |_| gateway(1, "HTTP")),
         (Resource::Listeners, 8, |_| gateway(64, "TCP")),
         (Resource::UdpListeners, 1, |_| gateway(64, "UDP")),
+        (Resource::CertificateBytes, 17, https_gateway),
         (Resource::RouteBytes, 10, |_| {
             gateway_route(
                 json!({"headers": [{"name": "x", "value": "a".repeat(800_000)}]}),
@@ -125,6 +144,13 @@ fn only_the_object_beyond_the_budget_is_refused() {
         files.extend(
             (0..fitting).map(|number| manifest(template(number), "aaa", &format!("fits-{number}"))),
         );
+        if resource == Resource::CertificateBytes {
+            let secret =
+                |namespace, number| manifest(large_secret(), namespace, &format!("chain-{number}"));
+            files.extend((0..=fitting).map(|number| secret("aaa", number)));
+            files.push(secret("shop", fitting + 1));
+        }
+
         let folder = tempfile::tempdir().unwrap();
         for (number, text) in files.iter().enumerate() {
             std::fs::write(folder.path().join(format!("{number}.yaml")), text).unwrap();
