@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use aya::Ebpf;
@@ -516,15 +516,25 @@ pub(crate) fn pin(link: FdLink, path: PathBuf) -> Result<(), DatapathError> {
 
 /// Index of an interface in the network namespace of the calling thread.
 pub(crate) fn index_of(interface: &str) -> Result<u32, DatapathError> {
-    let failed = |error: rustix::io::Errno| DatapathError::NoInterface {
-        interface: interface.to_owned(),
-        source: error.into(),
-    };
-    let any = socket(AddressFamily::INET, SocketType::DGRAM, None).map_err(failed)?;
-    netdevice::name_to_index(any, interface).map_err(failed)
+    query_interface(interface, |socket| {
+        netdevice::name_to_index(socket, interface)
+    })
 }
 
-/// Whether the packets of an interface begin with their IP header, as those of WireGuard and of TUN devices do.
+/// Runs an ioctl about an interface. Such a call needs a socket, which only selects the network namespace.
+fn query_interface<T>(
+    interface: &str,
+    query: impl FnOnce(OwnedFd) -> rustix::io::Result<T>,
+) -> Result<T, DatapathError> {
+    socket(AddressFamily::INET, SocketType::DGRAM, None)
+        .and_then(query)
+        .map_err(|error| DatapathError::NoInterface {
+            interface: interface.to_owned(),
+            source: error.into(),
+        })
+}
+
+/// Whether the packets of an interface begin with their IP header. That is the case for WireGuard and TUN devices.
 #[expect(unsafe_code, reason = "rustix has no SIOCGIFHWADDR")]
 pub(crate) fn is_raw_ip(interface: &str) -> Result<bool, DatapathError> {
     /// `struct ifreq` with a hardware address.
@@ -537,18 +547,14 @@ pub(crate) fn is_raw_ip(interface: &str) -> Result<bool, DatapathError> {
     }
     const SIOCGIFHWADDR: Opcode = 0x8927;
 
-    let failed = |error: rustix::io::Errno| DatapathError::NoInterface {
-        interface: interface.to_owned(),
-        source: error.into(),
-    };
-    let any = socket(AddressFamily::INET, SocketType::DGRAM, None).map_err(failed)?;
-
     let mut request = Request::default();
     for (place, byte) in request.name.iter_mut().zip(interface.bytes()) {
         *place = byte;
     }
-    // SAFETY: this request reads and writes an `ifreq`, and the struct has its layout.
-    unsafe { ioctl(any, Updater::<SIOCGIFHWADDR, _>::new(&mut request)) }.map_err(failed)?;
+    query_interface(interface, |socket| {
+        // SAFETY: this request reads and writes an `ifreq`, and the struct has its layout.
+        unsafe { ioctl(socket, Updater::<SIOCGIFHWADDR, _>::new(&mut request)) }
+    })?;
 
     Ok(request.hardware_type == libc::ARPHRD_NONE)
 }

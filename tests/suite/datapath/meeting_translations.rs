@@ -242,7 +242,7 @@ fn translated_fragments_are_valid_if_the_kernel_has_a_sum_of_the_packet() {
         disable_offloads(&node.host, "eth0");
         for pod in &node.pods {
             disable_offloads(&pod.host, "eth0");
-            // The outer header is longer than that of IPv4.
+            // A tunnel over IPv6 has a longer outer header than a tunnel over IPv4.
             ip(&pod.host, "link set eth0 mtu 1400");
         }
     }

@@ -11,7 +11,8 @@ use super::Scene;
 
 /// Sends a request from a process of the pod, to which the socket programs apply. Returns the response.
 fn request(pod: &Host, to: SocketAddr) -> String {
-    let (ip, port) = (to.ip(), to.port());
+    let ip = to.ip();
+    let port = to.port();
     let script = format!(
         r"exec 3<>/dev/tcp/{ip}/{port}; printf 'GET / HTTP/1.1\r\nHost: db\r\nConnection: close\r\n\r\n' >&3; cat <&3"
     );

@@ -452,8 +452,9 @@ fn expanded<'a>(
     }
 }
 
-/// Returns the interface for a value of `--uplink`, and the address if it is one of the node. An address of the loopback
-/// is that of another interface.
+/// Returns the interface that a value of `--uplink` names. If the value is an address of the node, that address is returned too.
+///
+/// No packet leaves through a loopback or dummy interface, so an address there selects the interface with the default route.
 fn find_wanted<'a>(
     wanted: &str,
     links: &'a [LinkMessage],

@@ -1,4 +1,4 @@
-//! Programs for uplinks whose packets have no Ethernet header, such as those of WireGuard and Tailscale.
+//! Programs for uplinks whose packets have no Ethernet header, such as WireGuard and Tailscale interfaces.
 //!
 //! All other programs expect that header. So the first program of each hook adds one, and Ethernet uplinks pay nothing for the
 //! difference.
