@@ -194,7 +194,7 @@ impl Encryptor {
                     }
                 }
                 change = self.notifications.changed() => {
-                    if self.is_clean || matches!(change, NetworkChange::Neighbour(_)) {
+                    if self.is_clean || matches!(change, NetworkChange::Neighbour(_) | NetworkChange::Filter(_)) {
                         continue;
                     }
                     // Every step checks the interface and the rules, but only a repair lists the routes.

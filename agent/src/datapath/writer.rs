@@ -5,6 +5,7 @@
 
 mod edge;
 mod faults;
+mod filters;
 mod maps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use tokio::task::block_in_place;
 use tracing::{info, warn};
 
 use self::edge::Queues;
+use self::filters::FilterDamage;
 use self::maps::Maps;
 use crate::datapath::endpoints::record::{Attachment, EndpointRecord};
 use crate::datapath::faults::{DELAY_INTERFACE, DelayLine, FaultError, FaultMaps};
@@ -45,6 +47,7 @@ pub(crate) struct DatapathWriter {
     network: NodeNetwork,
     uplinks: Uplinks,
     unserved_interfaces: Vec<UnservedInterface>,
+    filter_damage: FilterDamage,
     /// This agent's routes in the kernel.
     routes: RouteTable,
     /// The kernel refused the last change of these routes.
@@ -107,6 +110,7 @@ impl DatapathWriter {
             network,
             uplinks,
             unserved_interfaces: Vec::new(),
+            filter_damage: FilterDamage::default(),
             refused_routes: RouteTable::new(),
             failed_writes: 0,
             is_guarded: false,
@@ -402,7 +406,7 @@ impl DatapathWriter {
         }
     }
 
-    /// Returns a sentence for each interface that carries external traffic, but is not an uplink.
+    /// Returns a sentence for each interface that carries external traffic but is not an uplink, or that has lost its filters.
     pub(crate) fn interface_problems(&self, has_prefilter: bool) -> impl Iterator<Item = String> {
         let has_filters = has_prefilter || self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
         let is_list_explicit = self.uplinks.is_list_explicit();
@@ -410,6 +414,7 @@ impl DatapathWriter {
         self.unserved_interfaces
             .iter()
             .filter_map(move |interface| interface.problem(is_list_explicit, has_filters))
+            .chain(self.filter_damage.problems.values().cloned())
     }
 
     /// Attaches the programs that guard a pod's host interface.

@@ -4,6 +4,7 @@ pub(crate) mod blocking;
 mod fair_queue;
 mod notifications;
 mod proxy_neighbours;
+mod qdiscs;
 mod rate_limit;
 mod wireguard;
 
@@ -31,6 +32,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::fair_queue::FairQueueError;
 pub(crate) use self::notifications::{NetworkChange, Notifications};
+pub(crate) use self::qdiscs::Qdisc;
 pub(crate) use self::wireguard::KernelWireGuard;
 
 /// Marks the routes and proxy neighbours of this agent. Neither `/etc/iproute2/rt_protos` nor routing daemons use this number.

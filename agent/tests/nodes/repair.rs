@@ -110,3 +110,48 @@ fn settings_are_restored(world: &World, address: &str) {
     agent.until_set_up_again(1);
     sh(&agent.node, "ip link show lb_proxy");
 }
+
+#[test]
+fn tc_filters_are_restored() {
+    const DAMAGES: [&str; 5] = [
+        "tc filter delete dev $DEVICE ingress",
+        "tc filter delete dev $DEVICE egress",
+        "tc filter delete dev $DEVICE ingress priority 19522",
+        "tc qdisc delete dev $DEVICE clsact",
+        // The agent may win the race, in which case the second command fails.
+        "until printf 'qdisc %s dev %s %s\\n' delete $DEVICE clsact add $DEVICE ingress | tc -batch -; do :; done",
+    ];
+
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        return;
+    }
+    let world = World::start("filters");
+    let agent = world.start_agent_with("a1", &["--tc", "clsact"]);
+    let pod = world.add_pod(&agent, "a1p1");
+
+    for (device, role) in [
+        ("eth0", "uplink"),
+        ("lb_vxlan", "overlay"),
+        (&agent.pod_interfaces()[0], "pod"),
+    ] {
+        let has_filter = |hook: &str, program: String| {
+            let output = agent
+                .node
+                .run("tc", ["filter", "show", "dev", device, hook]);
+            String::from_utf8_lossy(&output.unwrap().stdout).contains(&program)
+        };
+
+        for damage in DAMAGES {
+            sh(&agent.node, &format!("DEVICE={device}; {damage}"));
+            wait_until(&format!("the repair of {device} after `{damage}`"), || {
+                has_filter("ingress", format!("from_{role}"))
+                    && has_filter("egress", format!("to_{role}"))
+            });
+        }
+    }
+    until_reached(&world, "a1", pod);
+}

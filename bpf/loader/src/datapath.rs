@@ -1,5 +1,6 @@
 //! The datapath of a node: loads and attaches the programs and opens their maps.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::os::fd::BorrowedFd;
@@ -16,8 +17,8 @@ use crate::gateway_addresses::GatewayAddressMap;
 use crate::growth;
 use crate::hooks::{
     self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS,
-    HOST_PROGRAMS, OVERLAY_PROGRAMS, PACING_PROGRAMS, RAW_IP_PROGRAMS, UPLINK_PROGRAMS,
-    WIREGUARD_PROGRAMS,
+    HOST_PROGRAMS, InterfaceProgram, OVERLAY_PROGRAMS, PACING_PROGRAMS, RAW_IP_PROGRAMS,
+    UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -51,6 +52,20 @@ const DELAY: &str = "delay";
 const PACING: &str = "pacing";
 const XDP: &str = "xdp";
 const PROXY: &str = "proxy/namespace";
+
+/// Each directory with tc programs, in the order in which an interface gets them.
+const CLASSIFIERS: [(&str, &[InterfaceProgram]); 10] = [
+    (RAW_IP, &RAW_IP_PROGRAMS),
+    (GUARDS, &GUARD_PROGRAMS),
+    (WIREGUARD, &WIREGUARD_PROGRAMS),
+    (ENDPOINTS, &ENDPOINT_PROGRAMS),
+    (OVERLAY, &OVERLAY_PROGRAMS),
+    (UPLINK, &UPLINK_PROGRAMS),
+    (HOST, &HOST_PROGRAMS),
+    (PACING, &PACING_PROGRAMS),
+    (FAULTS, &FAULT_PROGRAMS),
+    (DELAY, &DELAY_PROGRAMS),
+];
 
 /// Settings of a [`Datapath`]. Interfaces are those of the calling thread's network namespace.
 #[derive(Clone, Debug)]
@@ -777,6 +792,44 @@ impl Datapath {
         let mut names: Vec<String> = existing.map(|(name, _)| name).collect();
         names.sort();
         Ok(names)
+    }
+
+    /// Returns the interfaces that need clsact filters, by index. Unlike tcx links, filters can be deleted by any program that uses `tc`.
+    ///
+    /// There are none before [`Datapath::take_over`], because the programs of an older version cannot be attached again.
+    ///
+    /// # Errors
+    /// [`DatapathError::Directory`] if a directory of pins cannot be read.
+    pub fn filtered_interfaces(&self) -> Result<BTreeMap<u32, String>, DatapathError> {
+        let mut interfaces = BTreeMap::new();
+        if self.attachment == Attachment::Tcx || self.is_preparing() {
+            return Ok(interfaces);
+        }
+
+        for (links, _) in CLASSIFIERS {
+            for directory in hooks::directories(&self.pins.join(links))? {
+                interfaces
+                    .extend(hooks::interface_of(&directory).map(|(name, index)| (index, name)));
+            }
+        }
+        Ok(interfaces)
+    }
+
+    /// Attaches all programs of one of the [filtered interfaces](Self::filtered_interfaces) again. Filters that still exist lose no packet.
+    ///
+    /// # Errors
+    /// [`DatapathError`] if the kernel refuses a filter. An interface that is gone is no error.
+    pub fn restore_filters(&mut self, interface: &str, index: u32) -> Result<(), DatapathError> {
+        for (links, programs) in CLASSIFIERS {
+            let directory = self
+                .pins
+                .join(links)
+                .join(hooks::directory_name(interface, index));
+            for program in programs {
+                hooks::refresh_classifier(&mut self.object, *program, &directory, self.attachment)?;
+            }
+        }
+        Ok(())
     }
 
     /// Attaches the programs that inject the faults in the `FAULTS` map, to the interfaces to other nodes.

@@ -334,7 +334,7 @@ pub(crate) fn refresh(
 }
 
 /// Replaces a program that is attached. Returns false if there is none.
-fn refresh_classifier(
+pub(crate) fn refresh_classifier(
     object: &mut Ebpf,
     program: InterfaceProgram,
     directory: &Path,
@@ -569,7 +569,7 @@ pub(crate) fn interface_directory(links: &Path, interface: &str) -> Result<PathB
 ///
 /// A bpf filesystem allows no dots in names. Interface names cannot have colons, so that these replace the
 /// dots.
-fn directory_name(interface: &str, index: u32) -> String {
+pub(crate) fn directory_name(interface: &str, index: u32) -> String {
     format!("{}@{index}", interface.replace('.', ":"))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! | part | restored by |
 //! |---|---|
-//! | routes to pods and nodes, forwarding, reverse path filters | this module |
+//! | routes to pods and nodes, forwarding, reverse path filters, tc filters | this module |
 //! | the overlay interface with its addresses, the interfaces of pods and of the proxy | this module |
 //! | the WireGuard interface with its routes and rules | [`crate::encryption`] |
 //! | proxy neighbours and their kernel parameters | [`crate::services::address_announcer`] |
@@ -35,6 +35,7 @@ impl Reconciler {
         {
             return Ok(false);
         }
+        self.datapath.suspect_filters(change);
         self.repairs.request(Instant::now());
 
         let is_urgent = change == NetworkChange::Address;
@@ -51,6 +52,9 @@ impl Reconciler {
     pub(super) async fn repair_network(&mut self) -> Result<(), NetworkChanged> {
         let begin = Instant::now();
 
+        if let Err(error) = self.datapath.repair_filters().await {
+            warn!(error = chain(&*error), "tc filters not checked");
+        }
         self.datapath
             .repair_network(self.endpoints.network())
             .await?;

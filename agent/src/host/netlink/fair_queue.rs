@@ -2,12 +2,12 @@
 //!
 //! It replaces only what the kernel has chosen by default. An interface with several queues gets one `fq` for each.
 
-use futures_util::TryStreamExt;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
-use rtnetlink::packet_route::RouteNetlinkMessage::{DelQueueDiscipline, NewQueueDiscipline};
-use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
+use rtnetlink::packet_route::RouteNetlinkMessage::NewQueueDiscipline;
+use rtnetlink::packet_route::tc::TcHandle;
 
-use super::{Netlink, NetlinkError, failed};
+use super::qdiscs::Qdisc;
+use super::{Netlink, NetlinkError};
 
 /// Marks the root as that of this program: "LB".
 const HANDLE: TcHandle = TcHandle {
@@ -24,14 +24,6 @@ pub(crate) enum FairQueueError {
     Taken(String),
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Qdisc {
-    parent: TcHandle,
-    /// [`TcHandle::UNSPEC`] for a default of the kernel.
-    handle: TcHandle,
-    kind: String,
 }
 
 impl Netlink {
@@ -59,7 +51,7 @@ impl Netlink {
                 );
                 match self
                     .change_qdisc(
-                        NewQueueDiscipline(message(index, qdisc)),
+                        NewQueueDiscipline(qdisc.into_message(index)),
                         NLM_F_CREATE | NLM_F_REPLACE,
                         action,
                     )
@@ -80,54 +72,11 @@ impl Netlink {
     pub(crate) async fn remove_fair_queues(&self) -> Result<(), NetlinkError> {
         for (index, qdisc) in self.qdiscs().await? {
             if (qdisc.parent, qdisc.handle) == (TcHandle::ROOT, HANDLE) {
-                let action = format!("remove the queueing discipline of interface {index}");
-                self.change_qdisc(DelQueueDiscipline(message(index, qdisc)), 0, action)
-                    .await?;
+                self.remove_qdisc(index, qdisc).await?;
             }
         }
         Ok(())
     }
-
-    /// Returns those of all interfaces, with the index of each.
-    async fn qdiscs(&self) -> Result<Vec<(u32, Qdisc)>, NetlinkError> {
-        let all = self.handle.qdisc().get().execute().map_ok(
-            |TcMessage {
-                 header, attributes, ..
-             }| {
-                let kind = attributes
-                    .into_iter()
-                    .find_map(|attribute| match attribute {
-                        TcAttribute::Kind(kind) => Some(kind),
-                        _ => None,
-                    });
-                (
-                    header.index.unsigned_abs(),
-                    Qdisc {
-                        parent: header.parent,
-                        handle: header.handle,
-                        kind: kind.unwrap_or_default(),
-                    },
-                )
-            },
-        );
-        all.try_collect()
-            .await
-            .map_err(failed("list the queueing disciplines"))
-    }
-}
-
-fn message(
-    index: u32,
-    Qdisc {
-        parent,
-        handle,
-        kind,
-    }: Qdisc,
-) -> TcMessage {
-    let mut message = TcMessage::with_index(i32::try_from(index).unwrap_or(i32::MAX));
-    (message.header.parent, message.header.handle) = (parent, handle);
-    message.attributes = vec![TcAttribute::Kind(kind)];
-    message
 }
 
 /// Returns what an interface with these queueing disciplines needs next.

@@ -15,9 +15,10 @@ use tracing::warn;
 
 use super::{NetlinkError, PROTOCOL};
 
-const GROUPS: [MulticastGroup; 10] = [
+const GROUPS: [MulticastGroup; 11] = [
     MulticastGroup::Link,
     MulticastGroup::Neigh,
+    MulticastGroup::Tc,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv4Route,
@@ -36,6 +37,9 @@ const RTM_NEWROUTE: u16 = 24;
 const RTM_DELROUTE: u16 = 25;
 const RTM_DELNEIGH: u16 = 29;
 const RTM_DELRULE: u16 = 33;
+const RTM_DELQDISC: u16 = 37;
+const RTM_NEWTFILTER: u16 = 44;
+const RTM_DELTFILTER: u16 = 45;
 const RTM_NEWNETCONF: u16 = 80;
 
 /// The size of `struct nlmsghdr`.
@@ -53,8 +57,12 @@ pub(crate) enum NetworkChange {
     Route,
     /// A neighbour entry of the interface with this index is gone.
     Neighbour(u32),
-    /// An interface, a routing rule or a kernel parameter.
+    /// A queueing discipline or a tc filter of the interface with this index is gone.
+    Filter(u32),
+    /// An interface, a routing rule, a kernel parameter, or a new tc filter, which may be in the wrong queueing discipline.
     Setting,
+    /// Anything, because notifications were lost.
+    Unknown,
 }
 
 impl Notifications {
@@ -80,9 +88,8 @@ impl Notifications {
                         return change;
                     }
                 }
-                // Notifications were lost. The repair that follows checks everything.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => {
-                    return NetworkChange::Route;
+                    return NetworkChange::Unknown;
                 }
                 Err(error) => {
                     warn!(%error, "cannot read the kernel's notifications");
@@ -100,14 +107,16 @@ impl NetworkChange {
         let message_type = u16::from_ne_bytes([header[4], header[5]]);
         let flags = u16::from_ne_bytes([header[6], header[7]]);
 
+        // The interface follows the family and its padding, both in `struct ndmsg` and in `struct tcmsg`.
+        let interface = || Some(u32::from_ne_bytes(*payload.get(4..)?.first_chunk()?));
+
         match message_type {
             RTM_NEWADDR | RTM_DELADDR => Some(Self::Address),
-            RTM_DELNEIGH => {
-                // The interface follows the family and its padding in `struct ndmsg`.
-                let interface = *payload.get(4..)?.first_chunk()?;
-                Some(Self::Neighbour(u32::from_ne_bytes(interface)))
+            RTM_DELNEIGH => interface().map(Self::Neighbour),
+            RTM_DELQDISC | RTM_DELTFILTER => interface().map(Self::Filter),
+            RTM_NEWLINK | RTM_DELLINK | RTM_DELRULE | RTM_NEWTFILTER | RTM_NEWNETCONF => {
+                Some(Self::Setting)
             }
-            RTM_NEWLINK | RTM_DELLINK | RTM_DELRULE | RTM_NEWNETCONF => Some(Self::Setting),
             RTM_NEWROUTE | RTM_DELROUTE => {
                 // The first fields of `struct rtmsg`.
                 let [_family, prefix_len, _source_len, _tos, _table, protocol] =

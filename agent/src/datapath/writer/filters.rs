@@ -1,0 +1,91 @@
+//! Restores the tc filters that attach the programs on kernels before Linux 6.6.
+//!
+//! Traffic shapers and monitoring agents delete all filters of an interface when they start or stop. Without its filters, an
+//! interface has no policies and no services.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::task::block_in_place;
+use tracing::warn;
+
+use super::DatapathWriter;
+use crate::host::netlink::{NetworkChange, Qdisc};
+
+/// What has happened to the filters since the last repair. Interfaces are identified by their index.
+#[derive(Debug, Default)]
+pub(super) struct FilterDamage {
+    /// The interfaces that have lost a filter, which may be one of ours.
+    suspects: BTreeSet<u32>,
+    has_missed_notifications: bool,
+    /// A sentence for each interface that the last repair could not restore.
+    pub(super) problems: BTreeMap<u32, String>,
+}
+
+impl FilterDamage {
+    fn may_affect(&self, interface: u32) -> bool {
+        self.has_missed_notifications
+            || self.suspects.contains(&interface)
+            || self.problems.contains_key(&interface)
+    }
+}
+
+impl DatapathWriter {
+    /// Notes which interfaces the next repair has to restore.
+    pub(crate) fn suspect_filters(&mut self, change: NetworkChange) {
+        if let NetworkChange::Filter(interface) = change {
+            self.filter_damage.suspects.insert(interface);
+        }
+        self.filter_damage.has_missed_notifications |= change == NetworkChange::Unknown;
+    }
+
+    /// Attaches the programs again to each interface that has lost a filter or its queueing discipline.
+    ///
+    /// # Errors
+    /// If the interfaces cannot be listed. An interface that cannot be restored becomes a problem of the node instead.
+    pub(crate) async fn repair_filters(&mut self) -> anyhow::Result<()> {
+        let interfaces = self.maps.datapath.filtered_interfaces()?;
+        let mut qdiscs = if interfaces.is_empty() {
+            BTreeMap::new()
+        } else {
+            self.netlink.ingress_qdiscs().await?
+        };
+        let damage = std::mem::take(&mut self.filter_damage);
+
+        for (index, interface) in interfaces {
+            let qdisc = qdiscs.remove(&index);
+            let has_clsact = qdisc.as_ref().is_some_and(|qdisc| qdisc.kind == "clsact");
+            if has_clsact && !damage.may_affect(index) {
+                continue;
+            }
+
+            let foreign_qdisc = qdisc.filter(|_| !has_clsact);
+            if let Err(error) = self.restore_filters(&interface, index, foreign_qdisc).await {
+                let problem = format!(
+                    "interface {interface} has lost its tc filters, and with them its policies and services: {error:#}"
+                );
+                self.filter_damage.problems.insert(index, problem);
+            }
+        }
+        Ok(())
+    }
+
+    async fn restore_filters(
+        &mut self,
+        interface: &str,
+        index: u32,
+        foreign_qdisc: Option<Qdisc>,
+    ) -> anyhow::Result<()> {
+        // The kernel would accept our egress filters in an `ingress` queueing discipline, and run them on received packets.
+        if let Some(qdisc) = foreign_qdisc {
+            warn!(
+                interface,
+                kind = qdisc.kind,
+                "replacing another program's queueing discipline with clsact, which removes its filters"
+            );
+            self.netlink.remove_qdisc(index, qdisc).await?;
+        }
+
+        block_in_place(|| self.maps.datapath.restore_filters(interface, index))?;
+        Ok(())
+    }
+}
