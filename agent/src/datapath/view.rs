@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, CalledService, Departure, DrainedBackend, EjectionDetails, EjectionKey,
-    FirstPacket, Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation, PolicyFinding, PolicyLookup,
-    Preview, Question, SeenConnection, ServiceAddressError,
+    AddressName, Arrival, BackendEvents, CalledService, Departure, DrainedBackend, EjectionDetails,
+    EjectionKey, FirstPacket, Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation, PolicyFinding,
+    PolicyLookup, Preview, Question, SeenConnection, ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
@@ -555,7 +555,12 @@ impl NodeState<'_> {
     }
 
     fn stale_connections(self, connections: &[ServiceConnection]) -> Vec<bool> {
-        let (lost, is_in_mesh) = (self.mesh.lost_nodes(), self.mesh.is_in_mesh());
+        let events = BackendEvents {
+            lost_nodes: self.mesh.lost_nodes(),
+            relabelled: self.datapath.relabelled_addresses(),
+        };
+        let is_in_mesh = self.mesh.is_in_mesh();
+
         let is_stale = |connection: &ServiceConnection| {
             let SocketTranslation {
                 service: address,
@@ -572,7 +577,7 @@ impl NodeState<'_> {
             };
             self.datapath
                 .maps()
-                .is_stale(&service, backend, backend_port, &lost, |at| {
+                .is_stale(&service, backend, backend_port, &events, |at| {
                     is_in_mesh(at.into())
                 })
         };

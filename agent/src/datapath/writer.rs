@@ -11,10 +11,11 @@ mod maps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
 use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps};
-use landbridge_bpf_maps::{Direction, Endpoint, Reason, TrafficCount};
+use landbridge_bpf_maps::{Address, Direction, Endpoint, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EdgeReport, IpPrefix, MapUsage};
 use tokio::task::block_in_place;
@@ -36,6 +37,8 @@ use crate::host::sysctl::set_ipv6;
 
 /// Lower numbers are reasons to forward a packet (Cilium, `bpf/lib/drop_reasons.h`).
 const FIRST_DROP_REASON: u8 = 130;
+/// How long the new identity of an address is remembered. The check of the sockets that it starts ends long before.
+const RELABEL_MEMORY: Duration = Duration::from_secs(30);
 
 pub(crate) struct DatapathWriter {
     maps: Maps,
@@ -52,6 +55,8 @@ pub(crate) struct DatapathWriter {
     routes: RouteTable,
     /// The kernel refused the last change of these routes.
     refused_routes: RouteTable,
+    /// When addresses have got another identity.
+    relabelled: BTreeMap<Address, Instant>,
     /// Map writes that failed in the last pass.
     failed_writes: usize,
     /// Whether the last pass could keep plain packets from all nodes that need encryption.
@@ -112,6 +117,7 @@ impl DatapathWriter {
             unserved_interfaces: Vec::new(),
             filter_damage: FilterDamage::default(),
             refused_routes: RouteTable::new(),
+            relabelled: BTreeMap::new(),
             failed_writes: 0,
             is_guarded: false,
             queues: Queues::new(has_pacing),
@@ -165,10 +171,29 @@ impl DatapathWriter {
         self.is_guarded
     }
 
+    /// Returns the addresses that have recently got another identity.
+    pub(crate) fn relabelled_addresses(&self) -> BTreeSet<Address> {
+        self.relabelled.keys().copied().collect()
+    }
+
+    fn remember_relabelled(&mut self, writes: &[MapWrite]) {
+        let now = Instant::now();
+        self.relabelled
+            .retain(|_, since| now - *since < RELABEL_MEMORY);
+
+        let addresses = writes
+            .iter()
+            .filter_map(|write| self.maps.actual().relabelled_by(write));
+        self.relabelled
+            .extend(addresses.map(|address| (address, now)));
+    }
+
     /// Executes map writes. Returns false if the next pass has to repeat something.
     ///
     /// After the first complete write, the programs of an older version are replaced.
     pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
+        self.remember_relabelled(writes);
+
         let guarded = block_in_place(|| self.maps.guard(writes));
         self.is_guarded = guarded.is_ok();
         let maps::Outcome { failed, error, .. } = match guarded {

@@ -185,8 +185,11 @@ pub(crate) fn publish(world: &World, backends: &[(Ipv4Addr, &str, bool)]) {
         backends: backends.collect(),
         ..LocalService::default()
     };
-    let name = NamespacedName::new("shop", "names").unwrap();
-    world.put(&LocalService::key(&name).to_string(), service.encode());
+    world.put(&service_key(), service.encode());
+}
+
+fn service_key() -> String {
+    LocalService::key(&NamespacedName::new("shop", "names").unwrap()).to_string()
 }
 
 fn until_served(client: &Host) {
@@ -285,4 +288,45 @@ fn connections_survive_a_short_interruption() {
         one.process.log().contains("node replies to probes again")
     });
     assert!(connection.is_running(), "{}", connection.next_result());
+}
+
+/// The address of the former backend may go to a pod of another tenant at any time.
+#[test]
+fn connected_udp_sockets_leave_a_backend_that_has_no_successor() {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        return;
+    }
+    let (world, _agents, [_, far]) = with_servers("orphans");
+    let pod = world.host("a1p1");
+    world.publish_pod("a2p2");
+    world.change_pod("a2p2", |stranger| stranger.identity += 100);
+
+    let remove_backend: &dyn Fn() = &|| publish(&world, &[]);
+    let delete_service: &dyn Fn() = &|| world.delete(&service_key());
+    let delete_pod: &dyn Fn() = &|| world.withdraw_address(far.into());
+    let reuse_address: &dyn Fn() = &|| world.publish_address("a2p2", far.into());
+
+    for end_pod in [delete_pod, reuse_address] {
+        for end_service in [remove_backend, delete_service] {
+            world.publish_address("a2p1", far.into());
+            publish(&world, &[(far, "a2", true)]);
+            until_served(&pod);
+            let mut in_pod = Client::start(&pod, "udp");
+            let mut on_node = Client::start(&world.host("a1"), "udp");
+            assert_eq!(in_pod.next_result(), "far!");
+            assert_eq!(on_node.next_result(), "far!");
+
+            end_service();
+            wait_until("the pod's socket to fail", || !in_pod.is_running());
+            assert_eq!(in_pod.next_result(), "ConnectionRefused");
+
+            end_pod();
+            wait_until("the node's socket to fail", || !on_node.is_running());
+            assert_eq!(on_node.next_result(), "ConnectionAborted");
+        }
+    }
 }

@@ -232,6 +232,15 @@ impl World {
         );
     }
 
+    /// Deletes the record of a pod's address.
+    pub(crate) fn withdraw_address(&self, address: IpAddr) {
+        self.delete(
+            &origin()
+                .keyspace
+                .key(&RecordName::Ip(IpOrPrefix::address(address))),
+        );
+    }
+
     /// Returns the command that starts the agent of a node.
     pub(crate) fn agent_command(&self, node: &Host) -> Command {
         let data = node.data_folder().unwrap();

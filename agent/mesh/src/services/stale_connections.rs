@@ -3,11 +3,13 @@
 //! | backend | TCP connection | UDP socket of the node |
 //! |---|---|---|
 //! | accepts new connections | stays | stays |
-//! | accepts none (draining, not ready, not preferred, unreachable) | stays | is closed |
-//! | is a deleted pod, or on a lost node | is closed | is closed |
+//! | accepts none (draining, not ready, not preferred, unreachable) | stays | is closed if there is another backend |
+//! | is on a lost node | is closed if there is another backend | the same |
+//! | accepts none, and its address has got another identity | stays | is closed |
+//! | is a deleted pod | is closed | is closed |
 //!
-//! A connected UDP socket would otherwise send to the old backend forever (the datapath moves those of pods), and a TCP connection would hang
-//! for minutes until it times out. Connections stay if the service has no other backend, or no longer exists.
+//! A TCP connection would otherwise hang for minutes until it times out. A connected UDP socket would send to the old address forever,
+//! even after a pod of another tenant has got that address. The UDP sockets of pods stay open, because the datapath moves them.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +18,14 @@ use landbridge_bpf_maps::{Address, Backend, NodeNumber, ServiceKey, identity};
 use crate::{MapContents, MapWrite, ServiceSpec};
 
 const TCP: u8 = 6;
+
+/// What has happened to backends, besides what the maps say.
+#[derive(Debug, Default)]
+pub struct BackendEvents {
+    pub lost_nodes: BTreeSet<NodeNumber>,
+    /// The addresses whose identity has changed recently. To a node that was behind, a reused address looks like this.
+    pub relabelled: BTreeSet<Address>,
+}
 
 impl MapContents {
     /// Whether a connection from `service` to the backend at `address` and `port` has to be closed.
@@ -26,25 +36,29 @@ impl MapContents {
         service: &ServiceKey,
         address: Address,
         port: [u8; 2],
-        lost: &BTreeSet<NodeNumber>,
+        events: &BackendEvents,
         is_in_mesh: impl FnOnce(Address) -> bool,
     ) -> bool {
-        let Some(spec) = self.frontend(service) else {
-            return false;
-        };
-        let is_in_use = spec
-            .backends
+        let backends = self
+            .frontend(service)
+            .map_or(&[][..], |spec| &spec.backends);
+        if backends
             .iter()
-            .any(|backend| (backend.address, backend.port) == (address, port));
-        if spec.backends.is_empty() || is_in_use {
+            .any(|backend| (backend.address, backend.port) == (address, port))
+        {
             return false;
         }
-        let is_gone = match self.ipcache.get(&address) {
-            Some(entry) => lost.contains(&entry.node),
+
+        let has_alternative = !backends.is_empty();
+        if service.protocol != TCP && (has_alternative || events.relabelled.contains(&address)) {
+            return true;
+        }
+
+        match self.ipcache.get(&address) {
+            Some(entry) => has_alternative && events.lost_nodes.contains(&entry.node),
             // Nothing tells whether a host outside of the mesh is still there.
             None => is_in_mesh(address),
-        };
-        service.protocol != TCP || is_gone
+        }
     }
 
     /// Returns whether `write` can make connections stale, if these are the maps before it.
@@ -53,14 +67,14 @@ impl MapContents {
     #[must_use]
     pub fn can_make_stale(&self, write: &MapWrite) -> bool {
         match write {
-            MapWrite::DeleteIpcache(_) => true,
+            MapWrite::DeleteIpcache(_) | MapWrite::RemoveService(_) => true,
             MapWrite::SetService(key, new) => self.services.get(key).is_none_or(|old| {
                 let place = |backend: &Backend| (backend.address, backend.port);
                 let places: BTreeSet<_> = new.backends.iter().map(place).collect();
                 old.backends.is_empty()
                     || !old.backends.iter().all(|old| places.contains(&place(old)))
             }),
-            _ => false,
+            _ => self.relabelled_by(write).is_some(),
         }
     }
 
@@ -146,7 +160,11 @@ mod tests {
 
     #[test]
     fn connections_are_closed_as_the_module_comment_says() {
-        let (none, second) = (BTreeSet::new(), BTreeSet::from([NodeNumber(2)]));
+        let none = BackendEvents::default();
+        let second = BackendEvents {
+            lost_nodes: [NodeNumber(2)].into(),
+            ..BackendEvents::default()
+        };
         for (what, backend, lost, tcp, udp) in [
             ("accepts new connections", 1, &second, false, false),
             ("accepts none", 2, &none, false, true),
@@ -191,7 +209,7 @@ mod tests {
                 &called(address),
                 pod(backend),
                 PORT,
-                &BTreeSet::new(),
+                &BackendEvents::default(),
                 is_in_mesh,
             )
         };
@@ -216,18 +234,27 @@ mod tests {
     }
 
     #[test]
-    fn connections_without_an_alternative_stay() {
-        for protocol in [6, 17] {
-            let lost = BTreeSet::from([NodeNumber(1)]);
-            assert!(
-                !maps(&[]).is_stale(&service(protocol), pod(1), PORT, &lost, is_in_mesh),
-                "no other backend"
-            );
-            let empty = MapContents::default();
-            assert!(
-                !empty.is_stale(&service(protocol), pod(1), PORT, &lost, is_in_mesh),
-                "no service"
-            );
+    fn without_an_alternative_connections_stay_while_their_pod_has_the_address() {
+        let events = BackendEvents {
+            lost_nodes: [NodeNumber(2)].into(),
+            relabelled: [pod(2)].into(),
+        };
+        let mut without_service = maps(&[]);
+        without_service.services.clear();
+
+        for maps in [maps(&[]), without_service] {
+            for (what, backend, tcp, udp) in [
+                ("is not ready", 1, false, false),
+                ("has another identity", 2, false, true),
+                ("is on a lost node", 3, false, false),
+                ("is deleted", 4, true, true),
+                ("is outside", 5, false, false),
+            ] {
+                let is_stale = |protocol| {
+                    maps.is_stale(&service(protocol), pod(backend), PORT, &events, is_in_mesh)
+                };
+                assert_eq!((is_stale(6), is_stale(17)), (tcp, udp), "{what}");
+            }
         }
     }
 }

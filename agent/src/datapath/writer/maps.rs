@@ -302,7 +302,7 @@ impl Maps {
         } = self;
         // Services are not in the flow cache, but the packets of a UDP socket to a backend that it loses now are.
         let moves_sockets = |write: &MapWrite| {
-            matches!(write, MapWrite::SetService(key, _) if key.protocol == UDP)
+            matches!(write, MapWrite::SetService(key, _) | MapWrite::RemoveService(key) if key.protocol == UDP)
                 && actual.can_make_stale(write)
         };
         if writes

@@ -32,7 +32,7 @@ use crate::packet::rewrite::{End, rewrite, rewrite_sender};
 use crate::services::ejections::{
     avoid_ejected, must_leave_backend, observe_for_other_node, remember_frontend,
 };
-use crate::services::sockets::{called_service, translation_of_datagram};
+use crate::services::sockets::{called_service, translation_of_datagram, translation_of_sender};
 use crate::services::tries::{self, EXISTING, NEW, count_failure};
 use crate::services::{
     Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service,
@@ -403,7 +403,8 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         return 0;
     };
     let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else {
-        return 0;
+        // The service is deleted. Only connected sockets are refused, because any other socket has addressed the backend directly.
+        return translation_of_sender(skb, reloaded(flow)).is_some().into();
     };
     let has_moved = || {
         Maps.service_flow(&request_key(reloaded(flow), tag as u16))
@@ -423,13 +424,22 @@ fn find_called(
     key: &mut ServiceKey,
 ) -> Option<*mut ServiceEntry> {
     find_service(key).or_else(|| {
-        let has_socket =
-            flow.policy_protocol == protocol::UDP && key_of_socket_global(skb?, flow, key) != 0;
-        if has_socket { find_service(key) } else { None }
+        if find_key_of_socket(skb, flow, key) {
+            find_service(key)
+        } else {
+            None
+        }
     })
 }
 
-/// Replaces `key` by that of the service that the socket of a packet has called. Returns 0 if there is none.
+/// Whether a packet is a datagram of a pod's socket that has called a service. If so, `key` becomes the key of that service.
+#[inline(always)]
+fn find_key_of_socket(skb: Option<*mut __sk_buff>, flow: &Flow, key: &mut ServiceKey) -> bool {
+    flow.policy_protocol == protocol::UDP
+        && skb.is_some_and(|skb| key_of_socket_global(skb, flow, key) != 0)
+}
+
+/// See [`find_key_of_socket`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn key_of_socket_global(
@@ -501,6 +511,11 @@ fn find_existing(
         {
             *found = known;
             return EXISTING;
+        }
+
+        // The socket is still connected to a backend of a deleted service, whose address another pod may have by now.
+        if find_key_of_socket(skb, flow, &mut key) {
+            return u64::from(Reason::NO_SERVICE_BACKEND.0);
         }
         return 0;
     };
