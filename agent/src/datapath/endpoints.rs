@@ -471,21 +471,22 @@ impl Endpoints {
             };
             let addresses: Vec<_> = cidr.of_each_family(record.address).collect();
 
-            // An interface that is set down also loses its neighbour entries.
+            // An interface that is set down or gets another MAC address also loses its neighbour entries.
             let is_intact = neighbour_counts
                 .get(index)
                 .is_some_and(|count| *count >= addresses.len());
-            if is_intact
-                || self
-                    .netlink
-                    .interface(&record.host_interface)
-                    .await?
-                    .is_none()
-            {
+            if is_intact {
                 continue;
             }
+            let Some(interface) = self.netlink.interface(&record.host_interface).await? else {
+                continue;
+            };
 
             warn!(pod = %record.pod(), interface = record.host_interface, "interface of an endpoint was changed, setting it up again");
+            if interface.mac != activation.host_mac {
+                let restored = self.netlink.set_mac(*index, activation.host_mac).await;
+                outcome = outcome.and(restored.map_err(NodeNetworkError::from));
+            }
             let repaired = set_up_host_side(
                 &self.netlink,
                 &record.host_interface,

@@ -16,7 +16,7 @@
 mod arp;
 mod ndp;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
@@ -120,8 +120,9 @@ impl AddressAnnouncer {
         if self.wanted.wait_for(is_needed).await.is_err() {
             return std::future::pending().await;
         }
-        let (links, own) = self.open_links().await?;
-        let mut claims = AddressClaims::new(Instant::now(), own, held);
+        let mut macs = self.uplink_macs().await?;
+        let mut links = self.open_links(&macs)?;
+        let mut claims = AddressClaims::new(Instant::now(), macs.values().copied().collect(), held);
         self.set_wanted(&mut claims, &links).await;
 
         let mut repairs = interval(REPAIR_INTERVAL);
@@ -138,6 +139,15 @@ impl AddressAnnouncer {
                     self.set_wanted(&mut claims, &links).await;
                 }
                 _ = repairs.tick() => {
+                    // A bond or a bridge changes its MAC address with its ports. Requests with the old address would make
+                    // all neighbours send the node's packets there.
+                    let current_macs = self.uplink_macs().await?;
+                    if current_macs != macs {
+                        macs = current_macs;
+                        links = self.open_links(&macs)?;
+                        claims.set_own(Instant::now(), macs.values().copied().collect());
+                    }
+
                     if let Err(error) = self.repair(&claims.held()).await {
                         // The next check of each address fails in the same way, and logs a warning.
                         debug!(error = chain(&*error), "proxy neighbours not repaired");
@@ -221,11 +231,25 @@ impl AddressAnnouncer {
         }
     }
 
-    /// Opens the sockets of all Ethernet uplinks. Returns them, and the MAC addresses of the node.
-    async fn open_links(&self) -> anyhow::Result<(Vec<Link>, BTreeSet<MacAddress>)> {
-        let (mut links, mut own) = (Vec::new(), BTreeSet::new());
+    /// Returns the MAC address of each Ethernet uplink that still exists, by interface index.
+    async fn uplink_macs(&self) -> Result<BTreeMap<u32, MacAddress>, NetlinkError> {
+        let mut macs = BTreeMap::new();
         for uplink in self.uplinks.iter().filter(|uplink| uplink.is_ethernet) {
-            let mac = self.netlink.existing(&uplink.name).await?.mac;
+            if let Some(interface) = self.netlink.interface(&uplink.name).await? {
+                macs.insert(interface.index, interface.mac);
+            }
+        }
+        Ok(macs)
+    }
+
+    /// Opens the sockets of the uplinks in `macs`.
+    fn open_links(&self, macs: &BTreeMap<u32, MacAddress>) -> anyhow::Result<Vec<Link>> {
+        let mut links = Vec::new();
+        for uplink in self.uplinks.iter() {
+            let Some(&mac) = macs.get(&uplink.index) else {
+                continue;
+            };
+
             sysctl::answer_for_proxy_neighbours(&uplink.name)?;
             let [ipv4, ipv6] = uplink.addresses;
             let arp = match ipv4 {
@@ -240,9 +264,8 @@ impl AddressAnnouncer {
                 arp,
                 ndp,
             });
-            own.insert(mac);
         }
-        Ok((links, own))
+        Ok(links)
     }
 
     async fn execute(&self, actions: impl IntoIterator<Item = ClaimAction>, links: &[Link]) {

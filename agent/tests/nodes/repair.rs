@@ -19,19 +19,23 @@ const SETTINGS: &str = "
     ip -$V neighbour show nud permanent
     ip -$V neighbour show proxy | sort
     ip -oneline link show up | grep -Eo ' lb[^:@]*|mtu [0-9]+'
+    ip link show $POD | grep -o 'ether [^ ]*'
     cd /proc/sys/net
     grep . ipv$V/conf/all/forwarding ipv$V/conf/eth0/forwarding ipv$V/conf/lb_vxlan/forwarding
     grep . ipv$V/neigh/eth0/proxy_delay ipv6/conf/eth0/proxy_ndp ipv6/conf/lb_vxlan/disable_ipv6
 ";
 
+const NEW_MAC: &str = "02:00:00:00:00:76";
+
 /// `$POD` is the host interface of a pod, and `$ADDRESS` is a load balancer address.
-const DAMAGES: [&str; 14] = [
+const DAMAGES: [&str; 15] = [
     "ip -$V route flush proto 76",
     "ip -$V address flush dev lb_vxlan",
     "ip link set lb_vxlan down",
     "ip link set lb_vxlan mtu 1300",
     "ip link set lb_proxy down",
     "ip link set $POD down",
+    "ip link set $POD address 02:00:00:00:00:77",
     "ip neighbour flush dev $POD nud permanent",
     "ip neighbour delete proxy $ADDRESS dev eth0",
     "echo 0 > /proc/sys/net/ipv$V/conf/all/forwarding",
@@ -105,6 +109,19 @@ fn settings_are_restored(world: &World, address: &str) {
         println!("{:?} for {damage}", begin.elapsed());
     }
     until_reached(world, "a1", pod);
+
+    // The router sends nothing to the address, so only an announcement can update its entry.
+    let router = world.host("wan");
+    let device = format!("$(ip route get {address} | grep -o 'dev [^ ]*')");
+    sh(
+        &router,
+        &format!("ip neighbour replace {address} {device} lladdr 02:00:00:00:00:01 nud stale"),
+    );
+    sh(&agent.node, &format!("ip link set eth0 address {NEW_MAC}"));
+    wait_until("the announcement of the new MAC address", || {
+        let entry = router.run("ip", ["neighbour", "show", address]).unwrap();
+        String::from_utf8_lossy(&entry.stdout).contains(NEW_MAC)
+    });
 
     sh(&agent.node, "ip link delete lb_proxy");
     agent.until_set_up_again(1);

@@ -115,6 +115,18 @@ impl AddressClaims {
         }
     }
 
+    /// Replaces the MAC addresses of this node. All held addresses are announced again, because neighbours have cached the old ones.
+    pub fn set_own(&mut self, now: Instant, own: BTreeSet<MacAddress>) {
+        self.own = own;
+
+        for claim in self.claims.values_mut() {
+            if let State::Held { announcements } = &mut claim.state {
+                *announcements = ANNOUNCEMENTS;
+                claim.next = now;
+            }
+        }
+    }
+
     /// Sets the addresses that this node should have.
     pub fn set_wanted(
         &mut self,
