@@ -113,16 +113,9 @@ impl Uplinks {
 
     /// Returns the interfaces with external traffic that lack BPF programs. `attached` lists the uplinks that have programs.
     pub(crate) fn unserved(&self, attached: &Self) -> Vec<UnservedInterface> {
-        // A node that has all its uplinks does not take a new one, even a better one.
-        let chosen = self.iter().map(|uplink| UnservedInterface {
-            name: uplink.name.clone(),
-            obstacle: Obstacle::TooMany,
-        });
-
-        chosen
-            .chain(self.unserved.iter().cloned())
-            .filter(|interface| attached.iter().all(|uplink| uplink.name != interface.name))
-            .collect()
+        let mut unserved = self.unserved.clone();
+        unserved.retain(|interface| attached.iter().all(|uplink| uplink.name != interface.name));
+        unserved
     }
 
     /// Returns the networks of the addresses that the uplinks use. `addresses` are those of all interfaces.
@@ -151,13 +144,12 @@ impl Uplinks {
         included(&self.wanted).filter(move |wanted| !is_found(wanted))
     }
 
-    /// Whether the node should use these uplinks now, in place of those before. One that is gone changes nothing,
-    /// because it may come back. A node with all uplinks takes no further one in the meantime.
+    /// Whether the node should use these uplinks now, in place of those before. An uplink that is gone may come back,
+    /// so that changes nothing unless another interface takes its place.
     pub(crate) fn replace(&self, before: &Self, has_ipv6: bool) -> bool {
-        let is_full = before.found.len() == MAX_UPLINKS;
         self.iter().any(|uplink| {
             let before = before.iter().find(|before| before.name == uplink.name);
-            before.map_or(!is_full, |before| uplink.replaces(before, has_ipv6))
+            before.is_none_or(|before| uplink.replaces(before, has_ipv6))
         })
     }
 }
@@ -802,6 +794,25 @@ mod tests {
             five.role_of("if4", "if0"),
             Role::Unserved(Obstacle::NotListed)
         );
+    }
+
+    #[test]
+    fn a_fifth_interface_takes_the_place_of_a_deleted_uplink_until_that_returns() {
+        let five = [""; 5].into_iter().fold(Machine::default(), Machine::with);
+        let uplinks = |links| {
+            choose(
+                &["10.0.0.2".to_owned()],
+                links,
+                &five.addresses,
+                &five.routes,
+            )
+            .unwrap()
+        };
+        let mut remaining = five.links.clone();
+        remaining.retain(|link| name(link) != "if2");
+
+        assert!(uplinks(&remaining).replace(&uplinks(&five.links), true));
+        assert!(uplinks(&five.links).replace(&uplinks(&remaining), true));
     }
 
     #[test]
