@@ -15,7 +15,7 @@ use landbridge_daemon::metrics::Registry;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    EdgeReport, Keyspace, Node, NodeGateways, ObjectName, Origin, RecordName,
+    EdgeReport, Keyspace, Node, NodeEpochs, NodeGateways, ObjectName, Origin, RecordName,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
@@ -25,6 +25,7 @@ use tracing::{info, warn};
 
 use crate::cni::installation::CniDirs;
 use crate::config::Config;
+use crate::datapath::endpoints::address_history::AddressHistory;
 use crate::datapath::endpoints::{EndpointClient, EndpointTable};
 use crate::datapath::faults::FaultClient;
 use crate::datapath::proxy::{HandoverServer, ProxyKeeper};
@@ -783,6 +784,7 @@ async fn pod_cidr(config: &Config, client: &KvClient, state: &StateDir) -> anyho
     }
     let keyspace = Keyspace::state(config.cluster.clone());
     let key = keyspace.key(&RecordName::Node(config.node.clone()));
+    let epochs_key = NodeEpochs::key(&config.node).to_string();
     let origin = Origin {
         keyspace,
         cluster_id: config.cluster_id,
@@ -790,19 +792,23 @@ async fn pod_cidr(config: &Config, client: &KvClient, state: &StateDir) -> anyho
     let begin = Instant::now();
     let mut next_log = begin;
     loop {
-        let reason = match client.get(&key).await {
-            Ok(Some(entry)) => {
+        let reason = match tokio::try_join!(client.get(&key), client.get(&epochs_key)) {
+            Ok((Some(entry), earlier_epochs)) => {
                 let node = Node::decode(&origin, &config.node, &entry.value)?;
                 let v4 = node.ipv4_pod_cidrs.first().copied();
                 match PodCidr::new(v4, node.ipv6_pod_cidrs.first().copied())? {
                     Some(cidr) => {
+                        // An agent has run as this node before, so the machine was installed again or has a new PodCIDR.
+                        if earlier_epochs.is_some() {
+                            state.save_address_history(&AddressHistory::lost())?;
+                        }
                         state.save_pod_cidr(cidr)?;
                         return Ok(cidr);
                     }
                     None => format!("record {key} has no PodCIDR"),
                 }
             }
-            Ok(None) => format!(
+            Ok((None, _)) => format!(
                 "no record {key}: check that the Node object {} exists",
                 config.node
             ),

@@ -24,6 +24,8 @@ const MAX_RELEASES: usize = 1024;
 pub(crate) struct AddressHistory {
     /// The epoch for all addresses without an entry. They may have belonged to an earlier node with the same pod CIDR.
     base_epoch: u64,
+    /// Whether the node has had pods that this history lacks. The base epoch has to follow their withdrawal.
+    has_gap: bool,
     /// The oldest comes first. An address that is in use has an entry, too.
     releases: VecDeque<Release>,
 }
@@ -39,6 +41,14 @@ struct Release {
 }
 
 impl AddressHistory {
+    /// Returns the history of a node that has lost its state directory, so that any address may have been used.
+    pub(crate) fn lost() -> Self {
+        Self {
+            has_gap: true,
+            ..Self::default()
+        }
+    }
+
     /// Selects an address of `cidr` that is not `taken`. `None` if all are.
     pub(super) fn free_address(
         &self,
@@ -122,6 +132,21 @@ impl AddressHistory {
         is_new
     }
 
+    /// Gives the next epoch to all addresses if the history was [lost](Self::lost). Returns whether it was.
+    ///
+    /// Each unknown pod is either withdrawn before `epoch` ends, or is still published and then gets an entry.
+    pub(super) fn close_gap(&mut self, epoch: Epoch) -> bool {
+        if !std::mem::take(&mut self.has_gap) {
+            return false;
+        }
+
+        self.base_epoch = epoch.number.saturating_add(1);
+        for release in &mut self.releases {
+            release.epoch = release.epoch.max(self.base_epoch);
+        }
+        true
+    }
+
     /// Gives the next epoch to the addresses that the cluster has withdrawn. Returns whether there are any.
     pub(super) fn follow_withdrawals(
         &mut self,
@@ -193,6 +218,17 @@ mod tests {
             number,
             after_node_removal: 7,
         }
+    }
+
+    #[test]
+    fn a_lost_history_fences_all_addresses_once() {
+        let mut history = AddressHistory::lost();
+        history.allocate(address(3), &pod("early"));
+        history.close_gap(epoch(20));
+        history.close_gap(epoch(30));
+
+        assert_eq!(history.required_epoch(address(3)), 21);
+        assert_eq!(history.required_epoch(address(4)), 21);
     }
 
     #[test]

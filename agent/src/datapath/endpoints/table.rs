@@ -223,6 +223,7 @@ impl EndpointTable {
     /// Compares the history with the addresses that the cluster publishes. The records of `mesh` must be complete.
     pub(super) fn follow_store(&mut self, mesh: &Mesh) {
         let mut has_changed = self.history.follow_node_removals(mesh.epoch());
+        has_changed |= self.history.close_gap(mesh.epoch());
 
         // A Pod object may get its address after the pod has ended, and a node may have lost its state directory.
         let taken: BTreeSet<IpAddr> = self.iter().map(|record| record.address).collect();

@@ -157,7 +157,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "No packet reaches another cluster until the agent has replaced the process.",
         ),
 
-        Fault::ReusedAddress => Expectation::Ejects {
+        Fault::ReusedAddress | Fault::ForgottenAddress => Expectation::Ejects {
             reason: "Cluster a does not know that the backend is gone, so only the missing responses show it.",
         },
         Fault::RemovedRoutes => recovers(
@@ -262,7 +262,9 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::CrashedBackend | Fault::DeletedBackend => {
             interrupted(&[B], Ending::Error, BACKEND_IS_GONE)
         }
-        Fault::ReusedAddress => interrupted(&[B], Ending::ErrorOrSilence, BACKEND_IS_GONE),
+        Fault::ReusedAddress | Fault::ForgottenAddress => {
+            interrupted(&[B], Ending::ErrorOrSilence, BACKEND_IS_GONE)
+        }
         Fault::SecondCrash => interrupted(&[B, C], Ending::Error, BACKEND_IS_GONE),
         Fault::HangingBackend => interrupted(
             &[C],
@@ -397,7 +399,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             }
         }
         Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
-        Fault::ReusedAddress => Diagnosis {
+        Fault::ReusedAddress | Fault::ForgottenAddress => Diagnosis {
             unreachable: Some(B),
             ..node_problem(&["aaa/spy", "earlier pod"], &[B])
         },

@@ -71,6 +71,8 @@ pub enum Fault {
     NewProxyWithoutStore,
     /// While cluster a cannot read the store of cluster b, a pod of another namespace gets the address of b's backend. It receives no packet
     ReusedAddress,
+    /// The same, but the node in cluster b also loses the files that say which addresses it has used
+    ForgottenAddress,
     /// Cluster b is drained
     Drain,
     /// The client pod loses its label `role: admin`, and so gets a new identity
@@ -190,7 +192,14 @@ impl Fault {
                 kill_agent_and_proxy(scene, CLIENT_NODE)?;
                 restart_agent_without_store(scene)?;
             }
-            Self::ReusedAddress => tenant::take_backend_address(scene)?,
+            Self::ReusedAddress | Self::ForgottenAddress => {
+                tenant::delete_backend_unnoticed(scene)?;
+                if self == Self::ForgottenAddress {
+                    signal(scene, Backend::B.node(), AGENT, Signal::KILL)?;
+                    machine::forget_addresses(scene)?;
+                }
+                tenant::take_backend_address(scene)?;
+            }
             Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::RemovedRoutes => remove_routes(scene)?,
@@ -272,7 +281,7 @@ impl Fault {
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
             Self::GreedyTenant | Self::ForeignRoute => tenant::move_out(scene)?,
-            Self::ReusedAddress => {
+            Self::ReusedAddress | Self::ForgottenAddress => {
                 tenant::check_spy_and_restore_store(scene)?;
                 return Ok(Aftermath::NeedsNewLab);
             }

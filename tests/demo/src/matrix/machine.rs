@@ -50,6 +50,15 @@ pub(super) fn replace_node(scene: &mut Scene) -> Result<()> {
     Ok(scene.cluster(B).apply(NEW_POD, &ready_pod)?)
 }
 
+/// Deletes what the stopped agent knows about addresses. Its WireGuard key stays, because a new key would stop all packets of stale nodes.
+pub(super) fn forget_addresses(scene: &Scene) -> Result<()> {
+    let state = scene.lab.host(B.node())?.data_folder()?.join("agent");
+    for name in ["node.json", "addresses.json"] {
+        fs::remove_file(state.join(name)).with_context(|| format!("cannot delete {name}"))?;
+    }
+    Ok(())
+}
+
 /// Gives the cluster an empty store and a new CA while its backend keeps running, and connects it again.
 pub(super) fn rebuild_cluster(scene: &mut Scene) -> Result<()> {
     let programs = scene.programs.clone();

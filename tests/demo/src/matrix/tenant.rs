@@ -92,13 +92,18 @@ pub(super) fn move_out(scene: &Scene) -> Result<()> {
     Ok(cluster.delete("tenant")?)
 }
 
-/// Deletes the backend in cluster b unnoticed by cluster a, and starts pods until one of them has the backend's address.
-pub(super) fn take_backend_address(scene: &mut Scene) -> Result<()> {
+/// Deletes the backend in cluster b while cluster a cannot read its store.
+pub(super) fn delete_backend_unnoticed(scene: &Scene) -> Result<()> {
     change_store_blackhole(scene, "add")?;
     let backend = scene.backend_pod(Backend::B)?;
     scene
         .cluster(Backend::B)
         .remove_pod(&scene.programs, backend, "shop", BACKEND_POD)?;
+    Ok(())
+}
+
+/// Restarts the agent in cluster b, and starts pods until one of them has the address of the deleted backend.
+pub(super) fn take_backend_address(scene: &mut Scene) -> Result<()> {
     scene.cluster_mut(Backend::B).restart_agent(0)?;
 
     let cluster = scene.cluster(Backend::B);
