@@ -14,6 +14,8 @@ pub const OVER_BUDGET: &str = "NamespaceBudgetExceeded";
 pub enum Resource {
     /// Each costs the proxy four file descriptors and 180 KB.
     DnsPorts,
+    /// Each takes a map entry for every peer, and may also be in the configuration of the proxy.
+    PolicyPorts,
     PolicyBytes,
     /// The memory of the compiled expressions in HTTP rules.
     RegexBytes,
@@ -47,6 +49,7 @@ impl Resource {
             Self::HealthCheckPorts => 256,
             Self::Listeners => 512,
             Self::RoutePatterns | Self::ExternalAddresses => 1024,
+            Self::PolicyPorts => 2048,
             Self::Identities => 16_384,
             Self::RouteMatches => 65_536,
             Self::CertificateBytes | Self::RouteBytes => 8 << 20,
@@ -59,6 +62,7 @@ impl Resource {
     pub const fn name(self) -> &'static str {
         match self {
             Self::DnsPorts => "ports with DNS rules",
+            Self::PolicyPorts => "different ports in policies",
             Self::PolicyBytes => "bytes of policies",
             Self::RegexBytes => "bytes of compiled HTTP rules",
             Self::Gateways => "Gateways",

@@ -126,6 +126,13 @@ fn cost_of(policy: &NamedPolicy) -> Cost {
             for port in rule.dns.iter().flat_map(|dns| &dns.ports) {
                 cost.add_shared(Resource::DnsPorts, format!("{:?}", port.port), 1);
             }
+            for port in rule.ports.iter().flatten() {
+                cost.add_shared(Resource::PolicyPorts, format!("{port:?}"), 1);
+            }
+            for name in &rule.port_names {
+                cost.add_shared(Resource::PolicyPorts, format!("{name:?}"), 1);
+            }
+
             // Compiling takes time, and a policy beyond the limit is refused anyway.
             if let Some(Layer7Rules::Http(rules)) = rule.layer7.as_deref()
                 && regex_bytes <= Resource::RegexBytes.limit()

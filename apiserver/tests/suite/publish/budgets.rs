@@ -22,6 +22,16 @@ fn dns_policy(number: usize) -> Value {
     policy(&json!({"toPorts": [{"ports": ports, "rules": {"dns": [{"matchPattern": "*"}]}}]}))
 }
 
+/// A policy with 32 ports of its own.
+fn mtls_policy(number: usize) -> Value {
+    let ports: Vec<_> = (1..=32)
+        .map(|offset| json!({"port": (32 * number + offset).to_string(), "protocol": "TCP"}))
+        .collect();
+    policy(
+        &json!({"toEndpoints": [{}], "toPorts": [{"ports": ports}], "authentication": {"mode": "required"}}),
+    )
+}
+
 fn http_policy(rule: &Value) -> Value {
     policy(
         &json!({"toPorts": [{"ports": [{"port": "80", "protocol": "TCP"}], "rules": {"http": [rule]}}]}),
@@ -99,8 +109,9 @@ fn manifest(mut object: Value, namespace: &str, name: &str) -> String {
 #[test]
 fn only_the_object_beyond_the_budget_is_refused() {
     // Each row has the number of objects that fit.
-    let rows: [(Resource, usize, Template); 13] = [
+    let rows: [(Resource, usize, Template); 14] = [
         (Resource::DnsPorts, 7, dns_policy),
+        (Resource::PolicyPorts, 64, mtls_policy),
         (Resource::PolicyBytes, 20, |_| {
             http_policy(&json!({"headers": [format!("x: {}", "a".repeat(810_000))]}))
         }),
