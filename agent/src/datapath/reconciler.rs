@@ -97,6 +97,8 @@ pub(crate) struct Reconciler {
     proxy: Option<ProxyKeeper>,
     /// When Gateways may get endpoints again, after an error.
     next_gateways: Instant,
+    /// Why Gateways have no endpoint on this node.
+    gateway_problems: Vec<String>,
     /// When the endpoints of deleted Gateways may be removed.
     removed_gateways: BTreeMap<NamespacedName, Instant>,
     /// Problems that are logged and not solved yet.
@@ -240,6 +242,7 @@ impl Reconciler {
             faults: Faults::default(),
             proxy: node.proxy,
             next_gateways: Instant::now(),
+            gateway_problems: Vec::new(),
             removed_gateways: BTreeMap::new(),
             problems: BTreeSet::new(),
             reported: Arc::default(),
@@ -853,6 +856,7 @@ impl Reconciler {
         let of_interfaces = self
             .datapath
             .interface_problems(has_prefilter)
+            .chain(self.gateway_problems.iter().cloned())
             .take(MAX_REPORTED);
         of_interfaces.chain(self.reported.iter().cloned()).collect()
     }

@@ -17,6 +17,9 @@ use crate::host::proxy_namespace::GatewayInterface;
 /// No container has this name for an interface, and no CNI for a network: both have a `/`.
 const MARK: &str = "landbridge/gateway";
 
+/// The Gateways of one namespace get one in this many pod addresses of a node, rounded up. The scheduler does not know about them.
+const ADDRESS_SHARE: usize = 4;
+
 impl EndpointRecord {
     /// The Gateway that it belongs to, if any.
     fn gateway(&self) -> Option<NamespacedName> {
@@ -80,6 +83,8 @@ impl Endpoints {
     /// Gives each Gateway of the mesh an endpoint as soon as it has an identity. It deletes the other
     /// endpoints, except those of the Gateways in `closing`.
     ///
+    /// Returns a sentence for each Gateway whose namespace has used up its share of the node's addresses.
+    ///
     /// # Errors
     /// If the kernel refuses a step, or no address is free.
     pub(crate) async fn follow_gateways(
@@ -88,7 +93,7 @@ impl Endpoints {
         closing: &BTreeSet<NamespacedName>,
         namespace: &OwnedFd,
         datapath: &mut DatapathWriter,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<String>> {
         // They must not keep the node from getting its new pod CIDR.
         let can_serve = self.network().cidr().is_some() && self.next_cidr.is_none();
         self.retain_gateways(
@@ -99,6 +104,8 @@ impl Endpoints {
             datapath,
         )
         .await?;
+
+        let mut refusals = Vec::new();
         for (name, pod) in mesh.gateway_pods().filter(|_| can_serve) {
             let attachment = Attachment {
                 container_id: name.to_string(),
@@ -110,6 +117,11 @@ impl Endpoints {
             else {
                 continue;
             };
+            if let Some(refusal) = self.exceeded_share(name) {
+                refusals.push(refusal);
+                continue;
+            }
+
             let failed = || format!("Gateway {name} has no endpoint on this node");
             let new = NewEndpoint {
                 attachment: attachment.clone(),
@@ -139,6 +151,23 @@ impl Endpoints {
                 .await
                 .with_context(failed)?;
         }
-        Ok(())
+        Ok(refusals)
+    }
+
+    /// Says why a Gateway gets no address, if the other Gateways of its namespace have too many.
+    fn exceeded_share(&self, gateway: &NamespacedName) -> Option<String> {
+        let cidr = self.network().cidr()?;
+        let others = self
+            .iter()
+            .filter_map(EndpointRecord::gateway)
+            .filter(|other| other.namespace == gateway.namespace && other != gateway)
+            .count();
+
+        let has_room = cidr.pod_addresses().nth(others * ADDRESS_SHARE).is_some();
+        (!has_room).then(|| format!(
+            "Gateway {gateway} gets no address, because the Gateways of its namespace have used their budget of {others} in the \
+             PodCIDR {}; use fewer Gateways, or give the node a larger range",
+            cidr.first()
+        ))
     }
 }

@@ -44,13 +44,12 @@ impl Reconciler {
             proxy.namespace().0,
             &mut self.datapath,
         );
-        if let Err(error) = Box::pin(followed).await {
-            warn!(
-                error = format!("{error:#}"),
-                "Gateways not updated, retrying"
-            );
+        self.gateway_problems = Box::pin(followed).await.unwrap_or_else(|error| {
+            let error = format!("{error:#}");
+            warn!(error, "Gateways not updated, retrying");
             self.next_gateways = Instant::now() + AUDIT_INTERVAL / 2;
-        }
+            vec![error]
+        });
         self.update_endpoints();
     }
 

@@ -227,6 +227,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::ManyGateways
         | Fault::ForeignRoute
         | Fault::LabelChange
         | Fault::AgentUpgrade
@@ -342,6 +343,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::ManyGateways
         | Fault::ForeignRoute
         | Fault::RemovedRoutes
         | Fault::Drain
@@ -398,6 +400,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
                 ..node_problem(&["M0306", "b1"], &[B])
             }
         }
+        Fault::ManyGateways => node_problem(&["Gateway aaa/", "budget"], &[]),
         Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
         Fault::ReusedAddress | Fault::ForgottenAddress => Diagnosis {
             unreachable: Some(B),

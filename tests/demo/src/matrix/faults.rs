@@ -39,6 +39,8 @@ pub enum Fault {
     GreedyTenant,
     /// Another namespace with a pod on the clients' node attaches a redirecting route to every service
     ForeignRoute,
+    /// Another namespace creates more Gateways than the node in cluster b has free addresses. A new pod can still start there
+    ManyGateways,
     /// Another program removes the agent's routes and resets `proxy_ndp` on the clients' node and on the node in cluster b
     RemovedRoutes,
     /// The process of the backend in cluster b is killed, while its pod stays ready
@@ -202,6 +204,7 @@ impl Fault {
             }
             Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
+            Self::ManyGateways => tenant::add_gateways(scene)?,
             Self::RemovedRoutes => remove_routes(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
@@ -280,6 +283,7 @@ impl Fault {
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
+            Self::ManyGateways => tenant::check_room_and_delete_gateways(scene)?,
             Self::GreedyTenant | Self::ForeignRoute => tenant::move_out(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress => {
                 tenant::check_spy_and_restore_store(scene)?;

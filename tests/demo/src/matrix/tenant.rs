@@ -92,6 +92,32 @@ pub(super) fn move_out(scene: &Scene) -> Result<()> {
     Ok(cluster.delete("tenant")?)
 }
 
+/// Creates a Gateway in cluster b for each pod address of its node.
+pub(super) fn add_gateways(scene: &Scene) -> Result<()> {
+    let gateway = |number| {
+        json!({
+            "apiVersion": "gateway.networking.k8s.io/v1",
+            "kind": "Gateway",
+            "metadata": {"namespace": NAMESPACE, "name": format!("door-{number}")},
+            "spec": {"gatewayClassName": "landbridge", "listeners": [{"name": "web", "port": 80, "protocol": "HTTP"}]},
+        })
+    };
+
+    let gateways: Vec<_> = (0..POD_ADDRESSES).map(gateway).collect();
+    Ok(scene
+        .cluster(Backend::B)
+        .apply("gateways", &manifests::file(&gateways))?)
+}
+
+pub(super) fn check_room_and_delete_gateways(scene: &Scene) -> Result<()> {
+    let cluster = scene.cluster(Backend::B);
+    let host = scene.lab.host(SPY_HOST)?;
+
+    cluster.add_pod(&scene.programs, &host, "shop", "latecomer")?;
+    cluster.remove_pod(&scene.programs, &host, "shop", "latecomer")?;
+    Ok(cluster.delete("gateways")?)
+}
+
 /// Deletes the backend in cluster b while cluster a cannot read its store.
 pub(super) fn delete_backend_unnoticed(scene: &Scene) -> Result<()> {
     change_store_blackhole(scene, "add")?;
