@@ -45,12 +45,16 @@ const CONFIRM_TIMEOUT_SECONDS: u32 = 120;
 const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
 /// `RemovePeer` waits this long for the peer's records to be purged.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// `DescribeCluster` waits this long for the nodes of a new cluster. Its callers give up after 10 s.
+const FIRST_NODES_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl AdminContext {
     pub(super) async fn describe(
         &self,
         now: SystemTime,
     ) -> Result<DescribeClusterResponse, AdminError> {
+        self.wait_for_first_nodes().await?;
+
         let nodes = self
             .records
             .nodes
@@ -112,6 +116,31 @@ impl AdminContext {
                 .values()
                 .any(|report| report.tunnel_protocol == TunnelProtocol::Geneve),
         })
+    }
+
+    /// Waits until the store has nodes, unless the cluster has none.
+    ///
+    /// A peer accepts nodes only in the CIDRs of the description, so it would refuse all nodes that a new apiserver publishes later.
+    async fn wait_for_first_nodes(&self) -> Result<(), AdminError> {
+        let mut published = self.records.nodes.clone();
+        let mut declared = self.objects.clone();
+
+        let has_nodes = published.wait_for(|nodes| {
+            nodes
+                .as_ref()
+                .is_some_and(|nodes| !nodes.records.is_empty())
+        });
+        let needs_none = declared.wait_for(|objects| {
+            objects
+                .as_ref()
+                .is_some_and(|objects| objects.nodes.is_empty())
+        });
+
+        tokio::select! {
+            Ok(_) = has_nodes => Ok(()),
+            Ok(_) = needs_none => Ok(()),
+            () = sleep(FIRST_NODES_TIMEOUT) => Err(AdminError::Starting),
+        }
     }
 
     pub(super) fn is_chained(&self) -> bool {

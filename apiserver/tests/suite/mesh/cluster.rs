@@ -127,17 +127,17 @@ impl Cluster {
     }
 
     pub(crate) async fn describe(&mut self) -> DescribeClusterResponse {
-        // The description includes the node, which may not be published yet.
-        let mut admin = self.admin.clone();
-        wait_until_async("the description contains the node", async || {
-            let description = admin
-                .describe_cluster(DescribeClusterRequest {})
-                .await
-                .ok()?
-                .into_inner();
-            (!description.nodes.is_empty()).then_some(description)
+        let description = wait_until_async("a description", async || {
+            self.admin.describe_cluster(DescribeClusterRequest {}).await
         })
         .await
+        .into_inner();
+
+        assert!(
+            !description.nodes.is_empty(),
+            "peers would refuse all nodes"
+        );
+        description
     }
 
     pub(crate) async fn status(&mut self) -> GetStatusResponse {
