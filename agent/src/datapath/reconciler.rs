@@ -842,23 +842,24 @@ impl Reconciler {
     }
 
     fn reported_problems(&self) -> Arc<[String]> {
+        let mut problems: Vec<String> = self.datapath.filter_problems().cloned().collect();
+
         // Behind another CNI, no interface has programs for external traffic.
-        if self.endpoints.network().cidr().is_none() {
+        if self.endpoints.network().cidr().is_some() {
+            let prefilter = self.outputs.prefilter.borrow();
+            let has_prefilter = prefilter
+                .as_ref()
+                .is_some_and(|prefilter| !prefilter.is_empty());
+            problems.extend(self.datapath.interface_problems(has_prefilter));
+        }
+        problems.extend_from_slice(&self.gateway_problems);
+
+        if problems.is_empty() {
             return Arc::clone(&self.reported);
         }
-
-        let has_prefilter = self
-            .outputs
-            .prefilter
-            .borrow()
-            .as_ref()
-            .is_some_and(|prefilter| !prefilter.is_empty());
-        let of_interfaces = self
-            .datapath
-            .interface_problems(has_prefilter)
-            .chain(self.gateway_problems.iter().cloned())
-            .take(MAX_REPORTED);
-        of_interfaces.chain(self.reported.iter().cloned()).collect()
+        problems.truncate(MAX_REPORTED);
+        problems.extend_from_slice(&self.reported);
+        problems.into()
     }
 
     fn publish_status(&self) {

@@ -431,7 +431,7 @@ impl DatapathWriter {
         }
     }
 
-    /// Returns a sentence for each interface that carries external traffic but is not an uplink, or that has lost its filters.
+    /// Returns a sentence for each interface that carries external traffic, but is not an uplink.
     pub(crate) fn interface_problems(&self, has_prefilter: bool) -> impl Iterator<Item = String> {
         let has_filters = has_prefilter || self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
         let is_list_explicit = self.uplinks.is_list_explicit();
@@ -439,7 +439,6 @@ impl DatapathWriter {
         self.unserved_interfaces
             .iter()
             .filter_map(move |interface| interface.problem(is_list_explicit, has_filters))
-            .chain(self.filter_damage.problems.values().cloned())
     }
 
     /// Attaches the programs that guard a pod's host interface.

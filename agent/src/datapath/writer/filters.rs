@@ -18,7 +18,7 @@ pub(super) struct FilterDamage {
     suspects: BTreeSet<u32>,
     has_missed_notifications: bool,
     /// A sentence for each interface that the last repair could not restore.
-    pub(super) problems: BTreeMap<u32, String>,
+    problems: BTreeMap<u32, String>,
 }
 
 impl FilterDamage {
@@ -36,6 +36,11 @@ impl DatapathWriter {
             self.filter_damage.suspects.insert(interface);
         }
         self.filter_damage.has_missed_notifications |= change == NetworkChange::Unknown;
+    }
+
+    /// Returns a sentence for each interface whose filters could not be restored.
+    pub(crate) fn filter_problems(&self) -> impl Iterator<Item = &String> {
+        self.filter_damage.problems.values()
     }
 
     /// Attaches the programs again to each interface that has lost a filter or its queueing discipline.
