@@ -37,7 +37,7 @@ use crate::host::sysctl::set_ipv6;
 
 /// Lower numbers are reasons to forward a packet (Cilium, `bpf/lib/drop_reasons.h`).
 const FIRST_DROP_REASON: u8 = 130;
-/// How long the new identity of an address is remembered. The check of the sockets that it starts ends long before.
+/// How long an address counts as relabelled. Another task closes the UDP sockets that send to it, and needs this information until then.
 const RELABEL_MEMORY: Duration = Duration::from_secs(30);
 
 pub(crate) struct DatapathWriter {

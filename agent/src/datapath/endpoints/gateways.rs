@@ -17,7 +17,8 @@ use crate::host::proxy_namespace::GatewayInterface;
 /// No container has this name for an interface, and no CNI for a network: both have a `/`.
 const MARK: &str = "landbridge/gateway";
 
-/// The Gateways of one namespace get one in this many pod addresses of a node, rounded up. The scheduler does not know about them.
+/// The Gateways of one namespace may use `1 / ADDRESS_SHARE` of a node's pod addresses, rounded up. Kubernetes' scheduler does not count
+/// these addresses, so it would keep sending pods to a node that has none left.
 const ADDRESS_SHARE: usize = 4;
 
 impl EndpointRecord {

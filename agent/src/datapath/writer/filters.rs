@@ -57,13 +57,12 @@ impl DatapathWriter {
         let damage = std::mem::take(&mut self.filter_damage);
 
         for (index, interface) in interfaces {
-            let qdisc = qdiscs.remove(&index);
-            let has_clsact = qdisc.as_ref().is_some_and(|qdisc| qdisc.kind == "clsact");
-            if has_clsact && !damage.may_affect(index) {
-                continue;
-            }
+            let foreign_qdisc = match qdiscs.remove(&index) {
+                Some(qdisc) if qdisc.kind != "clsact" => Some(qdisc),
+                Some(_) if !damage.may_affect(index) => continue,
+                Some(_) | None => None,
+            };
 
-            let foreign_qdisc = qdisc.filter(|_| !has_clsact);
             if let Err(error) = self.restore_filters(&interface, index, foreign_qdisc).await {
                 let problem = format!(
                     "interface {interface} has lost its tc filters, and with them its policies and services: {error:#}"

@@ -59,7 +59,9 @@ pub(crate) enum NetworkChange {
     Neighbour(u32),
     /// A queueing discipline or a tc filter of the interface with this index is gone.
     Filter(u32),
-    /// An interface, a routing rule, a kernel parameter, or a new tc filter, which may be in the wrong queueing discipline.
+    /// An interface, a routing rule or a kernel parameter has changed, or a tc filter was added.
+    ///
+    /// Our own new filters count, because they may have landed in the `ingress` queueing discipline of another program.
     Setting,
     /// Anything, because notifications were lost.
     Unknown,
