@@ -1,10 +1,11 @@
-//! Limits for each client, so that it cannot take the memory of others.
+//! Limits what a client, a server and a namespace can use of the proxy's memory and file descriptors.
 //!
-//! A pod with ingress rules has a quota of its own, too, because clients outside can have many addresses.
+//! A connection counts against several quotas. A server needs a quota because external clients can have many addresses, and a
+//! namespace needs a quota because a tenant can have many pods.
 //!
-//! The quotas together can exceed the file descriptors of the process. So none gets more connections than there are free
-//! descriptors, which always leaves some for a newcomer. Switches share their buffers so (Choudhury and Hahne, "Dynamic Queue Length
-//! Thresholds").
+//! Together, the quotas can exceed the file descriptors of the process. So the number of an owner's connections is also limited in
+//! proportion to the free descriptors, which always leaves some for a newcomer. Switches share their buffers in the same way
+//! (Choudhury and Hahne, "Dynamic Queue Length Thresholds").
 
 use std::collections::HashMap;
 use std::io;
@@ -13,15 +14,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use landbridge_bpf_verdict::identity::is_allocated;
+use landbridge_kvstore_schema::ObjectName;
 use landbridge_proxy_contract::Intercepted;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
 use crate::sockets::client_network;
 
-/// A pod with ingress rules gets as much as so many clients.
+/// The size of a server's quota, in client quotas.
 const CLIENTS_PER_SERVER: usize = 4;
-/// Time between two warnings.
+/// The size of a namespace's quota, in server quotas. One overloaded pod must leave room for the other pods of its namespace.
+const SERVERS_PER_NAMESPACE: usize = 2;
+/// A connection counts against a client, a server and a namespace.
+const MAX_OWNERS: usize = 3;
+/// The shortest time between two warnings about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
@@ -29,24 +35,28 @@ pub(crate) enum Resource {
     Connections,
     /// HTTP requests in flight.
     Requests,
-    /// Frames of Kafka in memory.
+    /// Bytes of Kafka requests in memory.
     RequestBytes,
-    /// They have their own limit, because a broker reads the next request only when its response is sent.
+    /// Bytes of Kafka responses in memory. They have their own limit, because a broker reads the next request only after it has
+    /// sent its response.
     ResponseBytes,
-    /// Connections of HTTP/2 that may have megabytes on their way. Further ones are slower on long paths.
+    /// HTTP/2 connections with large flow control windows. Further connections are slower on paths with a high latency.
     LargeWindows,
 }
 
-/// The limits of a client, by [`Resource`]. The proxy has 4,536 ports for its connections to one server.
-const LIMITS: [usize; 5] = [4096, 4096, 128 << 20, 128 << 20, 64];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// Whose quota a connection counts against.
+///
+/// Ingress and egress have separate quotas. A request between two pods of this node passes the proxy twice, and its second pass must
+/// not wait for bytes that its first pass holds.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Owner {
-    /// A pod with egress rules.
+    /// A pod of this node with egress rules.
     Sender(IpAddr, ClientKind),
     /// A client of pods with ingress rules.
     Client(IpAddr, ClientKind),
     Server(IpAddr),
+    SenderNamespace(ObjectName),
+    ServerNamespace(ObjectName),
 }
 
 /// Who has opened a connection.
@@ -58,7 +68,8 @@ pub(crate) enum ClientKind {
     Gateway,
 }
 
-struct Quota([Arc<Semaphore>; LIMITS.len()]);
+/// What one owner has left of each resource.
+struct Quota([Arc<Semaphore>; Resource::ALL.len()]);
 
 #[derive(Default)]
 pub(crate) struct Quotas {
@@ -68,130 +79,221 @@ pub(crate) struct Quotas {
 
 /// The quotas that a connection uses.
 pub(crate) struct Share {
-    quotas: [Option<Arc<Quota>>; 2],
+    quotas: Vec<Arc<Quota>>,
     _connection: Permit,
 }
 
-/// An amount of a resource. Dropping it returns the amount.
+/// An amount of a resource. Dropping the permit returns the amount.
 #[derive(Default)]
-pub(crate) struct Permit([Option<OwnedSemaphorePermit>; 2]);
+pub(crate) struct Permit([Option<OwnedSemaphorePermit>; MAX_OWNERS]);
+
+impl Resource {
+    /// All resources, in the order of their declaration.
+    const ALL: [Self; 5] = [
+        Self::Connections,
+        Self::Requests,
+        Self::RequestBytes,
+        Self::ResponseBytes,
+        Self::LargeWindows,
+    ];
+
+    const fn client_limit(self) -> usize {
+        match self {
+            // The proxy has 4,536 source ports for its connections to one server.
+            Self::Connections | Self::Requests => 4096,
+            Self::RequestBytes | Self::ResponseBytes => 128 << 20,
+            Self::LargeWindows => 64,
+        }
+    }
+}
+
+impl Owner {
+    /// Returns the owners of a connection, starting with the most specific owner.
+    fn all_of(ends: &Intercepted, kind: ClientKind, namespace: Option<&ObjectName>) -> Vec<Self> {
+        let client = ends.client.ip();
+        let mut owners = Vec::with_capacity(MAX_OWNERS);
+
+        if ends.is_ingress {
+            let client = if is_allocated(ends.peer) {
+                client
+            } else {
+                client_network(client)
+            };
+            owners.push(Self::Client(client, kind));
+            owners.push(Self::Server(ends.server.ip()));
+            owners.extend(namespace.cloned().map(Self::ServerNamespace));
+        } else {
+            owners.push(Self::Sender(client, kind));
+            owners.extend(namespace.cloned().map(Self::SenderNamespace));
+        }
+
+        owners
+    }
+
+    fn limit(&self, resource: Resource) -> usize {
+        let clients = match self {
+            Self::Sender(_, ClientKind::Single) | Self::Client(_, ClientKind::Single) => 1,
+            Self::Sender(_, ClientKind::Gateway)
+            | Self::Client(_, ClientKind::Gateway)
+            | Self::Server(_) => CLIENTS_PER_SERVER,
+            Self::SenderNamespace(_) | Self::ServerNamespace(_) => {
+                CLIENTS_PER_SERVER * SERVERS_PER_NAMESPACE
+            }
+        };
+
+        clients * resource.client_limit()
+    }
+
+    /// Returns how many connections the owner may have while the process has this many free file descriptors.
+    fn fair_connections(&self, free_descriptors: usize) -> usize {
+        match self {
+            Self::Sender(..) | Self::Client(..) | Self::Server(_) => free_descriptors,
+            Self::SenderNamespace(_) | Self::ServerNamespace(_) => {
+                free_descriptors.saturating_mul(SERVERS_PER_NAMESPACE)
+            }
+        }
+    }
+}
+
+impl Quota {
+    fn new(owner: &Owner) -> Arc<Self> {
+        let semaphores =
+            Resource::ALL.map(|resource| Arc::new(Semaphore::new(owner.limit(resource))));
+        Arc::new(Self(semaphores))
+    }
+
+    fn semaphore(&self, resource: Resource) -> Arc<Semaphore> {
+        Arc::clone(&self.0[resource as usize])
+    }
+
+    fn free_connections(&self) -> usize {
+        self.0[Resource::Connections as usize].available_permits()
+    }
+}
 
 impl Quotas {
-    /// Returns the share of a new connection. `None` if there are too many. `room` is the number of free descriptors.
+    /// Returns the share of a new connection, or `None` if one of its owners has too many connections.
+    ///
+    /// `namespace` is the namespace of the pod on this node. It is unknown for a moment after the pod has started.
     pub(crate) fn share(
         &mut self,
-        packet: &Intercepted,
+        ends: &Intercepted,
         kind: ClientKind,
-        room: usize,
+        namespace: Option<&ObjectName>,
+        free_descriptors: usize,
     ) -> Option<Share> {
-        let client_factor = match kind {
-            ClientKind::Single => 1,
-            ClientKind::Gateway => CLIENTS_PER_SERVER,
-        };
-        let mut quota = |owner, factor: usize| {
-            let new = || {
-                Arc::new(Quota(
-                    LIMITS.map(|limit| Arc::new(Semaphore::new(limit * factor))),
-                ))
-            };
-            Some(Arc::clone(self.owners.entry(owner).or_insert_with(new)))
-        };
-        let (client, server) = (packet.client.ip(), packet.server.ip());
-        let client_key = if is_allocated(packet.peer) {
-            client
-        } else {
-            client_network(client)
-        };
-        let quotas = if packet.is_ingress {
-            [
-                quota(Owner::Client(client_key, kind), client_factor),
-                quota(Owner::Server(server), CLIENTS_PER_SERVER),
-            ]
-        } else {
-            [quota(Owner::Sender(client, kind), client_factor), None]
-        };
-        // The table holds a reference, and so does each connection.
-        let has_room = quotas
-            .iter()
-            .flatten()
-            .all(|quota| Arc::strong_count(quota) <= room);
-        let unused = Share {
-            quotas,
-            _connection: Permit::default(),
-        };
-        let permit = unused.try_take(Resource::Connections).filter(|_| has_room);
-        if permit.is_none()
-            && self
-                .last_warning
-                .is_none_or(|last| last.elapsed() > WARNING_INTERVAL)
-        {
-            warn!(%client, %server, "too many connections of a client or to a pod, closing new ones");
-            self.last_warning = Some(Instant::now());
+        let mut quotas = Vec::with_capacity(MAX_OWNERS);
+
+        for owner in Owner::all_of(ends, kind, namespace) {
+            let quota = self
+                .owners
+                .entry(owner.clone())
+                .or_insert_with_key(Quota::new);
+            let limit = owner.limit(Resource::Connections);
+            let open_connections = limit - quota.free_connections();
+
+            if open_connections >= limit.min(owner.fair_connections(free_descriptors)) {
+                self.warn_about(&owner, ends);
+                return None;
+            }
+            quotas.push(Arc::clone(quota));
         }
+
+        let connection = try_take(&quotas, Resource::Connections)?;
         Some(Share {
-            _connection: permit?,
-            quotas: unused.quotas,
+            quotas,
+            _connection: connection,
         })
     }
 
     /// Whether the server on this node can get no further connection, whichever client opens it.
-    pub(crate) fn is_server_full(&self, ends: &Intercepted) -> bool {
-        let quota = self.owners.get(&Owner::Server(ends.server.ip()));
-        let is_full =
-            |quota: &Arc<Quota>| quota.0[Resource::Connections as usize].available_permits() == 0;
-        ends.is_ingress && quota.is_some_and(is_full)
+    pub(crate) fn is_server_full(
+        &self,
+        ends: &Intercepted,
+        namespace: Option<&ObjectName>,
+    ) -> bool {
+        Owner::all_of(ends, ClientKind::Single, namespace)
+            .iter()
+            .filter(|owner| matches!(owner, Owner::Server(_) | Owner::ServerNamespace(_)))
+            .filter_map(|owner| self.owners.get(owner))
+            .any(|quota| quota.free_connections() == 0)
     }
 
     pub(crate) fn forget_idle(&mut self) {
         self.owners.retain(|_, quota| Arc::strong_count(quota) > 1);
     }
+
+    fn warn_about(&mut self, owner: &Owner, ends: &Intercepted) {
+        if self
+            .last_warning
+            .is_some_and(|last| last.elapsed() < WARNING_INTERVAL)
+        {
+            return;
+        }
+
+        warn!(quota = ?owner, client = %ends.client, server = %ends.server, "too many connections, closing new connections");
+        self.last_warning = Some(Instant::now());
+    }
 }
 
 impl Share {
-    /// Takes one unit, if there is one.
+    /// Takes one unit, if every owner has one left.
     pub(crate) fn try_take(&self, resource: Resource) -> Option<Permit> {
-        let mut permit = Permit::default();
-        for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
-            *part = Some(
-                Arc::clone(&quota.0[resource as usize])
-                    .try_acquire_owned()
-                    .ok()?,
-            );
-        }
-        Some(permit)
+        try_take(&self.quotas, resource)
     }
 
-    /// Waits for an amount, which must be within the limit.
+    /// Waits for an amount, which must be within a client's limit.
     pub(crate) async fn take(&self, resource: Resource, amount: u32) -> io::Result<Permit> {
         let mut permit = Permit::default();
-        for (part, quota) in permit.0.iter_mut().zip(self.quotas.iter().flatten()) {
-            *part = Some(
-                Arc::clone(&quota.0[resource as usize])
-                    .acquire_many_owned(amount)
-                    .await
-                    .map_err(io::Error::other)?,
-            );
+
+        for (part, quota) in permit.0.iter_mut().zip(&self.quotas) {
+            let acquired = quota.semaphore(resource).acquire_many_owned(amount).await;
+            *part = Some(acquired.map_err(io::Error::other)?);
         }
+
         Ok(permit)
     }
 }
 
+fn try_take(quotas: &[Arc<Quota>], resource: Resource) -> Option<Permit> {
+    let mut permit = Permit::default();
+
+    for (part, quota) in permit.0.iter_mut().zip(quotas) {
+        *part = Some(quota.semaphore(resource).try_acquire_owned().ok()?);
+    }
+
+    Some(permit)
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
+
+    fn ends(client: u8, server: u8, is_ingress: bool) -> Intercepted {
+        Intercepted {
+            client: ([10, 0, 0, client], 80).into(),
+            server: ([10, 0, 1, server], 80).into(),
+            is_tcp: true,
+            is_ingress,
+            peer: 2,
+        }
+    }
 
     #[test]
     fn a_client_at_its_limit_leaves_room_for_others() {
+        let namespace = ObjectName::new("shop").unwrap();
+        let namespace = Some(&namespace);
         let mut quotas = Quotas::default();
-        let ends = |client: u8, server: u8| Intercepted {
-            client: ([10, 0, 0, client], 80).into(),
-            server: ([10, 0, 0, server], 80).into(),
-            is_tcp: true,
-            is_ingress: true,
-            peer: 2,
+        let mut connect = |client, server| {
+            quotas.share(
+                &ends(client, server, true),
+                ClientKind::Single,
+                namespace,
+                usize::MAX,
+            )
         };
-        let mut connect =
-            |client, server| quotas.share(&ends(client, server), ClientKind::Single, usize::MAX);
 
         let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
         assert_eq!(open.len(), 4096);
@@ -203,8 +305,8 @@ mod tests {
         assert!(connect(9, 101).is_some());
 
         // A client at its own limit must not make a server look full.
-        assert!(quotas.is_server_full(&ends(9, 100)));
-        assert!(!quotas.is_server_full(&ends(1, 101)));
+        assert!(quotas.is_server_full(&ends(9, 100, true), namespace));
+        assert!(!quotas.is_server_full(&ends(1, 101, true), namespace));
 
         drop(open);
         quotas.forget_idle();
@@ -214,42 +316,77 @@ mod tests {
     #[test]
     fn a_gateway_may_open_more_connections_than_one_of_its_clients() {
         for is_ingress in [false, true] {
-            let ends = Intercepted {
-                client: ([10, 0, 0, 1], 80).into(),
-                server: ([10, 0, 0, 2], 80).into(),
-                is_tcp: true,
-                is_ingress,
-                peer: 2,
-            };
             let mut quotas = Quotas::default();
 
-            let connect = || quotas.share(&ends, ClientKind::Gateway, usize::MAX);
+            let connect = || {
+                quotas.share(
+                    &ends(1, 2, is_ingress),
+                    ClientKind::Gateway,
+                    None,
+                    usize::MAX,
+                )
+            };
             let open: Vec<_> = std::iter::from_fn(connect).collect();
             assert_eq!(open.len(), 4 * 4096);
         }
     }
 
     #[test]
-    fn greedy_clients_leave_descriptors_for_a_newcomer() {
-        let (mut quotas, mut open) = (Quotas::default(), Vec::new());
-        let mut connect = |pod: u8| {
-            let [client, server] = [pod, 100].map(|last| ([10, 0, 0, last], 80).into());
-            let packet = Intercepted {
-                client,
-                server,
-                is_tcp: true,
-                is_ingress: false,
-                peer: 2,
-            };
-            // A connection has two sockets.
-            let room = 3000_usize.saturating_sub(2 * open.len());
-            quotas
-                .share(&packet, ClientKind::Single, room)
-                .map(|share| open.push(share))
-                .is_some()
+    fn more_pods_do_not_give_a_namespace_more_of_any_resource() {
+        for is_ingress in [false, true] {
+            for resource in Resource::ALL {
+                let mut quotas = Quotas::default();
+                let mut connect = |namespace: &str, pod: u8| {
+                    let namespace = ObjectName::new(namespace).unwrap();
+                    quotas.share(
+                        &ends(pod, pod, is_ingress),
+                        ClientKind::Single,
+                        Some(&namespace),
+                        usize::MAX,
+                    )
+                };
+                // The connection itself takes one unit of `Resource::Connections`.
+                let amount = u32::try_from(resource.client_limit() - 1).unwrap();
+                let take_quota = |share: Share| share.take(resource, amount).now_or_never();
+
+                let permits: Vec<_> = (0..100)
+                    .filter_map(|pod| take_quota(connect("greedy", pod)?))
+                    .collect();
+
+                assert_eq!(permits.len(), 8, "{resource:?}");
+                assert!(
+                    connect("shop", 100).and_then(take_quota).is_some(),
+                    "{resource:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn greedy_pods_and_namespaces_leave_descriptors_for_a_newcomer() {
+        let mut quotas = Quotas::default();
+        let mut open = Vec::new();
+        let mut connect_until_refused = |namespace: &str, pod: u8| {
+            let namespace = ObjectName::new(namespace).unwrap();
+            let before = open.len();
+
+            // The process has 3,000 descriptors, and a connection has two sockets.
+            while let Some(share) = quotas.share(
+                &ends(pod, 100, false),
+                ClientKind::Single,
+                Some(&namespace),
+                3000 - 2 * open.len(),
+            ) {
+                open.push(share);
+            }
+            open.len() - before
         };
-        let taken = [1, 2, 3].map(|pod| (0..3000).take_while(|_| connect(pod)).count());
-        assert_eq!(taken, [1000, 333, 111]);
-        assert!(connect(4) && !connect(1));
+
+        assert_eq!(connect_until_refused("greedy", 1), 1000);
+        assert_eq!(connect_until_refused("greedy", 2), 200);
+        for pod in 3..100 {
+            assert_eq!(connect_until_refused("greedy", pod), 0);
+        }
+        assert_eq!(connect_until_refused("shop", 100), 200);
     }
 }

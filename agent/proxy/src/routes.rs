@@ -21,7 +21,7 @@ use crate::sync::lock;
 pub(crate) struct Routes {
     compiled: Arc<Compiled>,
     gateways: BTreeMap<IpAddr, Arc<LocalGateway>>,
-    consumers: BTreeMap<IpAddr, ObjectName>,
+    pod_namespaces: BTreeMap<IpAddr, ObjectName>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -108,11 +108,11 @@ impl Routes {
         }
         if let Some(BalancedServices {
             gateways,
-            consumers,
+            pod_namespaces,
             ..
         }) = services
         {
-            next.consumers.clone_from(consumers);
+            next.pod_namespaces.clone_from(pod_namespaces);
             next.gateways.clear();
             for (name, endpoint) in gateways {
                 let gateway = Arc::new(LocalGateway {
@@ -146,9 +146,9 @@ impl Routes {
         })
     }
 
-    /// Returns the namespace of a pod, if that has routes of its own for services of others.
-    pub(crate) fn consumer(&self, pod: IpAddr) -> Option<&ObjectName> {
-        self.consumers.get(&pod)
+    /// Returns the namespace of a pod or Gateway on this node.
+    pub(crate) fn namespace_of(&self, pod: IpAddr) -> Option<&ObjectName> {
+        self.pod_namespaces.get(&pod)
     }
 
     /// `None` if a certificate is missing or unusable.

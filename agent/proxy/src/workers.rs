@@ -59,7 +59,7 @@ impl Workers {
         })
     }
 
-    /// Registers a new connection. Returns `None` if its client or server has too many, or if it
+    /// Registers a new connection. Returns `None` if its client, server or namespace has too many, or if it
     /// would take too large a part of the `free_descriptors`.
     pub(crate) fn admit(
         &mut self,
@@ -76,7 +76,8 @@ impl Workers {
             ClientKind::Single
         };
 
-        let Some(share) = self.quotas.share(&ends, kind, free_descriptors) else {
+        let namespace = routes.namespace_of(ends.pod());
+        let Some(share) = self.quotas.share(&ends, kind, namespace, free_descriptors) else {
             self.context
                 .recorder
                 .note_denied(ends, || Details::Overloaded);
@@ -94,9 +95,11 @@ impl Workers {
         Some(connection)
     }
 
-    /// Whether the server of a new connection has used up its quota.
+    /// Whether the server of a new connection, or its namespace, has used up its quota.
     pub(crate) fn is_server_full(&self, ends: &Intercepted) -> bool {
-        self.quotas.is_server_full(ends)
+        let routes = self.context.directory.routes();
+        self.quotas
+            .is_server_full(ends, routes.namespace_of(ends.pod()))
     }
 
     /// Hands a connection to the next worker. `server` is the connection that the gate has opened.

@@ -121,12 +121,10 @@ impl Mesh {
                 .and_then(|service| parts.route_backends(&target, service, actual, &is_in_mesh));
             (target, found.unwrap_or_default())
         });
-        let consumers = self
+        let pod_namespaces = self
             .endpoints
             .iter()
-            .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()));
-        let consumers = consumers
-            .filter(|(_, namespace)| needs.consumers.contains_key(namespace))
+            .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()))
             .collect();
         let [unreachable, lost] =
             [&self.reachability.unreachable, &self.reachability.lost].map(|nodes| {
@@ -139,7 +137,7 @@ impl Mesh {
             frontends,
             backends: backends.collect(),
             gateways,
-            consumers,
+            pod_namespaces,
             unreachable,
             lost,
             ..BalancedServices::default()

@@ -30,8 +30,10 @@ pub struct BalancedServices {
     /// Each backend of a route, with each IP family of this node's pods.
     pub backends: Vec<(RouteTarget, BalancedFrontend)>,
     pub gateways: BTreeMap<NamespacedName, GatewayEndpoint>,
-    /// The namespace of each pod that has routes of its own for a service of another one.
-    pub consumers: BTreeMap<IpAddr, ObjectName>,
+    /// The namespace of each pod on this node, which selects its consumer routes and its quota. Older proxies know the field by
+    /// its former name.
+    #[serde(rename = "consumers")]
+    pub pod_namespaces: BTreeMap<IpAddr, ObjectName>,
     /// Numbers of the nodes that do not reply to probes. Requests do not wait for them if they can be repeated.
     pub unreachable: BTreeSet<u32>,
     /// Those that have not replied for long. No request waits for them.

@@ -252,7 +252,7 @@ impl Node {
         transport: Transport,
     ) -> Arc<Connection> {
         let share = lock(&self.quotas)
-            .share(&ends, ClientKind::Single, usize::MAX)
+            .share(&ends, ClientKind::Single, None, usize::MAX)
             .unwrap();
         let connection = Arc::new(Connection::new(
             Arc::clone(&self.context),

@@ -150,7 +150,7 @@ impl Session {
         service: &Service,
     ) -> Option<&'a RouteTable> {
         let frontend = service.caller.frontend();
-        let client_namespace = routes.consumer(self.connection.client.ip());
+        let client_namespace = routes.namespace_of(self.connection.client.ip());
         routes
             .tables()
             .of_service(frontend.source.port.as_ref()?, client_namespace)
