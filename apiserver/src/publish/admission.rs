@@ -163,6 +163,7 @@ fn closed(policy: &NamedPolicy) -> NamedPolicy {
         subject: spec.subject.clone(),
         ingress: spec.ingress.as_ref().map(close),
         egress: spec.egress.as_ref().map(close),
+        is_refused: true,
         ..Policy::default()
     });
 
@@ -179,6 +180,7 @@ fn closed(policy: &NamedPolicy) -> NamedPolicy {
         specs = vec![Policy {
             ingress,
             egress,
+            is_refused: true,
             ..Policy::default()
         }];
     }

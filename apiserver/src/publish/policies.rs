@@ -250,6 +250,7 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
         egress_default_allow,
         pod_labels: policy.pod_labels.clone(),
         exempt_ports: policy.exempt_ports.clone(),
+        is_refused: policy.is_refused,
     }
 }
 

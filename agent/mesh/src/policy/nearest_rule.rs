@@ -135,22 +135,34 @@ impl Policies {
         )
     }
 
-    /// Returns whether a policy blocks its pods because it cannot be evaluated.
-    pub(crate) fn is_unusable(&self, record: &NamespacedName) -> bool {
-        self.unreadable.contains_key(record) || self.without_room.contains_key(record)
+    /// Returns the policies that block a pod because they cannot be evaluated.
+    pub(crate) fn unusable(&self, pod: &NamespacedName) -> Vec<PolicyName> {
+        self.record_names_of(pod)
+            .filter(|name| {
+                self.unreadable.contains_key(name) || self.without_room.contains_key(name)
+            })
+            .map(PolicyName::of_record)
+            .collect()
     }
 
-    /// Returns the unusable policies among those that select a pod.
-    pub(crate) fn unusable(&self, pod: &NamespacedName) -> Vec<PolicyName> {
+    /// Returns the policies of a pod that allow nothing because they exceed a budget of their namespace.
+    pub(crate) fn refused(&self, pod: &NamespacedName) -> Vec<PolicyName> {
+        self.record_names_of(pod)
+            .filter(|name| {
+                self.records
+                    .get(name)
+                    .is_some_and(|policy| policy.is_refused)
+            })
+            .map(PolicyName::of_record)
+            .collect()
+    }
+
+    /// Returns the record names of the policies that select a pod.
+    fn record_names_of(&self, pod: &NamespacedName) -> impl Iterator<Item = &NamespacedName> {
         let policies = self
             .subject(pod)
-            .and_then(|subject| self.active.get(subject))
-            .into_iter()
-            .flatten();
-        let unusable = policies.filter(|(name, _)| self.is_unusable(name));
-        unusable
-            .map(|(name, _)| PolicyName::of_record(name))
-            .collect()
+            .and_then(|subject| self.active.get(subject));
+        policies.into_iter().flatten().map(|(name, _)| name)
     }
 }
 

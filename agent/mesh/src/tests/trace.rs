@@ -418,6 +418,43 @@ fn standby_backends_are_traced_first_if_all_other_backends_are_ejected() {
 }
 
 #[test]
+fn a_refused_policy_is_blamed_only_for_the_direction_that_it_restricts() {
+    let egress = |rules, is_refused| Policy {
+        egress: Some(rules),
+        is_refused,
+        ..Policy::default()
+    };
+    let deny_all = PolicyRule {
+        deny: true,
+        ..PolicyRule::default()
+    };
+    let refused_ingress = Policy {
+        ingress: Some(Vec::new()),
+        is_refused: true,
+        ..Policy::default()
+    };
+
+    for (policies, expected) in [
+        (vec![egress(Vec::new(), true)], "p0 exceeds a budget"),
+        (vec![egress(vec![deny_all], true)], "p0 exceeds a budget"),
+        (
+            vec![refused_ingress, egress(Vec::new(), false)],
+            "no rule allows it",
+        ),
+    ] {
+        let (mesh, maps) = shop(&policies);
+        let departure = mesh.depart(
+            &maps,
+            false,
+            &question("shop/web", pod_of_b("shop/db"), 5432),
+        );
+
+        let (_, text, _) = first_obstacle(&departure);
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
 fn the_nearest_rule_is_named_with_the_difference() {
     let clients = |cluster: &str, app: &str| {
         let is = |key: &str, value: &str| LabelExpression {

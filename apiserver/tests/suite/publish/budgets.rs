@@ -220,6 +220,7 @@ fn the_youngest_policy_is_refused_and_fails_closed_until_there_is_room() {
     let mut admitted = declared.clone();
     admission.apply_to(&mut admitted);
     let youngest = &admitted.policies.values().next().unwrap().rules[0];
+    assert!(youngest.is_refused);
     assert_eq!(youngest.egress, Some(Vec::new()));
     let denial = &youngest.ingress.as_ref().unwrap()[0];
     assert!(denial.deny && denial.peers.is_none() && denial.ports.is_none());

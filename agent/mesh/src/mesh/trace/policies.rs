@@ -249,6 +249,22 @@ impl Mesh {
                 },
             );
         }
+
+        // A refused policy may well have a rule for this connection, so advice about a missing rule would mislead.
+        let refused = self.policies.refused(pod);
+        if let Some(policy) = refused.iter().find(|policy| policies.contains(policy)) {
+            let text =
+                format!("{policy} exceeds a budget of its namespace, and therefore allows nothing");
+            let advice = format!("clusterctl status {own} names the budget");
+            return (
+                text,
+                Obstacle {
+                    policies,
+                    ..obstacle(advice)
+                },
+            );
+        }
+
         if reason == Reason::POLICY_DENIED_BY_DENYLIST {
             let advice =
                 format!("a deny rule wins over all others: change {names} in cluster {own}");

@@ -53,6 +53,9 @@ pub struct Policy {
     /// Only in a policy for nodes: the ports of the apiservers, which stay open between nodes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exempt_ports: BTreeSet<u16>,
+    /// The declared policy exceeds a budget of its namespace, and this record, which allows nothing, takes its place.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_refused: bool,
 }
 
 /// A rule matches traffic with one of `peers` or `services`, on one of `ports`, `port_names` or `icmp_types`.
