@@ -1,5 +1,6 @@
 //! `clusterctl connect` is a transaction: it succeeds, or leaves both clusters unchanged.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixStream;
@@ -20,6 +21,8 @@ use crate::CLUSTERCTL;
 pub(crate) struct Clusters {
     folder: TempDir,
     running: Vec<Child>,
+    /// The store address of each cluster. A rebuilt cluster keeps its address.
+    addresses: BTreeMap<String, String>,
 }
 
 impl Clusters {
@@ -29,6 +32,7 @@ impl Clusters {
         Self {
             folder,
             running: Vec::new(),
+            addresses: BTreeMap::new(),
         }
     }
 
@@ -57,6 +61,11 @@ impl Clusters {
             pid >> 8 & 0x7f | 0x80,
             pid & 0xff
         );
+        let address = self
+            .addresses
+            .entry(cluster.to_owned())
+            .or_insert(address)
+            .clone();
         self.add_context(cluster, cluster);
         let data = self.data(cluster);
         let manifests = self.manifests(cluster);
@@ -379,6 +388,15 @@ fn a_rebuilt_cluster_is_connected_in_one_step_after_a_confirmation() {
     for (id, pod_cidr) in [(2, "10.2.0.0/16"), (7, "10.2.0.0/16"), (7, "10.9.0.0/16")] {
         clusters = clusters.rebuild_last("b", id, pod_cidr);
 
+        wait_until("the advice of status", || {
+            let status = String::from_utf8(clusters.clusterctl(&["status", "a"]).stdout).unwrap();
+            if status.contains("was rebuilt") {
+                Ok(())
+            } else {
+                Err(status)
+            }
+        });
+
         let error = clusters.fail(&["connect", "b", "a"]);
         assert!(
             error.contains("an earlier cluster b") && error.contains("--yes"),
@@ -394,6 +412,11 @@ fn a_rebuilt_cluster_is_connected_in_one_step_after_a_confirmation() {
         connect_without_nodes(&clusters);
         assert!(!dry_run(&clusters).contains("an earlier cluster b"));
     }
+
+    // A rebuilt cluster may also have another address.
+    clusters.addresses.clear();
+    clusters = clusters.rebuild_last("b", 7, "10.9.0.0/16");
+    connect_without_nodes(&clusters);
 
     // The old connection stays if the new cluster does not fit.
     clusters = clusters.rebuild_last("b", 8, "10.1.0.0/16");
