@@ -197,9 +197,7 @@ fn serve(name: &str, listener: &TcpListener) {
 }
 
 fn run(host: &Host, line: &str) -> String {
-    let output = host.run("sh", ["-ec", line]).unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    host.shell(line).unwrap()
 }
 
 fn has_problem(status: &Value, text: &str) -> bool {

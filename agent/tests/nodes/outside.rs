@@ -19,12 +19,7 @@ pub(crate) const DROP_INVALID: &str =
     "iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP";
 
 pub(crate) fn sh(host: &Host, line: &str) {
-    let output = host.run("sh", ["-ec", line]).unwrap();
-    assert!(
-        output.status.success(),
-        "{line}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    host.shell(line).unwrap();
 }
 
 /// Connects to a server, which returns the address that it sees.

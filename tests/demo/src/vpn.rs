@@ -6,7 +6,7 @@
 //!
 //! The interface `cable` becomes an uplink too, so that host policies see the outer packets.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use landbridge_lab::{Deployment, Host, Lab, Process};
 
 /// The addresses of the two ends of `cable`.
@@ -24,10 +24,9 @@ pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]>
     let router = lab.host("wan")?;
 
     let there = router.namespace_path().display();
-    shell(
-        node,
-        &format!("ip link add name cable type veth peer name cable netns {there}"),
-    )?;
+    node.shell(&format!(
+        "ip link add name cable type veth peer name cable netns {there}"
+    ))?;
     let processes = [
         start_tunnel(node, NODE_END, ROUTER_END)?,
         start_tunnel(&router, ROUTER_END, NODE_END)?,
@@ -39,12 +38,9 @@ pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]>
         .router();
     let [ipv4, ipv6] = node.addresses().context("a node has no addresses")?;
     for (address, gateway) in [ipv4, ipv6].into_iter().zip(gateways) {
-        shell(
-            &router,
-            &format!("ip route add {address} dev vpn0 src {gateway}"),
-        )?;
+        router.shell(&format!("ip route add {address} dev vpn0 src {gateway}"))?;
         for neighbour in cluster.nodes().skip(1) {
-            shell(neighbour, &format!("ip route add {address} via {gateway}"))?;
+            neighbour.shell(&format!("ip route add {address} via {gateway}"))?;
         }
     }
 
@@ -56,7 +52,7 @@ pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]>
          ip address flush dev eth0
          ip link set eth0 down"
     );
-    shell(node, &move_addresses)?;
+    node.shell(&move_addresses)?;
 
     Ok(processes)
 }
@@ -68,7 +64,7 @@ fn start_tunnel(host: &Host, own_end: &str, other_end: &str) -> Result<Process> 
          ip tuntap add vpn0 mode tun
          ip link set vpn0 up"
     );
-    shell(host, &add_interface)?;
+    host.shell(&add_interface)?;
 
     let mut command = host.command("socat")?;
     command.arg("TUN,tun-name=vpn0,iff-no-pi");
@@ -76,12 +72,4 @@ fn start_tunnel(host: &Host, own_end: &str, other_end: &str) -> Result<Process> 
         "UDP4-DATAGRAM:{other_end}:51820,bind={own_end}:51820"
     ));
     Ok(host.spawn("vpn", command)?)
-}
-
-fn shell(host: &Host, script: &str) -> Result<()> {
-    let output = host.run("sh", ["-ec", script])?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-
-    ensure!(output.status.success(), "{script}: {errors}");
-    Ok(())
 }

@@ -144,6 +144,21 @@ impl Host {
             .context(|| format!("run {program} in {}", self.name()))
     }
 
+    /// Runs a shell script on the host, and returns its standard output. The script ends at the first command that fails.
+    ///
+    /// # Errors
+    /// [`LabError::Io`] if the script fails. The error includes its standard error.
+    pub fn shell(&self, script: &str) -> Result<String, LabError> {
+        let output = self.run("sh", ["-ec", &format!("PATH=$PATH:/usr/sbin; {script}")])?;
+
+        if !output.status.success() {
+            let error = io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
+            return Err(error).context(|| format!("run `{script}` in {}", self.name()));
+        }
+
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
     /// Starts a program on the host. Its output goes to [`Process::log_path`], a file named after `name`.
     ///
     /// It has no terminal: neither Ctrl-C nor a closed terminal ends it.

@@ -127,12 +127,7 @@ impl Scene {
     }
 
     pub(super) fn shell(&self, host: &str, script: &str) -> String {
-        let output = self
-            .host(host)
-            .run("sh", ["-ec", &format!("PATH=$PATH:/usr/sbin; {script}")])
-            .unwrap();
-        assert!(output.status.success(), "{script}: {output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        self.host(host).shell(script).unwrap()
     }
 
     fn try_clusterctl(&self, command: &str, code: i32, text: &str) -> Result<String, String> {
