@@ -117,10 +117,10 @@ fn rules_for_requests_work_on_6_12() {
 }
 
 #[test]
-fn a_vpn_is_an_uplink_on_6_1() {
+fn wireguard_bonds_and_vlans_are_uplinks_on_6_1() {
     assert_passes(
         "6.1",
-        "vpn::a_node_whose_address_is_on_a_vpn_is_served_and_protected",
+        "uplinks::wireguard_bonds_and_vlans_are_served_and_protected",
     );
 }
 

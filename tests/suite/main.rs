@@ -29,5 +29,5 @@ mod outages;
 mod proxies;
 mod traffic;
 mod two_clusters;
-mod vpn;
+mod uplinks;
 mod why;

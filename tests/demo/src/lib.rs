@@ -33,7 +33,7 @@ pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
 pub use crate::outage::Outage;
 pub use crate::requests::{Answer, Request, Requests};
-pub use crate::vpn::move_node_to_vpn;
+pub use crate::vpn::{VpnKind, move_node_to_vpn};
 
 /// Try Landbridge on this machine, without Kubernetes
 ///

@@ -1,7 +1,7 @@
 //! Moves a node behind a VPN whose interface has no Ethernet headers, as with Tailscale or WireGuard.
 //!
 //! ```text
-//! node: vpn0 (TUN) ─ socat ─ cable ════ cable ─ socat ─ vpn0 (TUN) :router
+//! node: vpn0 ─ cable ════ cable ─ vpn0 :router
 //! ```
 //!
 //! The interface `cable` becomes an uplink too, so that host policies see the outer packets.
@@ -13,13 +13,22 @@ use landbridge_lab::{Deployment, Host, Lab, Process};
 const NODE_END: &str = "192.0.2.1";
 const ROUTER_END: &str = "192.0.2.2";
 
+/// What carries the packets of a VPN.
+#[derive(Clone, Copy, Debug)]
+pub enum VpnKind {
+    /// A process behind a TUN device, as with Tailscale.
+    Tun,
+    /// The kernel's WireGuard. It needs the program `wg`.
+    WireGuard,
+}
+
 /// Makes a VPN the only way to the first node of a cluster, also for the other nodes of that cluster. The node keeps its addresses.
 ///
-/// Returns the processes that carry the packets. The VPN ends when they are dropped.
+/// Returns the processes that carry the packets. A VPN with TUN devices ends when they are dropped.
 ///
 /// # Errors
-/// If `ip` or `socat` fails, for example because the lab already has such a VPN.
-pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]> {
+/// If `ip`, `socat` or `wg` fails, for example because the lab already has such a VPN.
+pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment, kind: VpnKind) -> Result<Vec<Process>> {
     let node = cluster.nodes().next().context("a cluster has no nodes")?;
     let router = lab.host("wan")?;
 
@@ -27,10 +36,22 @@ pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]>
     node.shell(&format!(
         "ip link add name cable type veth peer name cable netns {there}"
     ))?;
-    let processes = [
-        start_tunnel(node, NODE_END, ROUTER_END)?,
-        start_tunnel(&router, ROUTER_END, NODE_END)?,
-    ];
+    for (host, end) in [(node, NODE_END), (&router, ROUTER_END)] {
+        host.shell(&format!(
+            "ip address add {end}/30 dev cable; ip link set cable mtu 9000 up"
+        ))?;
+    }
+
+    let processes = match kind {
+        VpnKind::Tun => vec![
+            start_tunnel(node, NODE_END, ROUTER_END)?,
+            start_tunnel(&router, ROUTER_END, NODE_END)?,
+        ],
+        VpnKind::WireGuard => {
+            set_up_wireguard(node, &router)?;
+            Vec::new()
+        }
+    };
 
     let gateways = lab
         .cluster(cluster.cluster())
@@ -58,13 +79,7 @@ pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment) -> Result<[Process; 2]>
 }
 
 fn start_tunnel(host: &Host, own_end: &str, other_end: &str) -> Result<Process> {
-    let add_interface = format!(
-        "ip address add {own_end}/30 dev cable
-         ip link set cable mtu 9000 up
-         ip tuntap add vpn0 mode tun
-         ip link set vpn0 up"
-    );
-    host.shell(&add_interface)?;
+    host.shell("ip tuntap add vpn0 mode tun; ip link set vpn0 up")?;
 
     let mut command = host.command("socat")?;
     command.arg("TUN,tun-name=vpn0,iff-no-pi");
@@ -72,4 +87,24 @@ fn start_tunnel(host: &Host, own_end: &str, other_end: &str) -> Result<Process> 
         "UDP4-DATAGRAM:{other_end}:51820,bind={own_end}:51820"
     ));
     Ok(host.spawn("vpn", command)?)
+}
+
+fn set_up_wireguard(node: &Host, router: &Host) -> Result<()> {
+    const ADD_INTERFACE: &str = "ip link add vpn0 mtu 1500 up type wireguard
+        wg genkey | wg set vpn0 listen-port 51820 private-key /proc/self/fd/0
+        wg show vpn0 public-key";
+
+    let node_key = node.shell(ADD_INTERFACE)?;
+    let router_key = router.shell(ADD_INTERFACE)?;
+
+    for (host, peer_key, peer_end) in [
+        (node, router_key.trim(), ROUTER_END),
+        (router, node_key.trim(), NODE_END),
+    ] {
+        host.shell(&format!(
+            "wg set vpn0 peer {peer_key} endpoint {peer_end}:51820 allowed-ips 0.0.0.0/0,::/0"
+        ))?;
+    }
+
+    Ok(())
 }

@@ -37,7 +37,7 @@ fn connected_clusters_pass_packets() {
     pods_reach_pods(&mesh);
     a_global_service_has_backends_in_both_clusters(&mesh);
     a_policy_drops_packets(&mesh);
-    a_node_port_reaches_both_clusters(&mesh);
+    a_node_port_reaches_both_clusters(&mesh, "a1");
     pods_are_masqueraded(&mesh);
     sctp_reaches_pods_and_services(&mesh);
     the_service_fails_over(&mesh);
@@ -99,7 +99,7 @@ fn a_policy_drops_packets(mesh: &Mesh) {
     );
 }
 
-pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
+pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh, node: &str) {
     let service = format!(
         "apiVersion: v1\nkind: Service\n\
          metadata: {{name: public, namespace: shop, annotations: {{service.cilium.io/global: 'true'}}}}\n\
@@ -110,7 +110,7 @@ pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh) {
         cluster.apply("public.yaml", &service).unwrap();
     }
     let outside = mesh.lab.host("wan").unwrap();
-    for address in mesh.lab.host("a1").unwrap().addresses().unwrap() {
+    for address in mesh.lab.host(node).unwrap().addresses().unwrap() {
         let target = SocketAddr::new(address, NODE_PORT);
         let send = || mesh.send_requests(&outside, target, REQUESTS).unwrap();
         wait_until("both clusters to answer at the node port", || {

@@ -34,6 +34,7 @@ impl Extra {
                 ("qemu-system-x86", "qemu-system-x86_64"),
                 BUSYBOX,
                 ("kmod", "kmod"),
+                ("wireguard-tools", "wg"),
             ],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[

@@ -59,7 +59,10 @@ impl Linux {
     }
 
     pub(crate) fn is_unpacked(self, cache: &Cache) -> bool {
-        cache.peers().join(self.folder()).is_dir()
+        // Earlier versions removed the bonding driver, so their kernels have to be unpacked again.
+        let releases = fs::read_dir(cache.peers().join(self.folder()).join("lib/modules"));
+        let mut releases = releases.into_iter().flatten().flatten();
+        releases.any(|release| release.path().join("kernel/drivers/net/bonding").is_dir())
     }
 
     /// Unpacks the newest kernel of the series, and returns its release.
@@ -118,7 +121,7 @@ impl Linux {
 
 /// Removes the drivers of real hardware, which are most of a kernel. Virtual network devices are files in `drivers/net`.
 fn remove_drivers(kernel: &Path) -> anyhow::Result<()> {
-    const KEPT: [&str; 4] = ["net", "virtio", "vxlan", "wireguard"];
+    const KEPT: [&str; 5] = ["bonding", "net", "virtio", "vxlan", "wireguard"];
     for folder in ["drivers", "drivers/net", "sound"] {
         for entry in fs::read_dir(kernel.join(folder))
             .into_iter()

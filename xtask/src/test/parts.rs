@@ -88,7 +88,7 @@ const PARTS: &[Part] = &[
             "kernels::rules_for_dns_work_on_6_1",
             "kernels::rules_for_requests_work_on_6_1",
             "kernels::host_policies_work_on_6_1",
-            "kernels::a_vpn_is_an_uplink_on_6_1",
+            "kernels::wireguard_bonds_and_vlans_are_uplinks_on_6_1",
             "kernels::encryption_works_on_6_1",
             "kernels::geneve_works_on_6_1",
             "kernels::second_tries_work_on_6_1",
@@ -136,6 +136,7 @@ const PARTS: &[Part] = &[
             "encryption::geneve_replaces_vxlan_with_and_without_encryption",
             "kernels::guest::connected_clusters_pass_packets",
             "layer7::a_request_passes_both_proxies",
+            "uplinks::wireguard_bonds_and_vlans_are_served_and_protected",
         ],
     ),
     part(

@@ -15,7 +15,7 @@ use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{CLIENT_NODE, ROUTER, Scene};
 use super::{machine, tenant};
 use crate::layer7::start_successor;
-use crate::vpn::move_node_to_vpn;
+use crate::vpn::{VpnKind, move_node_to_vpn};
 
 const AGENT: &str = "landbridge-agent";
 const PROXY: &str = "landbridge-proxy";
@@ -229,7 +229,8 @@ impl Fault {
             Self::ReplacedNode => machine::replace_node(scene)?,
             Self::RebuiltCluster => machine::rebuild_cluster(scene)?,
             Self::VpnUplink => {
-                let tunnels = move_node_to_vpn(&scene.lab, scene.cluster(Backend::B))?;
+                let tunnels =
+                    move_node_to_vpn(&scene.lab, scene.cluster(Backend::B), VpnKind::Tun)?;
                 scene.processes.extend(tunnels);
             }
         }
