@@ -29,7 +29,9 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::{is_direct, is_in_node_port_range, overlay_interface, overlay_port};
-use crate::packet::frame::{OrDrop, PASS, arrival_interface, finish, interface, read_packet};
+use crate::packet::frame::{
+    OrDrop, PASS, arrival_interface, belongs_to_vlan, finish, interface, read_packet,
+};
 use crate::packet::policy::check_host;
 use crate::packet::routing::is_forwarded;
 use crate::packet::tunnel::tunnel_identity;
@@ -122,9 +124,9 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
 #[inline(always)]
 fn is_ip(ctx: &TcContext) -> bool {
     // SAFETY: the kernel passes a valid context.
-    let (vlan, kind) = unsafe { ((*ctx.skb.skb).vlan_tci & 0xfff, (*ctx.skb.skb).protocol) };
+    let kind = unsafe { (*ctx.skb.skb).protocol };
     // The stack removes further tags that name no VLAN. The parser refuses such packets.
-    vlan == 0 && matches!(u16::from_be(kind as u16), 0x0800 | 0x86dd | 0x8100 | 0x88a8)
+    !belongs_to_vlan(ctx) && matches!(u16::from_be(kind as u16), 0x0800 | 0x86dd | 0x8100 | 0x88a8)
 }
 
 /// Returns the identity of the sender; 0 if the packet is not for the node.

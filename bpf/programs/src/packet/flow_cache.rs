@@ -28,8 +28,8 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::packet::frame::{
-    Linear, OrDrop, Outcome, PASS, arrival_interface, finish, interface, mac_addresses_of,
-    redirect_to_pod, write_hop_direct,
+    Linear, OrDrop, Outcome, PASS, arrival_interface, belongs_to_vlan, finish, interface,
+    mac_addresses_of, redirect_to_pod, write_hop_direct,
 };
 use crate::packet::tail_calls::tail_call;
 use crate::packet::tunnel::TUNNEL_KEY_SET;
@@ -60,13 +60,11 @@ pub fn generation() -> u32 {
 /// A whole program: forwards a packet of a cached flow, or continues with the slow path in `step`.
 #[inline(always)]
 pub fn fast_path(ctx: &TcContext, hook: Hook, step: Step, direction: Direction) -> i32 {
-    // Packets of a VLAN belong to another interface. Their tag is not in the packet. Number 0 stands for none.
-    // SAFETY: the kernel passes a valid context.
-    if is_uplink(hook as u8) && unsafe { (*ctx.skb.skb).vlan_tci } & 0xfff != 0 {
+    if is_uplink(hook as u8) && belongs_to_vlan(ctx) {
         return PASS;
     }
     // A tag would stay on the packet, so that a pod could send to any VLAN of the uplink, without masquerading.
-    // SAFETY: as above.
+    // SAFETY: the kernel passes a valid context.
     if hook as u8 == Hook::FromPod as u8 && unsafe { (*ctx.skb.skb).vlan_present } != 0 {
         return finish(ctx, Err(Reason::UNSUPPORTED_PROTOCOL).or_drop(direction));
     }

@@ -442,3 +442,20 @@ pub fn redirect_to_pod(interface: u32) -> i32 {
     // SAFETY: the helper takes two numbers.
     unsafe { bpf_redirect_peer(interface, 0) as i32 }
 }
+
+/// Whether the packet has a VLAN tag, and therefore belongs to another interface. A tag with the ID 0 carries only a priority.
+///
+/// Linux 6.1 leaves the ID in `vlan_tci` when it removes the tag for a VLAN interface, so the ID alone proves nothing. See
+/// `findings/vlan-tci-outlives-its-tag-on-linux-6-1.sh`.
+#[inline(always)]
+pub fn belongs_to_vlan(ctx: &TcContext) -> bool {
+    const VLAN_ID_MASK: u32 = 0xfff;
+
+    // SAFETY: the kernel passes a valid context.
+    let vlan_id = unsafe { (*ctx.skb.skb).vlan_tci } & VLAN_ID_MASK;
+    // SAFETY: the kernel passes a valid context.
+    let tag_count = unsafe { (*ctx.skb.skb).vlan_present };
+
+    // The count is 0 or 1. A product needs one branch, so the verifier does not follow the rest of the program twice.
+    vlan_id.wrapping_mul(tag_count) != 0
+}
