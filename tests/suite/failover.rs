@@ -129,11 +129,7 @@ impl Shop {
 
     /// The pods that answer a client.
     fn answering(&self, client: &str) -> BTreeSet<String> {
-        let requests = self.send(client, 20);
-        requests
-            .iter()
-            .filter_map(|request| Some(request.answer()?.pod.clone()))
-            .collect()
+        answering_pods(&self.send(client, 20))
     }
 
     fn next_cluster_gets_what_the_first_cannot_take(&self) {
@@ -280,6 +276,21 @@ impl Shop {
             kept,
             "the backend is still healthy"
         );
+
+        // Outside of the cgroup, the packets of the pod are translated instead of its sockets.
+        let client = self.client("client-a1");
+        let by_packet = self
+            .mesh
+            .send_requests_outside_cgroup(client, self.service, 5)
+            .unwrap();
+        let ipv6_service = self.mesh.web_service("a").unwrap()[1];
+        self.mesh.send_requests(client, ipv6_service, 1).unwrap();
+        assert_eq!(
+            [&answering_pods(&by_packet), &self.answering("client-a1")],
+            [&kept; 2],
+            "with packet translation, and after a call of the other IP family"
+        );
+
         self.mesh.a.restart_agent(0).unwrap();
         assert_eq!(
             self.answering("client-a1"),
@@ -294,6 +305,13 @@ impl Shop {
                 .all(|pod| pod.starts_with("web-a"))
         });
     }
+}
+
+fn answering_pods(requests: &Requests) -> BTreeSet<String> {
+    requests
+        .iter()
+        .filter_map(|request| Some(request.answer()?.pod.clone()))
+        .collect()
 }
 
 /// The part of the requests that cluster a has answered, in percent.

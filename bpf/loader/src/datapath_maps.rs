@@ -10,9 +10,9 @@ use landbridge_bpf_maps::{
     Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, Endpoint, Exemption,
     FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts,
     IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress,
-    NodeEntry, PACING_LEN, Pacing, PolicyEntry, PolicyKey, ROUTE_CONSUMERS_LEN, Reason,
-    RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN, ServiceFlow, ServiceFlowKey, SourceKey,
-    TrafficCount, metrics_index,
+    NodeEntry, PACING_LEN, POD_NAMESPACES_LEN, Pacing, PolicyEntry, PolicyKey, ROUTE_CONSUMERS_LEN,
+    Reason, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN, ServiceFlow, ServiceFlowKey,
+    SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::cached_map::CachedMap;
@@ -24,8 +24,8 @@ use crate::map_sizes::MapSizes;
 use crate::map_specs::{
     BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, EXTERNAL_RANGES, FAULT_TARGETS,
     FAULTS, FENCES, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE,
-    METRICS, NODE_ADDRESSES, NODES, PACING, POLICY, ROUTE_CONSUMERS, ROUTERS, SERVICE_FLOWS,
-    SERVICES, SOCKET_BYPASS, SOURCES, STALE_NODES, TUNNEL_SOURCES,
+    METRICS, NODE_ADDRESSES, NODES, PACING, POD_NAMESPACES, POLICY, ROUTE_CONSUMERS, ROUTERS,
+    SERVICE_FLOWS, SERVICES, SOCKET_BYPASS, SOURCES, STALE_NODES, TUNNEL_SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -55,6 +55,7 @@ pub struct DatapathMaps {
     fences: CachedMap<u32, u64>,
     stale_nodes: CachedMap<Address, u64>,
     socket_bypass: CachedMap<u64, u8>,
+    pod_namespaces: CachedMap<Address, u64>,
     route_consumers: CachedMap<RouteConsumer, u8>,
     tunnel_sources: Array<MapData, Address>,
     pub(crate) pacing: KernelMap<u32, Pacing>,
@@ -110,6 +111,7 @@ impl DatapathMaps {
             fences: CachedMap::take(object, FENCES, FENCES_LEN)?,
             stale_nodes: CachedMap::take(object, STALE_NODES, STALE_NODES_LEN)?,
             socket_bypass: CachedMap::take(object, SOCKET_BYPASS, SOCKET_BYPASS_LEN)?,
+            pod_namespaces: CachedMap::take(object, POD_NAMESPACES, POD_NAMESPACES_LEN)?,
             route_consumers: CachedMap::take(object, ROUTE_CONSUMERS, ROUTE_CONSUMERS_LEN)?,
             tunnel_sources: Array::try_from(take(object, TUNNEL_SOURCES)?)
                 .map_err(MapError::reading(TUNNEL_SOURCES))?,
@@ -279,6 +281,14 @@ impl DatapathMaps {
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
     pub fn set_socket_bypass(&mut self, keys: &BTreeSet<u64>) -> Result<(), MapError> {
         self.socket_bypass.replace_keys(keys, &mut self.generation)
+    }
+
+    /// Sets the network namespace cookie of each pod IP. See [`POD_NAMESPACES_LEN`].
+    ///
+    /// # Errors
+    /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
+    pub fn set_pod_namespaces(&mut self, cookies: BTreeMap<Address, u64>) -> Result<(), MapError> {
+        self.pod_namespaces.replace(cookies, &mut self.generation)
     }
 
     /// Sets the pods that have routes for the services of other namespaces. See [`ROUTE_CONSUMERS_LEN`].

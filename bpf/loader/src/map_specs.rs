@@ -27,11 +27,11 @@ use landbridge_bpf_maps::{
     GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake,
     HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
     MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
-    NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, PREFILTER_LEN,
-    PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
-    ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN, ServiceEntry,
-    ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step,
-    TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, POD_NAMESPACES_LEN,
+    PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy,
+    ProxyBudget, ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN,
+    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey,
+    Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::{EXTERNAL_RANGES_LEN, LruMap};
@@ -94,6 +94,7 @@ pub(crate) const EXTERNAL_RANGES: &str = "EXTERNAL_RANGES";
 pub(crate) const FENCES: &str = "FENCES";
 pub(crate) const STALE_NODES: &str = "STALE_NODES";
 pub(crate) const SOCKET_BYPASS: &str = "SOCKET_BYPASS";
+pub(crate) const POD_NAMESPACES: &str = "POD_NAMESPACES";
 pub(crate) const ROUTE_CONSUMERS: &str = "ROUTE_CONSUMERS";
 pub(crate) const DSR_SENDERS: &str = "DSR_SENDERS";
 pub(crate) const TUNNEL_SOURCES: &str = "TUNNEL_SOURCES";
@@ -169,7 +170,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Names and specifications of all maps.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 59] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -343,6 +344,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 59] {
         (
             SOCKET_BYPASS,
             MapSpec::new::<u64, u8>(Hash, SOCKET_BYPASS_LEN),
+        ),
+        (
+            POD_NAMESPACES,
+            MapSpec::new::<Address, u64>(Hash, POD_NAMESPACES_LEN),
         ),
         (
             ROUTE_CONSUMERS,

@@ -70,3 +70,6 @@ impl Endpoint {
 /// Size of the `SOCKET_BYPASS` map, a `BPF_MAP_TYPE_HASH`. Its keys are the network namespace cookies of the pods whose sockets keep
 /// the addresses of services. Their packets are translated instead.
 pub const SOCKET_BYPASS_LEN: u32 = 1 << 12;
+
+/// Size of the `POD_NAMESPACES` map, a `BPF_MAP_TYPE_HASH` from each pod IP of this node to the cookie of the pod's network namespace.
+pub const POD_NAMESPACES_LEN: u32 = 2 * SOCKET_BYPASS_LEN;

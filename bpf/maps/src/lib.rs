@@ -27,6 +27,7 @@
 //! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
 //! EXTERNAL_RANGES              load balancer addresses, whose other ports are refused
 //! SOCKET_BYPASS                pods whose sockets keep the addresses of services
+//! POD_NAMESPACES               the network namespace of each pod, for session affinity
 //! ROUTE_CONSUMERS              pods with routes of their own for a service
 //! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
 //! PACING                       rates of pods, and when their next packet may leave
@@ -82,7 +83,7 @@ pub use edge::{
     TUNNEL_SOURCES_LEN, VersionedAddress,
 };
 pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
-pub use endpoint::{Endpoint, SOCKET_BYPASS_LEN};
+pub use endpoint::{Endpoint, POD_NAMESPACES_LEN, SOCKET_BYPASS_LEN};
 pub use event::{
     Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint,
 };

@@ -301,7 +301,7 @@ pub struct SlotGroup(pub [u16; SLOTS_PER_GROUP as usize]);
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AffinityKey {
-    /// The client's address; for socket programs [`AffinityKey::of_namespace`].
+    /// [`AffinityKey::of_namespace`] for this node and its pods, and the client IP for all other clients.
     pub client: Address,
     /// [`ServiceSettings::service`].
     pub service: u32,
@@ -310,8 +310,8 @@ pub struct AffinityKey {
     pub port: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
-    /// 0.
-    pub reserved: u8,
+    /// 1 if the client has called an IPv6 address. A dual-stack pod has one backend for each IP family.
+    pub is_ipv6: u8,
 }
 
 impl AffinityKey {

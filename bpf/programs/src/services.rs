@@ -13,8 +13,8 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN,
-    ROUTE_CONSUMERS_LEN, RouteConsumer, ServiceEntry, ServiceFlow, ServiceKey, SlotGroup,
-    SocketTranslation, Source, identity,
+    POD_NAMESPACES_LEN, ROUTE_CONSUMERS_LEN, RouteConsumer, ServiceEntry, ServiceFlow, ServiceKey,
+    SlotGroup, SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
     rendezvous::{rank_backend, rank_row},
@@ -38,6 +38,13 @@ static MAGLEV: Array<SlotGroup, { MAGLEV_LEN as usize }, { BPF_F_MMAPABLE as usi
     Array::new();
 #[btf_map]
 static AFFINITY: LruHashMap<AffinityKey, AffinityEntry, { 1 << 16 }> = LruHashMap::new();
+#[btf_map]
+static POD_NAMESPACES: HashMap<
+    Address,
+    u64,
+    { POD_NAMESPACES_LEN as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
 #[btf_map]
 static SOURCES: LpmTrie<Source, u8, { 1 << 14 }> = LpmTrie::new();
 #[btf_map]
@@ -73,6 +80,16 @@ impl Services for Maps {
     #[inline(always)]
     fn store_affinity(&self, key: &AffinityKey, entry: &AffinityEntry) {
         is_written(LruMap::Affinity, AFFINITY.insert(key, entry, 0));
+    }
+
+    #[inline(always)]
+    fn identify_pod(&self, service: &ServiceEntry, client: &mut AffinityKey) {
+        if service.affinity_seconds > 0
+            && let Some(cookie) = POD_NAMESPACES.get_ptr(client.client)
+        {
+            // SAFETY: the kernel keeps the entry while the program runs.
+            client.client = AffinityKey::of_namespace(unsafe { *cookie });
+        }
     }
 
     #[inline(always)]

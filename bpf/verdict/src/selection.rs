@@ -26,6 +26,10 @@ pub trait Services {
     /// Stores a client's backend. If that fails, its next connection may get another one.
     fn store_affinity(&self, key: &AffinityKey, entry: &AffinityEntry);
 
+    /// Replaces the IP of a local pod by its network namespace, which is all that socket programs know about a client.
+    #[inline(always)]
+    fn identify_pod(&self, _service: &ServiceEntry, _client: &mut AffinityKey) {}
+
     /// Calls [`search_step`] with these maps.
     #[inline(always)]
     fn search_step(
@@ -232,7 +236,7 @@ pub const fn client_key(client: Address, key: &ServiceKey, service: &ServiceEntr
         service: service.service,
         port: key.port,
         protocol: key.protocol,
-        reserved: 0,
+        is_ipv6: !key.address.is_ipv4() as u8,
     }
 }
 

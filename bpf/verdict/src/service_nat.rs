@@ -271,12 +271,11 @@ pub fn select_candidate<S: Services>(
         turn: request.turn.wrapping_add(attempt),
         ..*request
     };
-    select(
-        maps,
-        service,
-        &client_key(flow_key.client, key, service),
-        &request,
-    )
+
+    let mut client = client_key(flow_key.client, key, service);
+    maps.identify_pod(service, &mut client);
+
+    select(maps, service, &client, &request)
 }
 
 /// The entry for a connection to the backend with this index.

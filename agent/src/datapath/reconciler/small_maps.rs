@@ -36,6 +36,15 @@ impl Reconciler {
                 .map(|(_, namespace)| namespace.cookie)
                 .collect();
             maps.set_socket_bypass(&cookies)?;
+
+            let cookies_by_pod_ip = self
+                .mesh
+                .pod_interfaces()
+                .filter_map(|(pod_ip, interface)| {
+                    Some((pod_ip.into(), namespaces.get(&interface)?.cookie))
+                })
+                .collect();
+            maps.set_pod_namespaces(cookies_by_pod_ip)?;
         }
 
         if pass.scope == PassScope::Everything || !pass.nodes.is_empty() {
