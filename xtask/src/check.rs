@@ -36,6 +36,10 @@ pub(crate) fn run(_: &Args) -> ExitCode {
         ];
         stream(cargo::cargo().args(arguments))
     });
+    // Tests enable the loader's feature `trial` for the whole workspace, but releases are built without it.
+    report.record("loader without test features", || {
+        stream(cargo::cargo().args(["check", "--package", "landbridge-bpf-loader", "--locked"]))
+    });
     cargo_deny::check(&mut report);
     report.record("documentation", || {
         let arguments = ["doc", "--workspace", "--no-deps", "--locked"];

@@ -18,23 +18,24 @@ use std::fmt;
 use std::path::Path;
 
 use aya::maps::{MapInfo, MapType};
+#[cfg(feature = "trial")]
+use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Allowance, BACKEND_KEYS_LEN, Backend, BackendKey,
     BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats,
     ConnectedSocket, Connection, ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN,
-    EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
-    FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN,
-    GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake,
-    HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
-    MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
-    NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, POD_NAMESPACES_LEN,
-    PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy,
-    ProxyBudget, ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN,
-    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey,
-    Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    EXTERNAL_RANGES_LEN, EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption,
+    FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts,
+    GATEWAY_ADDRESSES_LEN, GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS,
+    Handshake, HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN,
+    METRICS_LEN, MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN,
+    NameEntry, NameKey, NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN,
+    POD_NAMESPACES_LEN, PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey,
+    PrefilterKey, Proxy, ProxyBudget, ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN,
+    STALE_NODES_LEN, ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup,
+    SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN,
+    UdpPeerKey,
 };
-#[cfg(feature = "trial")]
-use landbridge_bpf_maps::{EXTERNAL_RANGES_LEN, LruMap};
 
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::MapSizes;
