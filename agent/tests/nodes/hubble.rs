@@ -151,18 +151,6 @@ fn the_flags_select_flows(agent: &Agent) {
         .is_empty()
     );
     assert!(flows(agent, &["--all", "--namespace", "bank"]).is_empty());
-    let found = flows(
-        agent,
-        &[
-            "--all",
-            "--cel-expression",
-            "_flow.source.pod_name == 'a1p1'",
-        ],
-    );
-    assert!(
-        !found.is_empty() && found.iter().all(|flow| is_from(&flow)),
-        "{found:?}"
-    );
 
     let [oldest, newest] = [&all[0], &all[all.len() - 1]];
     let since = flows(agent, &["--since", newest["time"].as_str().unwrap()]);
@@ -194,8 +182,8 @@ fn the_flags_select_flows(agent: &Agent) {
 
     for (flags, expected) in [
         (
-            &["--cel-expression", "_flow.l7.smtp.code == 500"][..],
-            "Layer7 has no field smtp",
+            &["--cel-expression", "_flow.source.pod_name == 'a1p1'"][..],
+            "does not support CEL expressions",
         ),
         (&["--snat-ip", "10.0.0.1"], "no translated source address"),
         (

@@ -9,7 +9,6 @@
 //! excluded.
 
 mod endpoint;
-mod expression;
 mod fields;
 mod http;
 mod label_selector;
@@ -23,7 +22,6 @@ use landbridge_kvstore_schema::Labels;
 use prost::Message;
 use regex::bytes::{Regex, RegexBuilder};
 
-use self::expression::Expression;
 use self::label_selector::LabelSelector;
 use super::interfaces::interface_index;
 use super::message::{
@@ -63,11 +61,14 @@ pub(super) enum InvalidFilter {
         value: String,
         reason: String,
     },
+    #[error(
+        "Landbridge does not support CEL expressions (--cel-expression): use the other filters, or filter the JSON output with jq"
+    )]
+    CelExpression,
     #[error("a filter is not a valid message")]
     Malformed,
     #[error(
-        "the request has more than {MAX_FILTERS} filters or {MAX_VALUES} values in them, or more than 8 CEL \
-         expressions: use fewer"
+        "the request has more than {MAX_FILTERS} filters or {MAX_VALUES} values in them: use fewer"
     )]
     TooMany,
 }
@@ -252,17 +253,7 @@ fn conditions(
         !encrypted.is_empty(),
         Box::new(move |flow| encrypted.contains(&flow.is_encrypted())),
     );
-    // The most expensive condition is the last.
-    let texts = filter.experimental.unwrap_or_default().cel_expression;
-    let expressions = texts
-        .iter()
-        .map(|text| Expression::parse(text))
-        .collect::<Result<Vec<_>, _>>()?;
-    let node = node.clone();
-    add(
-        !expressions.is_empty(),
-        Box::new(move |flow| expression::any_matches(&expressions, &message::message(flow, &node))),
-    );
+
     Ok(conditions)
 }
 

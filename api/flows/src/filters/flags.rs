@@ -271,17 +271,6 @@ fn flow_flags() -> Vec<Flag> {
             "Show one flow, by its identifier in the JSON output",
             |filter, value| text(&mut filter.uuid, value),
         ),
-        flow(
-            "cel-expression",
-            "EXPRESSION",
-            "Show flows that match a CEL expression, such as '_flow.l4.TCP.destination_port < 1024'",
-            |filter, value| {
-                text(
-                    &mut filter.experimental.get_or_insert_default().cel_expression,
-                    value,
-                )
-            },
-        ),
     ]
 }
 

@@ -14,11 +14,12 @@ const UNSUPPORTED: [(u32, &str); 3] = [
 ];
 /// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
 const LAST: u32 = 40;
+/// The field whose message has the CEL expressions, and nothing else.
 const EXPERIMENTAL: u32 = 999;
 /// Their values are regular expressions: DNS query, HTTP path and URL.
 const REGEXES: [u32; 3] = [18, 22, 31];
-/// One CEL expression counts as this many values.
-const VALUES_PER_EXPRESSION: usize = 60;
+/// One regular expression counts as this many additional values.
+const VALUES_PER_REGEX: usize = 15;
 
 /// Fields with messages, and how many fields these have.
 const NESTED: [(u32, u32); 7] = [
@@ -40,7 +41,7 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     for (number, content) in fields(filter).ok_or(InvalidFilter::Malformed)? {
         values += content.split(|byte| *byte == b',').count();
         values += if REGEXES.contains(&number) {
-            VALUES_PER_EXPRESSION / 4
+            VALUES_PER_REGEX
         } else {
             0
         };
@@ -58,8 +59,8 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
             if let Some((unknown, _)) = nested.iter().find(|(number, _)| number > last) {
                 return Err(InvalidFilter::Unknown(*unknown));
             }
-            if number == EXPERIMENTAL {
-                values += nested.len() * VALUES_PER_EXPRESSION;
+            if number == EXPERIMENTAL && !nested.is_empty() {
+                return Err(InvalidFilter::CelExpression);
             }
         }
     }

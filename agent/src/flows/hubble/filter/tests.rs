@@ -461,3 +461,17 @@ fn a_request_has_a_limited_number_of_filters() {
     };
     assert_eq!(parse(&long).unwrap_err(), InvalidFilter::TooMany);
 }
+
+#[test]
+fn a_cel_expression_is_refused_instead_of_ignored() {
+    let mut filter = FlowFilter::default();
+    filter.experimental.get_or_insert_default();
+    assert!(parse(&filter).is_ok());
+
+    filter.experimental.get_or_insert_default().cel_expression = vec!["true".to_owned()];
+    let filters = [filter.encode_to_vec()];
+
+    for parsed in [parse_lists(&filters, &[]), parse_lists(&[], &filters)] {
+        assert_eq!(parsed.unwrap_err(), InvalidFilter::CelExpression);
+    }
+}
