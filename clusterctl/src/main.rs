@@ -3,6 +3,7 @@
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
 
 mod commands;
+mod help;
 
 mod terminal;
 
@@ -156,7 +157,7 @@ fn main() -> ExitCode {
 
 /// Reads the command line. Ends the program if it is invalid.
 fn parse() -> Args {
-    let mut command = Args::command();
+    let mut command = help::with_command_groups(Args::command());
     // kubectl runs `kubectl-landbridge`, which is a link to this program.
     let program = env::args_os().next().unwrap_or_default();
     if Path::new(&program)

@@ -63,10 +63,10 @@ fn command(page: &mut String, program: &Path, words: &[&str]) {
     }
     writeln!(page, "\n{description}\n\n```text\n{usage}\n```").unwrap();
     let listed = usage
-        .lines()
-        .skip_while(|line| *line != "Commands:")
-        .skip(1)
-        .take_while(|line| !line.is_empty());
+        .split("\n\n")
+        .filter_map(|section| section.split_once(":\n"))
+        .filter(|(heading, _)| heading.to_lowercase().ends_with("commands"))
+        .flat_map(|(_, list)| list.lines());
     for word in listed.filter_map(|line| line.split_whitespace().next()) {
         if word != "help" && word != name(program) {
             command(page, program, &[words, &[word]].concat());
