@@ -1,4 +1,4 @@
-//! What commands share towards the user: flags, completion, questions, and cells of tables.
+//! User interface code that commands share: flags, completion, prompts and table cells.
 
 pub(crate) mod cells;
 pub(crate) mod completion;

@@ -22,7 +22,7 @@ pub enum Format {
     JsonPath(&'static Template),
 }
 
-/// Name and help of each format without an argument.
+/// The formats that take no argument, each with its command-line name and help text.
 const FORMATS: [(Format, &str, &str); 6] = [
     (Format::Table, "table", "Aligned columns"),
     (Format::Wide, "wide", "More columns"),
@@ -33,7 +33,7 @@ const FORMATS: [(Format, &str, &str); 6] = [
 ];
 
 impl Format {
-    /// Parses the formats of commands without columns: all but `wide` and `name`.
+    /// Returns the parser for commands that print no columns. It rejects `wide` and `name`.
     pub const fn without_columns() -> FormatParser {
         FormatParser { has_columns: false }
     }
@@ -43,17 +43,18 @@ impl Format {
         matches!(self, Self::Table | Self::Wide)
     }
 
-    /// Whether it leaves out parts of the document, such as the clusters that did not respond.
+    /// Whether the format omits parts of the document, such as the list of unreachable clusters.
     pub const fn is_excerpt(self) -> bool {
         matches!(self, Self::Name | Self::Ndjson | Self::JsonPath(_))
     }
 
-    /// Renders a document, if this format is for programs.
+    /// Renders `value` as a machine-readable document. Returns `None` for `table`, `wide` and `name`.
     ///
     /// # Errors
     /// If the value cannot be written in the format.
     pub fn document(self, value: &impl Serialize) -> anyhow::Result<Option<String>> {
         const NO_JSON: &str = "cannot write the result as JSON";
+
         let text = match self {
             Self::Json => serde_json::to_string_pretty(value).context(NO_JSON)?,
             Self::Yaml => {
@@ -75,6 +76,7 @@ impl Format {
             }
             Self::Table | Self::Wide | Self::Name => return Ok(None),
         };
+
         Ok(Some(text.trim_end_matches('\n').to_owned()))
     }
 }
@@ -122,12 +124,13 @@ impl TypedValueParser for FormatParser {
             .to_str()
             .and_then(|value| value.strip_prefix("jsonpath="))
         {
-            // A program has one template, until it ends.
+            // The template is needed until the program exits, and leaking it keeps `Format` `Copy`.
             let parse = |text: &str| {
                 Template::parse(text).map(|parsed| Format::JsonPath(Box::leak(parsed.into())))
             };
             return parse.parse_ref(command, arg, template.as_ref());
         }
+
         let name = PossibleValuesParser::new(self.values()).parse_ref(command, arg, value)?;
         Ok(FORMATS
             .iter()

@@ -69,6 +69,7 @@ impl OutputArgs {
             ColorChoice::Never => anstream::ColorChoice::Never,
         }
         .write_global();
+
         IS_ASCII.store(self.ascii, Ordering::Relaxed);
         if self.no_pager {
             disable_pager();
@@ -77,25 +78,23 @@ impl OutputArgs {
 
     /// Returns the environment variables that give another program the same flags.
     pub fn variables(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let variables = [
-            (
-                self.color == ColorChoice::Always,
-                ("CLUSTERCTL_COLOR", "always"),
-            ),
-            (
-                self.color == ColorChoice::Never,
-                ("CLUSTERCTL_COLOR", "never"),
-            ),
-            (self.ascii, ("CLUSTERCTL_ASCII", "1")),
-            (self.no_pager, ("CLUSTERCTL_NO_PAGER", "1")),
-        ];
-        variables
-            .into_iter()
-            .filter_map(|(is_set, variable)| is_set.then_some(variable))
+        let mut variables = Vec::new();
+        match self.color {
+            ColorChoice::Auto => {}
+            ColorChoice::Always => variables.push(("CLUSTERCTL_COLOR", "always")),
+            ColorChoice::Never => variables.push(("CLUSTERCTL_COLOR", "never")),
+        }
+        if self.ascii {
+            variables.push(("CLUSTERCTL_ASCII", "1"));
+        }
+        if self.no_pager {
+            variables.push(("CLUSTERCTL_NO_PAGER", "1"));
+        }
+        variables.into_iter()
     }
 }
 
-/// Prints a line to standard output at once.
+/// Prints a line to standard output and flushes it.
 ///
 /// # Errors
 /// If standard output cannot be written; see [`is_closed_pipe`].
@@ -105,7 +104,8 @@ pub fn print_line(line: impl fmt::Display) -> anyhow::Result<()> {
     written.context("cannot write to standard output")
 }
 
-/// As in the standard library, but prints above progress bars, and removes colours if standard error is no terminal.
+/// Works like the standard `eprintln!`, but prints above any progress bars and strips colours if
+/// standard error is not a terminal.
 #[macro_export]
 macro_rules! eprintln {
     ($($argument:tt)+) => { $crate::print_hint(format_args!($($argument)+)) };
@@ -116,10 +116,10 @@ pub fn print_hint(line: fmt::Arguments<'_>) {
     progress::above_bars(|| anstream::eprintln!("{line}"));
 }
 
-/// Prints the error that ends a program, unless [`is_closed_pipe`].
+/// Prints a fatal error, unless the cause is a closed pipe (see [`is_closed_pipe`]).
 pub fn print_error(error: &anyhow::Error) {
     if !is_closed_pipe(error) {
-        // Errors contain text from clusters and programs.
+        // Errors can contain untrusted text from clusters and other programs.
         eprintln!(
             "{}: {}",
             Tone::Bad.paint("error"),
@@ -128,22 +128,24 @@ pub fn print_error(error: &anyhow::Error) {
     }
 }
 
-/// Clears the terminal, so that the next output replaces the former one. Does nothing without a terminal.
+/// Clears the screen. Does nothing if standard output is not a terminal.
 ///
 /// # Errors
-/// As [`print_line`].
+/// If standard output cannot be written.
 pub fn clear_screen() -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
     if !stdout.is_terminal() {
         return Ok(());
     }
+
     // ECMA-48: CUP to the upper left corner, then ED for the whole screen.
     stdout
         .write_all(b"\x1b[H\x1b[2J")
         .context("cannot write to standard output")
 }
 
-/// Returns true if the reader of standard output has gone, for example `head`. A program then ends silently.
+/// Returns true if the reader of standard output, such as `head`, has closed the pipe. The program
+/// should then exit silently.
 pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
     let cause = error.root_cause().downcast_ref::<io::Error>();
     cause.is_some_and(|cause| cause.kind() == ErrorKind::BrokenPipe)
@@ -166,12 +168,12 @@ fn is_reordering(char: char) -> bool {
     matches!(char, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// [`escaped`], but keeps line breaks.
+/// Makes text safe for a terminal like [`escaped`], but keeps line breaks.
 pub fn escaped_lines(text: &str) -> String {
     text.split('\n').map(escaped).collect::<Vec<_>>().join("\n")
 }
 
-/// What a part of the output means. Decides its colour.
+/// The meaning of a piece of output, which determines its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
     Good,
@@ -182,8 +184,8 @@ pub enum Tone {
 }
 
 impl Tone {
-    /// Returns text in this tone's colour. The functions of this crate that print remove the colour where it does not
-    /// belong.
+    /// Returns `text` in this tone's colour. The print functions of this crate strip the colour
+    /// again if colours are disabled.
     pub fn paint(self, text: impl fmt::Display) -> String {
         let color = match self {
             Self::Good => AnsiColor::Green,
@@ -228,11 +230,11 @@ static IS_ASCII: AtomicBool = AtomicBool::new(false);
 
 /// Whether the locale is UTF-8. The first variable that is set decides (POSIX, "Environment Variables").
 fn has_unicode() -> bool {
-    let set = ["LC_ALL", "LC_CTYPE", "LANG"]
+    let locale_variable = ["LC_ALL", "LC_CTYPE", "LANG"]
         .into_iter()
         .filter_map(env::var_os)
         .find(|value| !value.is_empty());
-    let locale = set
+    let locale = locale_variable
         .map(|value| value.to_string_lossy().to_lowercase())
         .unwrap_or_default();
     locale.contains("utf-8") || locale.contains("utf8")

@@ -1,4 +1,4 @@
-//! A list in every output format.
+//! A list of items that can be rendered in every output format.
 
 use anyhow::Context as _;
 use serde::Serialize;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{Format, print_paged, table};
 
-/// The version of all documents that programs read.
+/// The `apiVersion` of all machine-readable documents.
 pub const API_VERSION: &str = "landbridge.io/v1alpha1";
 
 /// A list of things of one kind.
@@ -14,7 +14,7 @@ pub const API_VERSION: &str = "landbridge.io/v1alpha1";
 pub struct Listing {
     kind: &'static str,
     columns: &'static [&'static str],
-    /// Columns that only [`Format::Wide`] has. They follow the others.
+    /// Additional columns that [`Format::Wide`] appends to the default columns.
     wide_columns: &'static [&'static str],
     items: Vec<Item>,
 }
@@ -23,12 +23,12 @@ pub struct Listing {
 struct Item {
     name: String,
     value: Value,
-    /// Mostly one.
+    /// The table rows of the item. Most items have a single row.
     rows: Vec<Vec<String>>,
 }
 
 impl Listing {
-    /// `kind` names the document for programs, such as `NodeList`.
+    /// Creates an empty list. `kind`, such as `NodeList`, appears in machine-readable output.
     pub const fn new(
         kind: &'static str,
         columns: &'static [&'static str],
@@ -42,7 +42,7 @@ impl Listing {
         }
     }
 
-    /// Adds an item. `cells` are the values of all columns, and `name` is what other commands call it.
+    /// Adds an item with one cell per column. `name` identifies the item in other commands.
     ///
     /// # Errors
     /// If the value cannot be written as JSON.
@@ -58,7 +58,7 @@ impl Listing {
     /// Adds an item that has several rows in a table.
     ///
     /// # Errors
-    /// As [`Listing::push`].
+    /// If the value cannot be written as JSON.
     pub fn push_rows(
         &mut self,
         name: impl Into<String>,
@@ -78,19 +78,21 @@ impl Listing {
         self.items.is_empty()
     }
 
-    /// Returns the list in a format. `more` are fields that only documents have. An empty table has no header.
+    /// Renders the list. `extra_fields` appear only in machine-readable documents. An empty table
+    /// has no header.
     ///
     /// # Errors
-    /// If it cannot be written in the format.
-    pub fn render(&self, format: Format, more: &[(&str, Value)]) -> anyhow::Result<String> {
+    /// If the list cannot be serialized in this format.
+    pub fn render(&self, format: Format, extra_fields: &[(&str, Value)]) -> anyhow::Result<String> {
         let values: Vec<&Value> = self.items.iter().map(|item| &item.value).collect();
         let mut document = json!({ "apiVersion": API_VERSION, "kind": self.kind, "items": values });
-        for (name, value) in more {
+        for (name, value) in extra_fields {
             document[*name] = value.clone();
         }
         if let Some(text) = format.document(&document)? {
             return Ok(text);
         }
+
         if format == Format::Name {
             return Ok(self
                 .items
@@ -102,12 +104,13 @@ impl Listing {
         if self.items.is_empty() {
             return Ok(String::new());
         }
-        let wide = if format == Format::Wide {
+
+        let wide_columns = if format == Format::Wide {
             self.wide_columns
         } else {
             &[]
         };
-        let header = [self.columns, wide].concat();
+        let header = [self.columns, wide_columns].concat();
         let rows = self.items.iter().flat_map(|item| &item.rows);
         let rows: Vec<_> = rows
             .map(|cells| &cells[..header.len().min(cells.len())])
@@ -118,7 +121,7 @@ impl Listing {
     /// Prints the list. Prints nothing for an empty table.
     ///
     /// # Errors
-    /// As [`print_paged`].
+    /// If the list cannot be serialized, or standard output cannot be written.
     pub fn print(&self, format: Format) -> anyhow::Result<()> {
         print_paged(&self.render(format, &[])?)
     }

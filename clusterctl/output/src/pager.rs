@@ -9,7 +9,7 @@ use anstream::{AutoStream, ColorChoice};
 
 use crate::{print_line, strip_colors};
 
-/// Shorter results fit into every terminal.
+/// Output of up to this many lines fits on any terminal and is not paged.
 const MIN_LINES: usize = 24;
 
 static IS_DISABLED: AtomicBool = AtomicBool::new(false);
@@ -19,10 +19,10 @@ pub fn disable_pager() {
     IS_DISABLED.store(true, Ordering::Relaxed);
 }
 
-/// Prints a result, and nothing if it is empty. On a terminal, a long one goes to `$PAGER`, or to `less`.
+/// Prints `text` unless it is empty. On a terminal, long text is shown in `$PAGER` or `less`.
 ///
 /// # Errors
-/// As [`print_line`].
+/// If standard output cannot be written.
 pub fn print_paged(text: &str) -> anyhow::Result<()> {
     let is_for_pager = !IS_DISABLED.load(Ordering::Relaxed)
         && io::stdout().is_terminal()
@@ -35,7 +35,7 @@ pub fn print_paged(text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Waits until the user leaves the pager. `None` if there is no pager, or if it fails.
+/// Shows `text` in the pager until the user quits. Returns `None` if the pager is missing or fails.
 fn page(text: &str) -> Option<()> {
     let mut command = match env::var("PAGER") {
         Ok(program) if program.trim().is_empty() => return None,
@@ -46,12 +46,15 @@ fn page(text: &str) -> Option<()> {
         }
         Err(_) => Command::new("less"),
     };
-    // `less` ends at once if the text fits, shows colours, leaves the text on the screen, and ends at Ctrl-C.
+
+    // These options make `less` exit if the text fits (F), show colours (R), leave the text on the
+    // screen (X) and exit on Ctrl-C (K).
     command.env("LESS", env::var_os("LESS").unwrap_or_else(|| "FRXK".into()));
     if env::var_os("SUDO_UID").is_some() {
-        // The right to run this program as root must not give a shell.
+        // Permission to run this program with sudo must not grant a root shell through the pager.
         command.env("LESSSECURE", "1");
     }
+
     let mut pager = command.stdin(Stdio::piped()).spawn().ok()?;
     let has_colors = AutoStream::choice(&io::stdout()) != ColorChoice::Never;
     let text = if has_colors {
@@ -60,8 +63,9 @@ fn page(text: &str) -> Option<()> {
         strip_colors(text)
     };
     if let Some(mut input) = pager.stdin.take() {
-        // The user may leave before the end.
+        // The write fails if the user quits the pager early, which is not an error.
         let _ = writeln!(input, "{text}");
     }
+
     pager.wait().ok()?.success().then_some(())
 }

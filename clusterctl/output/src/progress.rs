@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
 
-/// How often a bar is drawn again, so that its clock runs.
+/// How often a progress bar is redrawn to update the elapsed time.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// A bar on standard error, if that is a terminal. Printed lines appear above it. It disappears when it is dropped.
+/// A progress bar on standard error, shown only on a terminal and removed on drop. Printed lines
+/// appear above the bar.
 #[derive(Debug)]
 pub struct Progress(ProgressBar);
 
 impl Progress {
-    /// Starts an empty bar. `what` stands in front of it, such as `draining`.
-    pub fn start(what: &'static str) -> Self {
+    /// Starts an empty progress bar with a label such as `draining`.
+    pub fn start(label: &'static str) -> Self {
         let style = ProgressStyle::with_template("{msg} [{bar:30}] {percent:>3} %  {elapsed}");
         let style = style
             .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -24,7 +25,7 @@ impl Progress {
         let bar = BARS.add(
             ProgressBar::new(1)
                 .with_style(style)
-                .with_message(what)
+                .with_message(label)
                 .with_finish(ProgressFinish::AndClear),
         );
         bar.enable_steady_tick(TICK_INTERVAL);

@@ -8,10 +8,11 @@ use crate::print_line;
 /// Spaces between two columns.
 const GAP: usize = 2;
 
-/// Returns rows under a header. Columns are as wide as their longest value, without its colours.
+/// Renders a table. Each column is as wide as its longest value, not counting colour codes.
 pub fn table<Row: AsRef<[String]>>(header: &[&str], rows: &[Row]) -> String {
     let header: Vec<String> = header.iter().map(|&title| title.to_owned()).collect();
     let lines = || std::iter::once(&header[..]).chain(rows.iter().map(AsRef::as_ref));
+
     let widest = |column: usize| {
         lines()
             .filter_map(|line| line.get(column))
@@ -21,6 +22,7 @@ pub fn table<Row: AsRef<[String]>>(header: &[&str], rows: &[Row]) -> String {
     let widths: Vec<usize> = (0..header.len())
         .map(|column| widest(column).unwrap_or_default())
         .collect();
+
     let aligned = |line: &[String]| {
         let cells = line.iter().zip(&widths);
         let padded =
@@ -33,7 +35,7 @@ pub fn table<Row: AsRef<[String]>>(header: &[&str], rows: &[Row]) -> String {
 /// Prints rows under a header.
 ///
 /// # Errors
-/// As [`print_line`].
+/// If standard output cannot be written.
 pub fn print_table<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,

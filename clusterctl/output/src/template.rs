@@ -1,6 +1,6 @@
 //! The templates of `-o jsonpath=`, as in kubectl: `{range .items[*]}{.name}{"\n"}{end}`.
 //!
-//! Paths are those of RFC 9535, without the leading `$`.
+//! Paths follow RFC 9535, without the leading `$`.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use jsonpath_rust::JsonPath as _;
@@ -17,39 +17,47 @@ enum Part {
     Text(String),
     /// All values at a path, with spaces between them.
     Values(String),
-    /// The parts once for each value at a path.
+    /// Repeats the nested parts for each value that the path selects.
     Range(String, Vec<Self>),
 }
 
 impl Template {
+    /// Parses a template.
+    ///
     /// # Errors
-    /// If it is no template, with the reason.
+    /// If the syntax is invalid.
     pub(crate) fn parse(mut text: &str) -> anyhow::Result<Self> {
         ensure!(
             text.contains('{'),
             "it has no path; use one such as '{{.items[*].name}}'"
         );
-        let (mut parts, mut outer) = (Vec::new(), Vec::new());
-        while let Some((before, rest)) = text.split_once('{') {
-            parts.push(Part::Text(before.to_owned()));
-            let (action, after) = split_action(rest).context("a '{' has no '}'")?;
-            text = after;
+
+        let mut parts = Vec::new();
+        // Each unclosed `{range}` keeps its path and the parts that precede it on this stack.
+        let mut open_ranges = Vec::new();
+        while let Some((literal, rest)) = text.split_once('{') {
+            parts.push(Part::Text(literal.to_owned()));
+            let (action, remaining_text) = split_action(rest).context("a '{' has no '}'")?;
+            text = remaining_text;
+
             if action.starts_with('"') {
                 let quoted = serde_json::from_str(action);
                 parts.push(Part::Text(
                     quoted.map_err(|_| anyhow!("{action} is no valid string"))?,
                 ));
             } else if let Some(range) = action.strip_prefix("range ") {
-                outer.push((path(range.trim())?, std::mem::take(&mut parts)));
+                open_ranges.push((path(range.trim())?, std::mem::take(&mut parts)));
             } else if action == "end" {
-                let (range, before) = outer.pop().context("an {end} has no {range}")?;
-                let body = std::mem::replace(&mut parts, before);
+                let (range, enclosing_parts) =
+                    open_ranges.pop().context("an {end} has no {range}")?;
+                let body = std::mem::replace(&mut parts, enclosing_parts);
                 parts.push(Part::Range(range, body));
             } else {
                 parts.push(Part::Values(path(action)?));
             }
         }
-        ensure!(outer.is_empty(), "a {{range}} has no {{end}}");
+
+        ensure!(open_ranges.is_empty(), "a {{range}} has no {{end}}");
         parts.push(Part::Text(text.to_owned()));
         Ok(Self(parts))
     }
@@ -62,10 +70,11 @@ impl Template {
 
 /// Splits at the first `}` outside of quotes.
 fn split_action(text: &str) -> Option<(&str, &str)> {
-    let (mut quote, mut chars) = (None, text.char_indices());
-    while let Some((at, char)) = chars.next() {
+    let mut quote = None;
+    let mut chars = text.char_indices();
+    while let Some((offset, char)) = chars.next() {
         match (quote, char) {
-            (None, '}') => return Some((text[..at].trim(), &text[at + 1..])),
+            (None, '}') => return Some((text[..offset].trim(), &text[offset + 1..])),
             (None, '"' | '\'') => quote = Some(char),
             (Some(_), '\\') => drop(chars.next()),
             (Some(open), _) if open == char => quote = None,
@@ -75,6 +84,7 @@ fn split_action(text: &str) -> Option<(&str, &str)> {
     None
 }
 
+/// Converts a kubectl-style path into a validated RFC 9535 path.
 fn path(text: &str) -> anyhow::Result<String> {
     let relative = text.strip_prefix(['$', '@']).unwrap_or(text);
     let path = if relative == "." {

@@ -5,7 +5,7 @@
 //!             └─ Kubernetes API, port-forward ─► TLS, token ────┘
 //! ```
 //!
-//! So no other machine can reach the admin API, and Kubernetes decides who may use it.
+//! Other machines cannot reach the admin API directly, and Kubernetes decides who may use it.
 
 mod port_forward;
 
@@ -31,7 +31,7 @@ use self::port_forward::ApiserverPod;
 use crate::client::contexts::{Access, ClusterContext};
 use crate::client::kubernetes::client;
 
-/// Longest time for one call. No call makes the cluster wait longer for another cluster.
+/// Timeout for one admin API call. No call makes a cluster wait longer than this for a peer.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,7 +40,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Cluster {
     pub(crate) context: ClusterContext,
     pub(crate) api: AdminClient<Channel>,
-    /// The same connection, for the flow relay.
+    /// The channel behind `api`, for other gRPC services such as the flow relay.
     pub(crate) channel: Channel,
 }
 
@@ -55,6 +55,7 @@ impl Cluster {
         if let Access::Invalid(reason) = &context.access {
             bail!("{reason}");
         }
+
         let connected = match Target::find(&context.access).await {
             Ok(target) => target.channel().await,
             Err(error) => Err(error),
@@ -65,7 +66,8 @@ impl Cluster {
                 context.name, context.access
             )
         })?;
-        // A status has no fixed size.
+
+        // Status responses have no upper bound on their size.
         let api = AdminClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         Ok(Self {
             context,
@@ -74,7 +76,7 @@ impl Cluster {
         })
     }
 
-    /// Returns a client of the API that follows connections.
+    /// Returns a client for the connection tracing API.
     pub(crate) fn trace(&self) -> TraceClient<Channel> {
         TraceClient::new(self.channel.clone())
     }
@@ -90,13 +92,14 @@ impl Cluster {
         }
     }
 
-    /// Turns an error of the cluster's API into one that names the cluster.
+    /// Converts a gRPC status into an error message that names the cluster.
     pub(crate) fn error(&self, status: &Status) -> anyhow::Error {
         if status.code() == Code::Unimplemented {
             return anyhow!(
                 "cluster {self}: its apiserver does not know this command yet; upgrade it"
             );
         }
+
         let message = escaped_lines(&reason(status));
         if message.starts_with(&format!("cluster {self} ")) {
             return anyhow!(message);
@@ -105,7 +108,7 @@ impl Cluster {
     }
 }
 
-/// Waits for the answer of a cluster, for `timeout` at most.
+/// Waits up to `timeout` for a cluster's response.
 pub(crate) async fn in_time<T>(
     cluster: &str,
     timeout: Duration,
@@ -121,7 +124,8 @@ pub(crate) async fn in_time<T>(
         })
 }
 
-/// Returns the metadata for calls of several flow relays: each reports its own nodes only, unless there is a single one.
+/// Returns the request metadata for querying `relays` flow relays. If there are several, each relay
+/// is asked to report only the nodes of its own cluster.
 pub(crate) fn relay_metadata(relays: usize) -> MetadataMap {
     let mut metadata = MetadataMap::new();
     if relays > 1 {
@@ -130,21 +134,22 @@ pub(crate) fn relay_metadata(relays: usize) -> MetadataMap {
     metadata
 }
 
-/// The endpoint needs a URL, but the connectors ignore it.
+/// Returns the gRPC endpoint settings. The URL is a placeholder that the connectors ignore.
 fn endpoint() -> Endpoint {
     let endpoint = Endpoint::from_static("http://admin.landbridge.io")
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(CALL_TIMEOUT);
-    // For the apiserver's log of changes.
+
+    // The apiserver records the user agent in its change log.
     let user = std::env::var("SUDO_USER")
         .or_else(|_| std::env::var("USER"))
         .unwrap_or_default();
-    let client = format!(
+    let user_agent = format!(
         "clusterctl/{} ({})",
         env!("CARGO_PKG_VERSION"),
         user.escape_default()
     );
-    endpoint.clone().user_agent(client).unwrap_or(endpoint)
+    endpoint.clone().user_agent(user_agent).unwrap_or(endpoint)
 }
 
 /// Where the admin API of a cluster is.
@@ -160,6 +165,8 @@ pub(crate) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 impl Target {
+    /// Locates the socket or the pod that serves the admin API.
+    ///
     /// # Errors
     /// If the cluster has no running apiserver.
     pub(crate) async fn find(access: &Access) -> anyhow::Result<Self> {

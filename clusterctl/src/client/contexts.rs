@@ -1,4 +1,4 @@
-//! Finds clusters by name: in the configuration file, among those of `clusterctl demo up`, and in the kubeconfig.
+//! Looks up clusters by name in the configuration file, the running demo and the kubeconfig.
 //!
 //! ```yaml
 //! # ~/.config/landbridge/clusterctl.yaml
@@ -45,7 +45,7 @@ pub(crate) struct Contexts {
     /// Kubeconfig. Each of its contexts is the name of a cluster, too [default: KUBECONFIG or ~/.kube/config]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// The content of the kubeconfig. A mesh may have hundreds of contexts, which need it one after the other.
+    /// The parsed kubeconfig. It is cached because a mesh may have hundreds of contexts to resolve.
     #[arg(skip)]
     loaded: OnceLock<Kubeconfig>,
 }
@@ -68,7 +68,7 @@ struct Entry {
 /// A cluster, and how to reach its admin API.
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterContext {
-    /// The name for the command line. The cluster may call itself something else.
+    /// The name used on the command line, which may differ from the cluster's name in the mesh.
     pub(crate) name: String,
     pub(crate) access: Access,
 }
@@ -76,14 +76,14 @@ pub(crate) struct ClusterContext {
 /// How to reach the admin API of a cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Access {
-    /// On this machine.
+    /// Through a Unix socket on this machine.
     Socket(PathBuf),
     /// Through the Kubernetes API.
     Kubernetes {
         kubeconfig: Box<Kubeconfig>,
         context: String,
     },
-    /// The configuration is wrong, for this reason. Commands treat the cluster like one that does not respond.
+    /// The configuration entry is invalid for this reason. Commands treat the cluster as unreachable.
     Invalid(String),
 }
 
@@ -100,7 +100,7 @@ impl fmt::Display for Access {
 }
 
 impl Contexts {
-    /// The files of a user who sets no flags.
+    /// Selects the configuration files that apply when no flags are given.
     pub(crate) fn from_environment() -> Self {
         Self {
             config: env::var_os(CONFIG_VARIABLE).map(PathBuf::from),
@@ -116,6 +116,7 @@ impl Contexts {
             .into_iter()
             .chain(demo)
             .flat_map(|config| config.clusters);
+
         let contexts = self
             .kubeconfig()
             .into_iter()
@@ -133,20 +134,24 @@ impl Contexts {
                 access: Access::Socket(path.into()),
             });
         }
+
         let (path, config) = self.load()?;
         let entries = config.map(|config| config.clusters);
         if let Some(entry) = entries.iter().flatten().find(|entry| entry.name == name) {
             return Ok(self.resolve(&path, entry));
         }
-        // Before the kubeconfig: a command for the demo must not drain a real cluster.
+
+        // Demo clusters take precedence over the kubeconfig, so that a command meant for the demo
+        // cannot drain a real cluster.
         let demo = self.demo();
         if let Ok(Some((path, demo))) = &demo
             && let Some(entry) = demo.clusters.iter().find(|entry| entry.name == name)
         {
             return Ok(self.resolve(path, entry));
         }
+
         let contexts = match self.kubernetes(name) {
-            Ok(Ok(found)) => return Ok(found),
+            Ok(Ok(cluster)) => return Ok(cluster),
             Ok(Err(contexts)) => list(contexts.iter()),
             Err(error) if self.kubeconfig.is_some() => return Err(error),
             Err(_) => "none".to_owned(),
@@ -154,8 +159,9 @@ impl Contexts {
         if name == LOCAL && entries.is_none() {
             return Ok(local());
         }
-        let known = list(entries.iter().flatten().map(|entry| &entry.name));
-        let of_demo = match &demo {
+
+        let configured_names = list(entries.iter().flatten().map(|entry| &entry.name));
+        let demo_hint = match &demo {
             Ok(Some((_, demo))) => {
                 format!(
                     "; the demo has {}",
@@ -166,42 +172,24 @@ impl Contexts {
             Err(_) => "; a cluster of `demo up` needs sudo".to_owned(),
         };
         Err(anyhow!(
-            "unknown cluster {name:?}: {} has {known}, and the kubeconfig has the contexts {contexts}; add it to one of \
-             them, or use the address of its admin API, such as unix://{LOCAL_SOCKET}{of_demo}",
+            "unknown cluster {name:?}: {} has {configured_names}, and the kubeconfig has the contexts {contexts}; add it to one of \
+             them, or use the address of its admin API, such as unix://{LOCAL_SOCKET}{demo_hint}",
             path.display()
         ))
     }
 
-    /// Finds these clusters. If `names` is empty, finds all clusters of the configuration; without one, those of the
-    /// demo, the cluster of this machine, or that of the kubeconfig's current context.
+    /// Finds the named clusters. If `names` is empty, returns all clusters in the configuration
+    /// file, or the default clusters if there is no such file.
     pub(crate) fn find_all(&self, names: &[String]) -> anyhow::Result<Vec<ClusterContext>> {
         if !names.is_empty() {
             return names.iter().map(|name| self.find(name)).collect();
         }
+
         let (path, config) = self.load()?;
         let Some(config) = config else {
-            if let Ok(Some((path, demo))) = self.demo() {
-                return Ok(demo
-                    .clusters
-                    .iter()
-                    .map(|entry| self.resolve(&path, entry))
-                    .collect());
-            }
-            if Path::new(LOCAL_SOCKET).exists() {
-                return Ok(vec![local()]);
-            }
-            let current = self
-                .kubeconfig()
-                .ok()
-                .and_then(|kubeconfig| kubeconfig.current_context.clone());
-            let current = current.with_context(|| {
-                format!(
-                    "no cluster is known: name one, add it to {}, or set the current context of the kubeconfig",
-                    path.display()
-                )
-            })?;
-            return Ok(vec![self.find(&current)?]);
+            return self.default_clusters(&path);
         };
+
         if config.clusters.is_empty() {
             bail!(
                 "{} has no clusters: add one, or name the address of an admin API",
@@ -215,6 +203,33 @@ impl Contexts {
             .collect())
     }
 
+    /// Returns the clusters to use without a configuration file. In order of preference, these are
+    /// the demo clusters, this machine's cluster, or the current kubeconfig context.
+    fn default_clusters(&self, config_path: &Path) -> anyhow::Result<Vec<ClusterContext>> {
+        if let Ok(Some((demo_path, demo))) = self.demo() {
+            return Ok(demo
+                .clusters
+                .iter()
+                .map(|entry| self.resolve(&demo_path, entry))
+                .collect());
+        }
+        if Path::new(LOCAL_SOCKET).exists() {
+            return Ok(vec![local()]);
+        }
+
+        let current_context = self
+            .kubeconfig()
+            .ok()
+            .and_then(|kubeconfig| kubeconfig.current_context.clone());
+        let current_context = current_context.with_context(|| {
+            format!(
+                "no cluster is known: name one, add it to {}, or set the current context of the kubeconfig",
+                config_path.display()
+            )
+        })?;
+        Ok(vec![self.find(&current_context)?])
+    }
+
     fn resolve(&self, path: &Path, entry: &Entry) -> ClusterContext {
         let access = self
             .access(path, entry)
@@ -226,7 +241,8 @@ impl Contexts {
     }
 
     fn access(&self, path: &Path, entry: &Entry) -> anyhow::Result<Access> {
-        let (path, name) = (path.display(), &entry.name);
+        let path = path.display();
+        let name = &entry.name;
         match (&entry.admin, &entry.context) {
             (Some(admin), None) => {
                 let socket = admin.strip_prefix("unix://").with_context(|| {
@@ -241,10 +257,10 @@ impl Contexts {
                     .kubernetes(context)
                     .with_context(|| format!("cluster {name}"))?
                 {
-                    Ok(found) => Ok(found.access),
-                    Err(known) => bail!(
+                    Ok(cluster) => Ok(cluster.access),
+                    Err(context_names) => bail!(
                         "cluster {name} has the context {context:?} in {path}, but the kubeconfig has: {}",
-                        list(known.iter())
+                        list(context_names.iter())
                     ),
                 }
             }
@@ -252,13 +268,13 @@ impl Contexts {
         }
     }
 
-    /// Finds a context of the kubeconfig, or returns the names of all.
+    /// Finds a kubeconfig context. If it does not exist, the inner error lists the available contexts.
     fn kubernetes(&self, context: &str) -> anyhow::Result<Result<ClusterContext, Vec<String>>> {
         let kubeconfig = self.kubeconfig()?;
         if kubeconfig
             .contexts
             .iter()
-            .any(|found| found.name == context)
+            .any(|entry| entry.name == context)
         {
             let name = context.to_owned();
             let kubeconfig = Box::new(single_context(kubeconfig, context));
@@ -271,7 +287,7 @@ impl Contexts {
             Ok(Err(kubeconfig
                 .contexts
                 .iter()
-                .map(|found| found.name.clone())
+                .map(|entry| entry.name.clone())
                 .collect()))
         }
     }
@@ -280,17 +296,17 @@ impl Contexts {
         if let Some(loaded) = self.loaded.get() {
             return Ok(loaded);
         }
-        let read = read_kubeconfig(self.kubeconfig.as_deref())?;
-        Ok(self.loaded.get_or_init(|| read))
+        let kubeconfig = read_kubeconfig(self.kubeconfig.as_deref())?;
+        Ok(self.loaded.get_or_init(|| kubeconfig))
     }
 
-    /// Reads the configuration. `None` if there is none.
+    /// Returns the path and content of the configuration file. Only the default file may be missing.
     fn load(&self) -> anyhow::Result<(PathBuf, Option<Config>)> {
-        let (path, is_chosen) = match &self.config {
-            Some(path) => (path.clone(), true),
-            None => (default_path()?, false),
+        let path = match &self.config {
+            Some(path) => path.clone(),
+            None => default_path()?,
         };
-        if !is_chosen && matches!(fs::exists(&path), Ok(false)) {
+        if self.config.is_none() && matches!(fs::exists(&path), Ok(false)) {
             return Ok((path, None));
         }
         let config = read(&path)?;
@@ -319,6 +335,7 @@ impl Contexts {
         if self.config.is_some() || self.kubeconfig.is_some() {
             return Ok(None);
         }
+
         let lab = env::var_os(LAB_VARIABLE).unwrap_or_else(|| "demo".into());
         let path = Path::new(LABS).join(lab).join("clusterctl.yaml");
         if !fs::exists(&path).context("cannot look for the clusters of `demo up`")? {
@@ -328,26 +345,25 @@ impl Contexts {
     }
 }
 
-/// Returns the entries that a context needs.
+/// Returns a kubeconfig that contains only the named context, its cluster and its user.
 fn single_context(kubeconfig: &Kubeconfig, name: &str) -> Kubeconfig {
     let contexts = kubeconfig
         .contexts
         .iter()
-        .filter(|found| found.name == name);
+        .filter(|entry| entry.name == name);
     let contexts: Vec<_> = contexts.cloned().collect();
-    let context = contexts.first().and_then(|found| found.context.as_ref());
-    let (cluster, user) = (
-        context.map(|context| &context.cluster),
-        context.and_then(|context| context.user.as_ref()),
-    );
+    let context = contexts.first().and_then(|entry| entry.context.as_ref());
+    let cluster = context.map(|context| &context.cluster);
+    let user = context.and_then(|context| context.user.as_ref());
+
     let clusters = kubeconfig
         .clusters
         .iter()
-        .filter(|found| Some(&found.name) == cluster);
+        .filter(|entry| Some(&entry.name) == cluster);
     let users = kubeconfig
         .auth_infos
         .iter()
-        .filter(|found| Some(&found.name) == user);
+        .filter(|entry| Some(&entry.name) == user);
     Kubeconfig {
         clusters: clusters.cloned().collect(),
         auth_infos: users.cloned().collect(),

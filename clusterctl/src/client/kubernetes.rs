@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reads a kubeconfig: `path`, or the files that kubectl uses.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the file cannot be read or parsed.
 pub(crate) fn read_kubeconfig(path: Option<&Path>) -> anyhow::Result<Kubeconfig> {
     match path {
         Some(path) => Kubeconfig::read_from(path)
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
     pub(crate) server: (String, u16),
 }
 
-/// Connects to the cluster of a kubeconfig, by default that of its current context.
+/// Connects to the cluster of a kubeconfig context, which defaults to the current context.
 ///
 /// # Errors
 /// If there is no such context, or the cluster does not respond.
@@ -50,16 +50,16 @@ pub(crate) async fn connect(
     context: Option<&str>,
 ) -> anyhow::Result<Connection> {
     let config = read_kubeconfig(kubeconfig)?;
-    let known: Vec<_> = config
+    let context_names: Vec<_> = config
         .contexts
         .iter()
         .map(|context| context.name.clone())
         .collect();
     let context = match context {
-        Some(context) if !known.iter().any(|name| name == context) => {
+        Some(context) if !context_names.iter().any(|name| name == context) => {
             bail!(
                 "--context: the kubeconfig has no context {context:?}, only: {}",
-                known.join(", ")
+                context_names.join(", ")
             )
         }
         Some(context) => context.to_owned(),
@@ -68,13 +68,14 @@ pub(crate) async fn connect(
             .clone()
             .context("the kubeconfig has no current context: set --context")?,
     };
+
     Connection::new(config, context).await
 }
 
 /// Returns a client for a context of a kubeconfig.
 ///
 /// # Errors
-/// If its entries cannot be used.
+/// If the kubeconfig entries of the context are invalid.
 pub(crate) async fn client(kubeconfig: Kubeconfig, context: &str) -> anyhow::Result<Client> {
     Ok(Connection::new(kubeconfig, context.to_owned())
         .await?
@@ -91,6 +92,7 @@ impl Connection {
         let mut config =
             config.with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
+
         let url = &config.cluster_url;
         let server = (
             url.host().unwrap_or_default().to_owned(),
@@ -109,7 +111,7 @@ impl Connection {
 /// The error for a Kubernetes cluster without Landbridge.
 #[derive(Debug)]
 pub(crate) struct NotInstalled {
-    /// The namespace of Cilium, if the cluster has that instead.
+    /// Cilium's namespace, if the cluster runs Cilium instead.
     pub(crate) cilium: Option<String>,
 }
 
@@ -128,7 +130,8 @@ impl std::fmt::Display for NotInstalled {
 
 /// Returns the namespace of the program with this `ClusterRoleBinding`, if it is installed.
 ///
-/// Only an administrator of the cluster can write a binding. Any user can give a pod or a `ConfigMap` a name or a label.
+/// The binding is trustworthy because only a cluster administrator can write it, whereas any user
+/// can choose the name or labels of a pod or `ConfigMap`.
 pub(crate) async fn namespace_of(client: &Client, binding: &str) -> anyhow::Result<Option<String>> {
     let binding = kube::Api::<ClusterRoleBinding>::all(client.clone())
         .get_opt(binding)
@@ -137,7 +140,7 @@ pub(crate) async fn namespace_of(client: &Client, binding: &str) -> anyhow::Resu
     Ok(binding.and_then(|binding| binding.subjects?.into_iter().next()?.namespace))
 }
 
-/// Turns an error of the Kubernetes API into one with its message only.
+/// Converts a Kubernetes API error into a user-facing error that keeps only the message.
 pub(crate) fn api_error(error: Error) -> anyhow::Error {
     match error {
         Error::Api(status) => anyhow!("the Kubernetes API refuses the request: {}", status.message),

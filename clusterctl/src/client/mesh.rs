@@ -1,4 +1,4 @@
-//! The clusters that a command for the whole mesh calls.
+//! Connects to every known cluster, for commands that act on the whole mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,24 +14,24 @@ use crate::client::contexts::{ClusterContext, Contexts};
 /// All clusters that `clusterctl` knows.
 #[derive(Default)]
 pub(crate) struct Mesh {
-    /// Those that respond. Each is there once, also if it has several names in the configuration.
+    /// The reachable clusters. A cluster appears once even if it is configured under several names.
     pub(crate) members: Vec<Member>,
-    /// Errors of the others.
+    /// The errors of the clusters that could not be reached.
     pub(crate) unreachable: Vec<anyhow::Error>,
-    /// The names that clusters call themselves, by their names in the configuration.
+    /// Maps each cluster's name in the configuration to its name in the mesh.
     own_names: BTreeMap<String, String>,
 }
 
 /// A cluster that responds.
 pub(crate) struct Member {
     pub(crate) cluster: Cluster,
-    /// The name that the cluster calls itself.
+    /// The cluster's name in the mesh, as reported by its apiserver.
     pub(crate) name: String,
     /// Names of the connected clusters.
     pub(crate) peers: Vec<String>,
-    /// Those of them that run Cilium.
+    /// Names of the connected clusters that run Cilium.
     pub(crate) cilium_peers: Vec<String>,
-    /// Fingerprint of its CA. Clusters of different meshes may have the same name.
+    /// The CA fingerprint, which distinguishes clusters of different meshes that share a name.
     ca: String,
 }
 
@@ -64,40 +64,43 @@ impl Member {
 }
 
 impl Mesh {
-    /// Calls all clusters of the configuration, and those of `names` that are contexts, at the same time.
+    /// Connects concurrently to all configured clusters and to any of `names` that can be resolved.
     ///
     /// A cluster that needs longer than `timeout` is unreachable.
     pub(crate) async fn open(contexts: &Contexts, names: &[String], timeout: Duration) -> Self {
-        let mut all: Vec<_> = names
+        let mut clusters: Vec<_> = names
             .iter()
             .filter_map(|name| contexts.find(name).ok())
             .collect();
         match contexts.find_all(&[]) {
-            Ok(configured) => all.extend(configured),
-            Err(error) if all.is_empty() => {
+            Ok(configured) => clusters.extend(configured),
+            Err(error) if clusters.is_empty() => {
                 return Self {
                     unreachable: vec![error],
                     ..Self::default()
                 };
             }
-            // The names are enough without a configuration.
+            // No configuration is required if the user has named clusters.
             Err(_) => {}
         }
-        Self::of(all, timeout).await
+        Self::of(clusters, timeout).await
     }
 
-    /// Calls only these clusters.
-    pub(crate) async fn of(mut all: Vec<ClusterContext>, timeout: Duration) -> Self {
-        all.sort_by(|a, b| a.name.cmp(&b.name));
-        all.dedup_by(|a, b| a.name == b.name);
+    /// Connects concurrently to the given clusters only.
+    pub(crate) async fn of(mut clusters: Vec<ClusterContext>, timeout: Duration) -> Self {
+        clusters.sort_by(|a, b| a.name.cmp(&b.name));
+        clusters.dedup_by(|a, b| a.name == b.name);
+
         let open = |context: ClusterContext| async move {
             (
                 context.name.clone(),
                 Member::open_within(context, timeout).await,
             )
         };
-        let mut opening: JoinSet<_> = all.into_iter().map(open).collect();
-        let (mut members, mut unreachable) = (Vec::<Member>::new(), Vec::new());
+        let mut opening: JoinSet<_> = clusters.into_iter().map(open).collect();
+
+        let mut members = Vec::<Member>::new();
+        let mut unreachable = Vec::new();
         let mut own_names = BTreeMap::new();
         while let Some(Ok((name, opened))) = opening.join_next().await {
             let member = match opened {
@@ -107,29 +110,34 @@ impl Mesh {
                     continue;
                 }
             };
+
             own_names.insert(member.cluster.context.name.clone(), member.name.clone());
-            let known = members.iter().find(|known| known.name == member.name);
-            match known {
+            let same_name = members
+                .iter()
+                .find(|same_name| same_name.name == member.name);
+            match same_name {
                 None => members.push(member),
-                Some(known) if known.ca == member.ca => {}
-                Some(known) => unreachable.push((
+                Some(same_name) if same_name.ca == member.ca => {}
+                Some(same_name) => unreachable.push((
                     name,
                     anyhow!(
                         "{} and {} are different clusters named {}: use --config with those of one mesh",
-                        known.cluster,
+                        same_name.cluster,
                         member.cluster,
                         escaped(&member.name)
                     ),
                 )),
             }
         }
+
         members.sort_by(|a, b| a.name.cmp(&b.name));
         let mut mesh = Self {
             members,
             unreachable: Vec::new(),
             own_names,
         };
-        // It has no admin API.
+
+        // Cilium clusters have no admin API, so they are not reported as unreachable.
         unreachable.retain(|(name, _)| !mesh.cilium_peers().contains(name.as_str()));
         mesh.unreachable
             .extend(unreachable.into_iter().map(|(_, error)| error));
@@ -145,11 +153,11 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns the name that a cluster calls itself. `given` may be its name in the configuration.
-    pub(crate) fn own_name(&self, given: &str) -> String {
+    /// Translates a configured name to the cluster's name in the mesh. Other names are unchanged.
+    pub(crate) fn own_name(&self, name: &str) -> String {
         self.own_names
-            .get(given)
-            .map_or(given, String::as_str)
+            .get(name)
+            .map_or(name, String::as_str)
             .to_owned()
     }
 }

@@ -14,9 +14,10 @@ use tonic::metadata::MetadataValue;
 
 use crate::client::admin::Cluster;
 
-/// Nodes answer from memory. Without an answer, a command works without the traffic.
+/// Timeout for a traffic query. It is short because nodes answer from memory, and commands can
+/// continue without traffic data.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// Missing nodes that are named.
+/// The maximum number of missing nodes that a warning lists by name.
 const MAX_NAMES: usize = 5;
 
 /// The traffic of a service.
@@ -27,7 +28,7 @@ pub(crate) struct ServiceTraffic {
     pub(crate) connections: BTreeMap<String, u64>,
     /// Packets that were dropped, by reason.
     pub(crate) drops: BTreeMap<String, u64>,
-    /// The edges of the service, for percentiles.
+    /// The service's edges in the traffic graph, kept to compute latency percentiles.
     #[serde(skip)]
     edges: Vec<Edge>,
 }
@@ -67,10 +68,9 @@ pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTra
     for edge in traffic.edges.iter().filter(|edge| !edge.service.is_empty()) {
         let service = services.entry(edge.service.clone()).or_default();
         // The address of a former peer has no cluster any more.
-        if let Some(destination) = edge
-            .destination
-            .as_ref()
-            .filter(|to| edge.connections > 0 && !to.cluster.is_empty())
+        if let Some(destination) = &edge.destination
+            && edge.connections > 0
+            && !destination.cluster.is_empty()
         {
             *service
                 .connections
@@ -85,27 +85,28 @@ pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTra
     services
 }
 
-/// Returns the traffic of the last time, as far as the nodes of a cluster remember it.
+/// Returns the traffic of the last `duration`, as far as the cluster's nodes have retained it.
 ///
-/// `None` if the cluster does not know it within `longest`, or has an older version.
+/// Returns `None` if the cluster does not respond within `max_wait`, or runs an older version.
 pub(crate) async fn recent(
     cluster: &Cluster,
     duration: Duration,
-    own_only: bool,
-    longest: Duration,
+    own_nodes_only: bool,
+    max_wait: Duration,
 ) -> Option<WatchResponse> {
     let history_millis = duration.as_millis().try_into().unwrap_or(u32::MAX);
     let mut request = Request::new(WatchRequest {
         history_millis,
         ..WatchRequest::default()
     });
-    if own_only {
+    if own_nodes_only {
         request
             .metadata_mut()
             .insert(OWN_NODES_ONLY, MetadataValue::from_static("true"));
     }
+
     let mut client = TrafficClient::new(cluster.channel.clone());
-    let first = async {
+    let first_response = async {
         client
             .watch(request)
             .await
@@ -115,17 +116,20 @@ pub(crate) async fn recent(
             .await
             .ok()?
     };
-    timeout(longest.min(TIMEOUT), first).await.ok()?
+    timeout(max_wait.min(TIMEOUT), first_response).await.ok()?
 }
 
 /// Names the nodes whose traffic is missing. `None` if there is none.
 pub(crate) fn missing(traffic: &WatchResponse) -> Option<String> {
     let names = &traffic.missing_nodes;
-    let others = names.len().saturating_sub(MAX_NAMES);
-    let named = escaped(&names[..names.len() - others].join(", "));
-    match others {
-        _ if names.is_empty() => None,
-        0 => Some(named),
-        _ => Some(format!("{named} and {others} others")),
+    if names.is_empty() {
+        return None;
+    }
+
+    let omitted_count = names.len().saturating_sub(MAX_NAMES);
+    let listed_names = escaped(&names[..names.len() - omitted_count].join(", "));
+    match omitted_count {
+        0 => Some(listed_names),
+        _ => Some(format!("{listed_names} and {omitted_count} others")),
     }
 }

@@ -1,4 +1,4 @@
-//! Values in the cells of tables.
+//! Formats values for table cells.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,7 @@ pub(crate) fn ago(millis: u64) -> String {
     format!("{}.{} s ago", millis / 1_000, millis % 1_000 / 100)
 }
 
-/// The day of a time in seconds since 1970, in UTC.
+/// Formats a Unix timestamp in seconds as a UTC date.
 pub(crate) fn date(seconds: i64) -> String {
     let time = Timestamp::from_second(seconds);
     time.map_or_else(
@@ -50,12 +50,14 @@ pub(crate) fn date(seconds: i64) -> String {
     )
 }
 
-/// The time between two times in seconds since 1970, in days or hours.
+/// Formats the time between two Unix timestamps, in hours if under two days and otherwise in days.
 pub(crate) fn time_left(now: i64, until: i64) -> String {
     const HOUR: i64 = 3600;
+    const TWO_DAYS: i64 = 48 * HOUR;
+
     match until.saturating_sub(now) {
         ..=0 => "expired".to_owned(),
-        left @ 1..172_800 => format!("{} hours", left / HOUR),
+        left @ 1..TWO_DAYS => format!("{} hours", left / HOUR),
         left => format!("{} days", left / (24 * HOUR)),
     }
 }
@@ -79,9 +81,10 @@ pub(crate) fn first_few(names: &[String]) -> String {
     }
 }
 
-/// Says whether the paths of some links are encrypted, and by which kinds of devices.
+/// Describes whether the links are encrypted, and which kinds of WireGuard device they use.
 pub(crate) fn encryption<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> String {
-    let (mut states, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+    let mut states = BTreeSet::new();
+    let mut kinds = BTreeSet::new();
     for link in links {
         states.insert(if link.encryption.is_empty() {
             "off"
@@ -90,6 +93,7 @@ pub(crate) fn encryption<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> Str
         });
         kinds.extend(link.wireguard.iter().map(|kind| escaped(kind)));
     }
+
     match Vec::from_iter(states)[..] {
         [] => "-".to_owned(),
         ["off"] => "off".to_owned(),

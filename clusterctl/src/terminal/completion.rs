@@ -1,4 +1,4 @@
-//! Completion in shells, with the names of clusters and services.
+//! Shell completion, including cluster and service names.
 //!
 //! `source <(COMPLETE=bash clusterctl)` enables it. The shell then calls this program for each completion. kubectl calls
 //! `kubectl_complete-landbridge` instead, which is a link to this program.
@@ -23,7 +23,7 @@ use crate::runtime;
 const KUBECTL_COMPLETION: &str = "kubectl_complete-landbridge";
 /// Tells kubectl not to complete names of files (cobra, `ShellCompDirectiveNoFileComp`).
 const NO_FILES: &str = ":4";
-/// A shell waits for this.
+/// Timeout for looking up service names. It is short because the user's shell blocks meanwhile.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Completes the name of a cluster.
@@ -47,10 +47,10 @@ pub(crate) fn all_services() -> ArgValueCandidates {
     ArgValueCandidates::new(|| known_services(true).unwrap_or_default())
 }
 
-fn known_services(all: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
+fn known_services(include_local: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
     let mut names: Vec<String> = runtime()?.block_on(async {
-        let mut found = Vec::new();
-        let ask = async {
+        let mut service_names = Vec::new();
+        let collect_names = async {
             for member in mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2)
                 .await
                 .members
@@ -66,22 +66,25 @@ fn known_services(all: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
                 let services = status
                     .services
                     .into_iter()
-                    .filter(|service| service.global || all);
-                found.extend(
+                    .filter(|service| service.global || include_local);
+                service_names.extend(
                     services.map(|service| format!("{}/{}", service.namespace, service.name)),
                 );
             }
             anyhow::Ok(())
         };
-        let _ = timeout(SERVICES_TIMEOUT, ask).await;
-        found
+
+        // After an error or a timeout, offer the names that were collected so far.
+        let _ = timeout(SERVICES_TIMEOUT, collect_names).await;
+        service_names
     });
+
     names.sort();
     names.dedup();
     Ok(names.into_iter().map(CompletionCandidate::new).collect())
 }
 
-/// Answers kubectl, if it has called this program for a completion. Returns whether it has.
+/// Prints completions and returns true if kubectl invoked this program as its completion plugin.
 pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
     let mut args: Vec<OsString> = env::args_os().collect();
     let name = args
@@ -90,9 +93,11 @@ pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
     if name.is_none_or(|name| name != KUBECTL_COMPLETION) {
         return Ok(false);
     }
-    let (last, folder) = (args.len().saturating_sub(1), env::current_dir().ok());
+
+    let last_index = args.len().saturating_sub(1);
+    let folder = env::current_dir().ok();
     args[0] = "clusterctl".into();
-    for candidate in complete(command, args, last, folder.as_deref())? {
+    for candidate in complete(command, args, last_index, folder.as_deref())? {
         let help = candidate
             .get_help()
             .map(|help| format!("\t{help}"))

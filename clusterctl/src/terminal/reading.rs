@@ -1,4 +1,4 @@
-//! What all commands that read the state of clusters have in common: flags, calls, and repetition.
+//! The flags, status queries and `--watch` loop that all read-only commands share.
 
 pub(crate) mod calls;
 
@@ -24,7 +24,7 @@ use crate::client::traffic::{missing, recent};
 use crate::terminal::completion::clusters;
 use crate::{PARTIAL, PROBLEMS, runtime};
 
-/// Time between two looks with `--watch`.
+/// The polling interval of `--watch`.
 pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request without the details of nodes and services, for commands that do not show them.
@@ -33,11 +33,11 @@ pub(crate) const SUMMARY: GetStatusRequest = GetStatusRequest {
     without_services: true,
 };
 
-/// What a command wants to know.
+/// The data that a command requests from each cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Question {
     pub(crate) status: GetStatusRequest,
-    /// Also the traffic of this time until now. Zero for none.
+    /// How much traffic history to fetch. Zero skips the traffic query.
     pub(crate) traffic: Duration,
 }
 
@@ -85,9 +85,9 @@ pub(crate) struct Reading {
 pub(crate) struct Answers {
     pub(crate) clusters: Vec<GetStatusResponse>,
     pub(crate) unreachable: Vec<Unreachable>,
-    /// Empty if the question was not about it.
+    /// The combined traffic of all clusters. Empty if no traffic was requested.
     pub(crate) traffic: WatchResponse,
-    /// Clusters whose traffic is missing in there.
+    /// The clusters that returned a status but not the requested traffic.
     pub(crate) without_traffic: Vec<String>,
 }
 
@@ -125,11 +125,11 @@ impl Reading {
     ) -> anyhow::Result<ExitCode> {
         let question = question.into();
         runtime()?.block_on(async {
-            let mut last = None;
+            let mut last_text = None;
             loop {
                 let answers = self.asking.ask(question).await?;
                 let Shown { text, has_problems } = show(&answers)?;
-                if last.as_ref() != Some(&text) {
+                if last_text.as_ref() != Some(&text) {
                     if self.watch {
                         clear_screen()?;
                         disable_pager();
@@ -138,8 +138,9 @@ impl Reading {
                     if self.output.is_excerpt() {
                         answers.report_unreachable();
                     }
-                    last = Some(text);
+                    last_text = Some(text);
                 }
+
                 if !self.watch {
                     return Ok(answers.exit_code(has_problems));
                 }
@@ -148,18 +149,18 @@ impl Reading {
         })
     }
 
-    /// Asks all clusters until `is_done`, or until `patience` has passed. Returns the last answers.
+    /// Polls all clusters until `is_done` holds or `timeout` expires. Returns the last responses.
     pub(crate) fn wait_until(
         &self,
         request: GetStatusRequest,
-        patience: Duration,
+        timeout: Duration,
         is_done: impl Fn(&Answers) -> bool,
     ) -> anyhow::Result<Answers> {
-        let begin = Instant::now();
+        let start_time = Instant::now();
         runtime()?.block_on(async {
             loop {
                 let answers = self.asking.ask(request).await?;
-                if is_done(&answers) || begin.elapsed() >= patience {
+                if is_done(&answers) || start_time.elapsed() >= timeout {
                     return Ok(answers);
                 }
                 sleep(WATCH_INTERVAL).await;
@@ -167,7 +168,7 @@ impl Reading {
         })
     }
 
-    /// Takes the arguments of the form `NAMESPACE/NAME` that are no clusters.
+    /// Removes and returns the `NAMESPACE/NAME` arguments that do not name a cluster.
     pub(crate) fn take_services(&mut self) -> Vec<String> {
         let Asking {
             clusters, contexts, ..
@@ -179,11 +180,11 @@ impl Reading {
             .collect()
     }
 
-    /// [`Reading::run`] for a command that prints a list. `nothing` describes an empty one.
+    /// Runs a command that prints a list. An empty table is replaced with `empty_message`.
     pub(crate) fn list(
         &self,
         question: impl Into<Question>,
-        nothing: &str,
+        empty_message: &str,
         list: impl Fn(&Answers) -> anyhow::Result<Listing>,
     ) -> anyhow::Result<ExitCode> {
         self.run(question, |answers| {
@@ -192,7 +193,7 @@ impl Reading {
             if self.output.is_for_people() {
                 answers.report_unreachable();
                 if list.is_empty() && !answers.clusters.is_empty() {
-                    eprintln!("{nothing}");
+                    eprintln!("{empty_message}");
                 }
             }
             Ok(Shown {
@@ -218,29 +219,36 @@ impl Asking {
         !self.clusters.is_empty() || self.context.is_some()
     }
 
-    /// Finds the clusters that the user means.
+    /// Resolves the clusters named on the command line, or the default clusters.
     pub(crate) fn contexts(&self) -> anyhow::Result<Vec<ClusterContext>> {
         self.contexts
             .find_all(&[&self.clusters, self.context.as_slice()].concat())
     }
 
-    /// Asks all clusters at the same time. The order of the responses is that of the clusters.
+    /// Queries all clusters concurrently, and returns the responses in cluster order.
     pub(crate) async fn ask(&self, question: impl Into<Question>) -> anyhow::Result<Answers> {
-        let (question, contexts) = (question.into(), self.contexts()?);
-        let is_alone = contexts.len() == 1;
-        // The traffic must not keep the status from its user.
-        let longest = *self.timeout / 2;
+        let question = question.into();
+        let contexts = self.contexts()?;
+        let is_only_cluster = contexts.len() == 1;
+
+        // A slow traffic query must not make the status query time out as well.
+        let traffic_timeout = *self.timeout / 2;
         let ask = async |context: ClusterContext| {
             let name = context.name.clone();
-            self.in_time(&name, answer(context, question, is_alone, longest))
-                .await
+            self.in_time(
+                &name,
+                answer(context, question, is_only_cluster, traffic_timeout),
+            )
+            .await
         };
-        let (mut answers, mut traffic) = (Answers::default(), TrafficTotals::default());
+
+        let mut answers = Answers::default();
+        let mut traffic = TrafficTotals::default();
         for answer in join_all(contexts.into_iter().map(ask)).await {
             match answer {
-                Ok((status, measured)) => {
-                    match measured {
-                        Some(measured) => traffic.add(measured),
+                Ok((status, cluster_traffic)) => {
+                    match cluster_traffic {
+                        Some(cluster_traffic) => traffic.add(cluster_traffic),
                         None if question.traffic.is_zero() => {}
                         None => answers.without_traffic.push(status.cluster.clone()),
                     }
@@ -249,18 +257,20 @@ impl Asking {
                 Err(error) => answers.unreachable.push(error),
             }
         }
-        // It has no admin API.
+
+        // Cilium clusters have no admin API, so they are not reported as unreachable.
         let peers = answers.clusters.iter().flat_map(|cluster| &cluster.peers);
         answers.unreachable.retain(|cluster| {
             !peers
                 .clone()
                 .any(|peer| peer.is_cilium && peer.name == cluster.name)
         });
+
         answers.traffic = traffic.finish(usize::MAX);
         Ok(answers)
     }
 
-    /// Waits for the answer of a cluster, for `--timeout` at most.
+    /// Waits up to `--timeout` for a cluster's response.
     async fn in_time<T>(
         &self,
         name: &str,
@@ -286,12 +296,13 @@ impl Answers {
     }
 }
 
-/// Asks a cluster. If it is the only one, its traffic includes that of connected clusters.
+/// Fetches a cluster's status and traffic. If no other cluster is queried, the traffic also covers
+/// the connected clusters.
 async fn answer(
     context: ClusterContext,
     question: Question,
-    is_alone: bool,
-    longest: Duration,
+    is_only_cluster: bool,
+    traffic_timeout: Duration,
 ) -> anyhow::Result<(GetStatusResponse, Option<WatchResponse>)> {
     let cluster = Cluster::open(context).await?;
     let mut api = cluster.api.clone();
@@ -299,13 +310,16 @@ async fn answer(
         if question.traffic.is_zero() {
             return None;
         }
-        recent(&cluster, question.traffic, !is_alone, longest).await
+        recent(
+            &cluster,
+            question.traffic,
+            !is_only_cluster,
+            traffic_timeout,
+        )
+        .await
     };
+
     let (status, traffic) = tokio::join!(api.get_status(question.status), traffic);
-    Ok((
-        status
-            .map_err(|status| cluster.error(&status))?
-            .into_inner(),
-        traffic,
-    ))
+    let status = status.map_err(|status| cluster.error(&status))?;
+    Ok((status.into_inner(), traffic))
 }

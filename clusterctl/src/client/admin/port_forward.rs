@@ -24,7 +24,7 @@ use crate::client::kubernetes::{NotInstalled, api_error, namespace_of};
 
 /// The `ClusterRoleBinding` of the apiserver in the chart.
 const BINDING: &str = "landbridge-apiserver";
-/// The shortest validity that Kubernetes allows. A token is needed for one login.
+/// The shortest token lifetime that Kubernetes allows. Each token is used for a single login.
 const TOKEN_SECONDS: i64 = 600;
 
 /// The pod of a running apiserver.
@@ -38,24 +38,26 @@ pub(crate) struct ApiserverPod {
 impl ApiserverPod {
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
         let Some(namespace) = namespace_of(&client, BINDING).await? else {
-            // A user may have the right to read only our binding.
+            // Errors are ignored, because the user may not be allowed to read Cilium's binding.
             return Err(NotInstalled {
                 cilium: namespace_of(&client, "cilium").await.unwrap_or_default(),
             }
             .into());
         };
-        let running = ListParams::default()
+
+        let selector = ListParams::default()
             .labels("app.kubernetes.io/name=landbridge-apiserver")
             .fields("status.phase=Running");
         let pods = Api::<Pod>::namespaced(client.clone(), &namespace)
-            .list(&running)
+            .list(&selector)
             .await
             .map_err(api_error)?;
-        // A replica that is not ready may wait for the others.
-        let running = pods
+
+        // Prefer a ready replica, because an unready replica may still be waiting for the others.
+        let running_pods = pods
             .into_iter()
             .filter(|pod| pod.metadata.deletion_timestamp.is_none());
-        let pod = running.max_by_key(is_pod_ready).context(
+        let pod = running_pods.max_by_key(is_pod_ready).context(
             "it has no running pod of landbridge-apiserver: use `clusterctl install --wait`, or look at its deployment",
         )?;
         Ok(Self {
@@ -65,6 +67,7 @@ impl ApiserverPod {
         })
     }
 
+    /// Opens a TLS connection through a port-forward, and logs in with a service account token.
     pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Connection>> {
         let (stream, tls, token) = tokio::try_join!(self.forward(), self.tls(), self.token())?;
         let stream = tls
@@ -76,9 +79,12 @@ impl ApiserverPod {
                     self.name
                 )
             })?;
-        let (mut stream, mut answer) = (BufReader::new(stream), String::new());
+
+        let mut stream = BufReader::new(stream);
         stream.write_all(format!("{token}\n").as_bytes()).await?;
         stream.flush().await?;
+
+        let mut answer = String::new();
         (&mut stream)
             .take(login::MAX_LINE_BYTES)
             .read_line(&mut answer)
@@ -92,7 +98,7 @@ impl ApiserverPod {
         Ok(Box::new(stream))
     }
 
-    /// The port-forward ends when its stream is dropped.
+    /// Forwards the pod's admin port until the returned stream is dropped.
     async fn forward(&self) -> anyhow::Result<DuplexStream> {
         let pods = Api::<Pod>::namespaced(self.client.clone(), &self.namespace);
         let mut forward = pods.portforward(&self.name, &[login::PORT]).await.map_err(|error| {
@@ -107,6 +113,7 @@ impl ApiserverPod {
             .context("the port-forward has no stream")
     }
 
+    /// Returns a TLS connector that trusts the CA of the cluster.
     async fn tls(&self) -> anyhow::Result<TlsConnector> {
         let config_maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace);
         let data = config_maps
@@ -115,6 +122,7 @@ impl ApiserverPod {
             .map_err(api_error)?
             .data
             .unwrap_or_default();
+
         let mut roots = RootCertStore::empty();
         let certificates = data.get("ca.crt").map(String::as_bytes).unwrap_or_default();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(certificates).flatten());
@@ -123,6 +131,7 @@ impl ApiserverPod {
             "ConfigMap {CA_CONFIG_MAP} has no certificate; restart pod {}",
             self.name
         );
+
         let config =
             ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config
@@ -131,6 +140,7 @@ impl ApiserverPod {
         Ok(Arc::new(config.with_no_client_auth()).into())
     }
 
+    /// Requests a token for the admin service account, or for the reader account if that is forbidden.
     async fn token(&self) -> anyhow::Result<String> {
         let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &self.namespace);
         let spec = TokenRequestSpec {
@@ -142,6 +152,7 @@ impl ApiserverPod {
             spec,
             ..TokenRequest::default()
         };
+
         let create = async |account| {
             accounts
                 .create_token_request(account, &PostParams::default(), &request)

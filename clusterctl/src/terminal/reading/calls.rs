@@ -1,4 +1,4 @@
-//! Calls of other APIs than the status, to all clusters at the same time.
+//! Sends an arbitrary API call to all clusters concurrently.
 
 use std::process::ExitCode;
 
@@ -18,7 +18,7 @@ pub(crate) struct Responses<T> {
 }
 
 impl Asking {
-    /// Calls all clusters. The order of the responses is that of the clusters.
+    /// Calls all clusters concurrently, and returns the responses in cluster order.
     pub(crate) async fn call<T>(
         &self,
         call: impl AsyncFn(&Cluster) -> Result<Response<T>, Status>,
@@ -35,6 +35,7 @@ impl Asking {
             let answer = self.in_time(&name, answer).await;
             answer.map(|response| (name, response))
         };
+
         let mut responses = Responses {
             clusters: Vec::new(),
             unreachable: Vec::new(),
