@@ -1,4 +1,4 @@
-//! Checks that no two clusters share an address. Pure.
+//! Address range helpers for checking that no two clusters use the same IP address.
 
 mod by_cluster;
 
@@ -9,8 +9,8 @@ use landbridge_kvstore_schema::{AddressRange, IpPrefix};
 pub use self::by_cluster::AddressesByCluster;
 
 /// Whether two ranges have an address in common.
-pub fn overlap(one: &IpPrefix, other: &IpPrefix) -> bool {
-    one.contains(other.network()) || other.contains(one.network())
+pub fn overlap(left: &IpPrefix, right: &IpPrefix) -> bool {
+    left.contains(right.network()) || right.contains(left.network())
 }
 
 /// Whether all addresses of `inner` are in `outer`.
@@ -34,14 +34,15 @@ static SPECIAL_RANGES: LazyLock<Vec<IpPrefix>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Whether hosts can have every address of `range`, as [`is_host_range`] says.
+/// Whether every address in `range` can be assigned to a host. See [`is_host_range`].
 pub fn is_host_address_range(range: &AddressRange) -> bool {
     !SPECIAL_RANGES.iter().any(|special| range.overlaps(special))
 }
 
-/// Whether hosts can have every address of `range`.
+/// Whether every address in `range` can be assigned to a host.
 ///
-/// `false` if it contains loopback, link-local, multicast, unspecified or broadcast addresses.
+/// Returns `false` if the range contains loopback, link-local, multicast, unspecified or broadcast
+/// addresses.
 pub fn is_host_range(range: &IpPrefix) -> bool {
     !SPECIAL_RANGES.iter().any(|special| overlap(special, range))
 }

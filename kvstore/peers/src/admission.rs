@@ -10,8 +10,9 @@
 //!   identities (nodes, health addresses, ingress) from the peer's nodes instead.
 //! - Addresses of pods, backends and the overlay must be in the pod CIDRs that were agreed on. Node addresses must be in the
 //!   agreed [node CIDRs](super::node_cidrs), outside of the pod CIDRs, and no other cluster may use them ([`NodeOwners`]).
-//! - A record is admitted or refused as a whole, because it is copied byte for byte. Only services and nodes are copied without
-//!   the addresses that the peer may not use: one of them must not stop all others.
+//! - A record is admitted or refused as a whole, because it is copied byte for byte. Services and
+//!   nodes are the exception: they are copied without the addresses that the peer may not use, so
+//!   that a single bad address does not disable the valid addresses.
 //! - This module is pure: the same record and rules always give the same result.
 
 use std::collections::BTreeSet;
@@ -49,12 +50,12 @@ pub const fn limit(kind: Kind) -> usize {
         Kind::Ips => 250_000,
         Kind::Services => 20_000,
         Kind::EndpointSlices => 50_000,
-        // Each takes a cluster IP.
+        // Each service export consumes a cluster IP.
         Kind::ServiceExports => 2_000,
     }
 }
 
-/// Maximum number of addresses of a node. No other cluster can use them.
+/// Maximum number of addresses per node. Each address becomes unavailable to all other clusters.
 const MAX_NODE_ADDRESSES: usize = 64;
 
 /// Maximum number of CIDRs of a node.
@@ -62,10 +63,12 @@ const MAX_NODE_CIDRS: usize = 256;
 /// Maximum sum of [`cidr_count`] per peer. A node with both address families has four.
 pub const MAX_CIDRS: usize = 4 * limit(Kind::Nodes);
 
-/// Maximum size of a copy. The local store refuses a request of more than 1.5 MiB, with all other changes in it.
+/// Maximum size of a copied record. The local store rejects requests above 1.5 MiB, which would
+/// also fail all other writes in the same request.
 const MAX_COPY_BYTES: usize = (3 << 19) - (16 << 10);
 
-/// Returns how many entries a record needs in the agents' maps of CIDRs, if it is admitted. Policies need these maps, too.
+/// Returns how many entries an admitted record takes in the agents' CIDR maps, whose capacity is
+/// shared with network policies.
 pub fn cidr_count(origin: &Origin, name: &RecordName, value: &[u8]) -> usize {
     match name {
         RecordName::Node(name) => {
@@ -82,7 +85,8 @@ fn cidrs_of(node: &Node) -> usize {
     node.pod_cidrs().count() + node.addresses.len() - underlay_addresses(node).count()
 }
 
-/// Maximum total size of the records per peer. All of them are in memory, including refused ones.
+/// Maximum total size of a peer's records of one kind. Refused records count too, because they are
+/// also kept in memory.
 pub const fn limit_bytes(kind: Kind) -> usize {
     match kind {
         Kind::Nodes => 32 << 20,
@@ -92,10 +96,10 @@ pub const fn limit_bytes(kind: Kind) -> usize {
     }
 }
 
-/// Maximum size of the record of what a peer drains: enough for thousands of nodes and services.
+/// Maximum size of a peer's drain record, which is enough for thousands of nodes and services.
 const MAX_DRAINS_BYTES: usize = 256 << 10;
 
-/// Checks what a peer takes out of service, and returns the record for agents.
+/// Validates a peer's drain record and returns the value to copy for agents.
 ///
 /// A peer can only drain itself: the record has no names of other clusters, and agents apply it to the peer's backends.
 ///
@@ -113,13 +117,16 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(Drains::decode(&key, value)?.encode())
 }
 
-/// Returns what a peer says about the drains of this cluster, unless that is malformed or too large.
+/// Decodes a peer's report on how this cluster's drains affect it. Returns `None` if the report is
+/// malformed or too large.
 pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
     let view = ClientView::decode("", value.get(..MAX_DRAINS_BYTES).unwrap_or(value)).ok()?;
     (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
 }
 
-/// Returns the value for the copy of a peer's confirmations. A peer that confirms too much only misdirects its own clients.
+/// Validates a peer's epoch confirmations and returns the value to copy.
+///
+/// False confirmations only misdirect the peer's own clients.
 ///
 /// # Errors
 /// [`RecordError`] if the peer's record is malformed.
@@ -128,13 +135,13 @@ pub fn admit_confirmations(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(confirmations.limited().encode())
 }
 
-/// Returns the labels that a peer asks for, without those beyond the limits.
+/// Returns the encoded list of labels that a peer asks for, truncated to the limits.
 ///
 /// # Errors
 /// [`RecordError`] if the peer's record is malformed.
 pub fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
-    let wanted = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
-    Ok(WantedLabels::limited(wanted.keys, WantedLabels::MAX_KEYS).encode())
+    let labels = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
+    Ok(WantedLabels::limited(labels.keys, WantedLabels::MAX_KEYS).encode())
 }
 
 /// Returns the value for the copy of a peer's CAs, within the limits of [`TrustBundle`].
@@ -150,7 +157,7 @@ pub fn admit_trust_bundle(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(bundle.encode())
 }
 
-/// Returns the value for the copy of a peer's rules for mTLS: not too many, and only for TCP.
+/// Returns the value to copy for a peer's mTLS rules, without excess rules and non-TCP ports.
 ///
 /// # Errors
 /// [`RecordError`] if the record is invalid.
@@ -172,15 +179,16 @@ pub struct AdmissionRules {
     pub pod_cidrs: Vec<IpPrefix>,
     /// Where the peer may have nodes. `None` allows all addresses, see [`Peer::node_cidrs`](landbridge_kvstore_schema::Peer).
     pub node_cidrs: Option<Vec<IpPrefix>>,
-    /// This cluster decides it, not the peer's records.
+    /// The encryption mode for the peer. It is configured locally, not read from the peer.
     pub encryption: EncryptionMode,
-    /// Addresses of all clusters, without the nodes of peers. The rules of all peers share them.
+    /// The addresses of all clusters except the node IPs of peers, shared by all peers' rules.
     pub clusters: Arc<AddressesByCluster>,
     /// Node addresses of all peers.
     pub node_owners: Arc<NodeOwners>,
 }
 
-/// Checks one record. `is_node` returns whether a known node of the peer has an address.
+/// Decides whether a record of the peer may be copied. `is_node` returns whether an address belongs
+/// to a known node of the peer.
 ///
 /// # Errors
 /// [`Refusal`] if the record must not be copied.
@@ -191,10 +199,10 @@ pub fn admit(
     value: &[u8],
 ) -> Result<Admitted, Refusal> {
     match name {
-        RecordName::Node(node) => check_size(
-            admit_node(rules, Node::decode(&rules.origin, node, value)?)?,
-            value,
-        ),
+        RecordName::Node(node_name) => {
+            let node = Node::decode(&rules.origin, node_name, value)?;
+            check_size(admit_node(rules, node)?, value)
+        }
         RecordName::Identity(number) => {
             Identity::decode(&rules.origin, *number, value)?;
             Ok(Admitted::default())
@@ -212,19 +220,15 @@ pub fn admit(
                 ..Admitted::default()
             })
         }
-        RecordName::Service(service) => check_size(
-            admit_service(
-                rules,
-                is_node,
-                ClusterService::decode(&rules.origin, service, value)?,
-            )?,
-            value,
-        ),
+        RecordName::Service(service_name) => {
+            let service = ClusterService::decode(&rules.origin, service_name, value)?;
+            check_size(admit_service(rules, is_node, service)?, value)
+        }
         RecordName::ServiceExport(service) => {
             ExportedService::decode(&rules.origin.keyspace, service, value)?;
             Ok(Admitted::default())
         }
-        // The mirror makes services of them.
+        // The mirror merges endpoint slices into service records before admission.
         RecordName::EndpointSlice(_) => Err(Refusal::Kind { kind: name.kind() }),
     }
 }
@@ -235,7 +239,8 @@ fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> 
         .reduced
         .as_ref()
         .map_or(original.len(), |(reduced, _)| reduced.len());
-    // Escapes can make a reduced copy six times as large. The limits of a peer count only the original.
+    // Re-encoding a reduced record can make it six times as large because of JSON escapes, while the
+    // per-peer limits count only the original size.
     let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
     if bytes > max_bytes {
         Err(Refusal::LargeCopy { bytes, max_bytes })
@@ -244,26 +249,30 @@ fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> 
     }
 }
 
-/// Leaves out refused backends. Without any other backend, the service is refused.
+/// Removes the refused backends from a service. Refuses the service if all backends are refused.
 fn admit_service(
     rules: &AdmissionRules,
     is_node: impl Fn(IpAddr) -> bool,
     mut service: ClusterService,
 ) -> Result<Admitted, Refusal> {
     let mut depends_on_nodes = false;
-    let mut refused = None;
+    let mut first_refusal = None;
     service.backends.retain(|ip, _| {
         // A backend has the address of a pod, or of a node if its pod uses the host network.
         if is_node(*ip) {
             depends_on_nodes = true;
             return true;
         }
-        let result = rules.check_pod_range("backends", &IpPrefix::host(*ip));
-        result
-            .map_err(|refusal| refused.get_or_insert(refusal))
-            .is_ok()
+        match rules.check_pod_range("backends", &IpPrefix::host(*ip)) {
+            Ok(()) => true,
+            Err(refusal) => {
+                first_refusal.get_or_insert(refusal);
+                false
+            }
+        }
     });
-    match refused {
+
+    match first_refusal {
         Some(refusal) if service.backends.is_empty() => Err(refusal),
         Some(refusal) => {
             let value = service.encode(&rules.origin).into();
@@ -281,7 +290,8 @@ fn admit_service(
     }
 }
 
-/// Leaves out addresses outside of the node CIDRs. Without any other address, the node is refused.
+/// Removes a node's addresses that are outside the node CIDRs. Refuses the node if that leaves it
+/// without an underlay address.
 fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusal> {
     if node.addresses.len() > MAX_NODE_ADDRESSES {
         return Err(Refusal::TooManyAddresses {
@@ -292,50 +302,22 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
     if cidrs > MAX_NODE_CIDRS {
         return Err(Refusal::TooManyNodeCidrs { cidrs });
     }
+
     node.pod_cidrs()
         .try_for_each(|range| rules.check_pod_range("AllocCIDR", &range))?;
+    check_health_and_ingress_ips(rules, &node)?;
 
-    let health = [
-        node.ipv4_health.map(IpAddr::V4),
-        node.ipv6_health.map(IpAddr::V6),
-    ];
-    let ingress = [
-        node.ipv4_ingress.map(IpAddr::V4),
-        node.ipv6_ingress.map(IpAddr::V6),
-    ];
-    let in_overlay =
-        |field, address: &IpAddr| rules.check_pod_range(field, &IpPrefix::host(*address));
-    // Behind another CNI, a node is probed at its own address.
-    let mut health = health
-        .iter()
-        .flatten()
-        .filter(|health| !underlay_addresses(&node).any(|own| own == **health));
-    health.try_for_each(|address| in_overlay("HealthIP", address))?;
-    ingress
-        .iter()
-        .flatten()
-        .try_for_each(|address| in_overlay("IngressIP", address))?;
-
-    let needed = needed_addresses(&node)
-        .into_iter()
-        .try_for_each(|address| rules.check_node_cidrs(address));
-    let is_outside = |address: &mut NodeAddress| {
-        address.address_type != AddressType::CiliumInternalIp
-            && rules.check_node_cidrs(address.ip).is_err()
-    };
-    let outside: Vec<_> = node.addresses.extract_if(.., is_outside).collect();
-    let refusal = needed.err().or(outside
-        .first()
-        .map(|unused| Refusal::UnusedAddress { address: unused.ip }));
+    let refusal = remove_addresses_outside_node_cidrs(rules, &mut node);
     for address in &node.addresses {
         if address.address_type == AddressType::CiliumInternalIp {
-            in_overlay("CiliumInternalIP", &address.ip)?;
+            rules.check_pod_range("CiliumInternalIP", &IpPrefix::host(address.ip))?;
         } else {
             rules.check_node_address("IPAddresses", address.ip)?;
         }
     }
     let node_addresses: BTreeSet<_> = underlay_addresses(&node).collect();
     rules.check_owner(&node_addresses)?;
+
     let reduced = match refusal {
         Some(refusal) if node_addresses.is_empty() => return Err(refusal),
         refusal => refusal.map(|refusal| (node.encode(&rules.origin).into(), refusal)),
@@ -345,6 +327,51 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
         reduced,
         ..Admitted::default()
     })
+}
+
+/// Checks that the health and ingress IPs of a node are in the peer's pod CIDRs.
+fn check_health_and_ingress_ips(rules: &AdmissionRules, node: &Node) -> Result<(), Refusal> {
+    let health_ips = [
+        node.ipv4_health.map(IpAddr::V4),
+        node.ipv6_health.map(IpAddr::V6),
+    ];
+    for health_ip in health_ips.into_iter().flatten() {
+        // When chained behind another CNI, a node is probed at its node IP.
+        let is_node_ip = underlay_addresses(node).any(|node_ip| node_ip == health_ip);
+        if !is_node_ip {
+            rules.check_pod_range("HealthIP", &IpPrefix::host(health_ip))?;
+        }
+    }
+
+    let ingress_ips = [
+        node.ipv4_ingress.map(IpAddr::V4),
+        node.ipv6_ingress.map(IpAddr::V6),
+    ];
+    for ingress_ip in ingress_ips.into_iter().flatten() {
+        rules.check_pod_range("IngressIP", &IpPrefix::host(ingress_ip))?;
+    }
+    Ok(())
+}
+
+/// Removes the underlay addresses of `node` that are outside the peer's node CIDRs.
+///
+/// Returns the refusal to report if any address was removed. An address that other nodes need to
+/// reach the node takes precedence over an unused address.
+fn remove_addresses_outside_node_cidrs(rules: &AdmissionRules, node: &mut Node) -> Option<Refusal> {
+    let needed_address_refusal = needed_addresses(node)
+        .into_iter()
+        .find_map(|address| rules.check_node_cidrs(address).err());
+
+    let is_outside = |address: &mut NodeAddress| {
+        address.address_type != AddressType::CiliumInternalIp
+            && rules.check_node_cidrs(address.ip).is_err()
+    };
+    let removed_addresses: Vec<_> = node.addresses.extract_if(.., is_outside).collect();
+    let unused_address_refusal = removed_addresses
+        .first()
+        .map(|unused| Refusal::UnusedAddress { address: unused.ip });
+
+    needed_address_refusal.or(unused_address_refusal)
 }
 
 /// The addresses at which other nodes reach a node.
@@ -359,7 +386,7 @@ impl AdmissionRules {
     /// The rules for the peer `name` in a mesh of at most `max_clusters`.
     ///
     /// # Errors
-    /// If its ID is too large for this mesh.
+    /// Fails if the peer's cluster ID is too large for this mesh.
     pub fn new(
         (name, peer): (&ClusterName, &Peer),
         max_clusters: MaxClusters,
@@ -386,7 +413,7 @@ impl AdmissionRules {
             .flat_map(|cidr| self.clusters.overlaps(cidr, &self.origin.keyspace.cluster))
     }
 
-    /// Whether no other cluster uses the address of a node.
+    /// Whether the peer may use `address` as a node IP because no other cluster uses it.
     pub(super) fn allows_node_at(&self, address: IpAddr) -> bool {
         let peer = &self.origin.keyspace.cluster;
         self.node_owners
@@ -418,15 +445,15 @@ impl AdmissionRules {
         if !is_host_range(&range) {
             return Err(Refusal::NotAHost { field, address });
         }
-        // Behind another CNI, both may share a subnet. It was agreed on for both then.
+
+        // When chained behind another CNI, nodes and pods may share a subnet. That subnet is then
+        // both an agreed node CIDR and an agreed pod CIDR.
         let is_shared = self
             .node_cidrs
             .as_ref()
             .is_some_and(|cidrs| allows(cidrs, address));
-        if let Some(agreed) = self
-            .pod_cidrs
-            .iter()
-            .find(|agreed| !is_shared && agreed.contains(address))
+        if !is_shared
+            && let Some(agreed) = self.pod_cidrs.iter().find(|cidr| cidr.contains(address))
         {
             return Err(Refusal::NodeInPodCidr {
                 field,
@@ -434,6 +461,7 @@ impl AdmissionRules {
                 agreed: *agreed,
             });
         }
+
         self.check_unused(field, &range)
     }
 
@@ -452,22 +480,21 @@ impl AdmissionRules {
         })
     }
 
-    /// Checks that no other peer has a node with one of the `addresses` of a node.
+    /// Checks that no other peer owns any of the node IPs in `addresses`.
     fn check_owner(&self, addresses: &BTreeSet<IpAddr>) -> Result<(), Refusal> {
         let peer = &self.origin.keyspace.cluster;
-        let owner = |address: &IpAddr| Some((*address, self.node_owners.get(*address)?));
-        match addresses
-            .iter()
-            .filter_map(owner)
-            .find(|(_, owner)| *owner != peer)
-        {
-            None => Ok(()),
-            Some((address, owner)) => Err(Refusal::NodeInUse {
-                address,
-                cluster: owner.clone(),
-                claimed: addresses.clone(),
-            }),
+        for &address in addresses {
+            if let Some(owner) = self.node_owners.get(address)
+                && owner != peer
+            {
+                return Err(Refusal::NodeInUse {
+                    address,
+                    cluster: owner.clone(),
+                    claimed: addresses.clone(),
+                });
+            }
         }
+        Ok(())
     }
 
     /// Checks that no other cluster uses an address of `range`.
@@ -491,11 +518,11 @@ impl AdmissionRules {
 pub struct Admitted {
     /// Underlay addresses, if the record is a node.
     pub node_addresses: BTreeSet<IpAddr>,
-    /// The node of a pod.
+    /// The IP of the pod's node, if the record is a pod IP.
     pub host: Option<IpAddr>,
     /// Whether the result depends on the nodes that the peer has.
     pub depends_on_nodes: bool,
-    /// The record without its refused parts, and why the first of them is refused.
+    /// For a partly refused record: the value without the refused parts, and the first refusal.
     pub reduced: Option<(Bytes, Refusal)>,
 }
 
@@ -525,7 +552,7 @@ pub enum Refusal {
          node-cidrs --add"
     )]
     OutsideNodeCidrs { address: IpAddr, peer: ClusterName },
-    /// No problem: in clouds, most nodes have a public address of their own.
+    /// This refusal is harmless: most cloud nodes have a public IP that the mesh does not use.
     #[error("the external address {address} is not in the node CIDRs")]
     UnusedAddress { address: IpAddr },
     #[error("{field} is {range}, which overlaps {used} of cluster {cluster}")]

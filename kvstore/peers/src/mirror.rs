@@ -7,7 +7,8 @@
 //! ```
 //!
 //! - A refused record is not in the copy. If an admitted record becomes invalid, its copy is deleted.
-//! - Values are copied byte for byte, except for services with refused backends, and those that are made of endpoint slices.
+//! - Values are copied byte for byte, except for services with refused backends and services that
+//!   are built from endpoint slices.
 //! - Memory is bounded by the limits of each kind, whatever the peer publishes.
 //! - This module is pure. It orders writes as readers need them: nodes, identities, addresses, services,
 //!   then deletions.
@@ -47,24 +48,24 @@ pub struct Mirror {
     refused: BTreeSet<(Kind, RecordName)>,
     /// Total size of the values in `records`.
     bytes: BTreeMap<Kind, usize>,
-    /// The [`cidr_count`] of the records that have one, and the sum.
+    /// The [`cidr_count`] of each record for which it is not zero. `total_cidrs` is the sum.
     cidrs: BTreeMap<RecordName, usize>,
     total_cidrs: usize,
-    /// Addresses of the admitted nodes, with the number of nodes that have each.
+    /// The addresses of the admitted nodes, each with the number of nodes that use it.
     nodes: BTreeMap<IpAddr, usize>,
-    /// Likewise the hosts of the admitted pods. They need not be among `nodes`.
+    /// The host IPs of the admitted pods, each with its pod count. They may be absent from `nodes`.
     hosts: BTreeMap<IpAddr, usize>,
     /// Increases whenever a record of a node changes.
     node_changes: u64,
     invalid_keys: BTreeSet<String>,
     /// Number of records that were ignored because their kind exceeds its limit.
     overflow: BTreeMap<Kind, u64>,
-    /// Likewise because of [`MAX_CIDRS`].
+    /// Number of records that were ignored because they would exceed [`MAX_CIDRS`].
     cidr_overflow: u64,
     changes: u64,
-    /// `None` if the peer publishes service records.
+    /// The peer's endpoint slices, or `None` if the peer publishes service records.
     slices: Option<Slices>,
-    /// `None` if the peer has no epochs, as with Cilium.
+    /// The peer's current epoch, or `None` if the peer publishes no epochs, as with Cilium.
     epoch: Option<Epoch>,
 }
 
@@ -77,9 +78,10 @@ struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub admitted: BTreeMap<Kind, usize>,
-    /// By reason, as in [`Refusal::reason`].
+    /// The number of refused records per [`Refusal::reason`].
     pub refused: BTreeMap<&'static str, u64>,
-    /// Some of the refused records, each with its key and reason. Unused addresses of nodes come last, and do not count.
+    /// A sample of the refused records, each with its key and reason. Unused node addresses are
+    /// listed last and are not counted in `refused`.
     pub refusals: Vec<String>,
 }
 
@@ -115,7 +117,7 @@ impl Mirror {
         }
     }
 
-    /// Adds or replaces a record of the peer. Returns the changes of the copy.
+    /// Adds or replaces a record of the peer. Returns the writes that update the copy.
     pub fn upsert(&mut self, key: &str, value: Bytes) -> Vec<Write> {
         if key == Epoch::KEY {
             self.epoch = Epoch::decode(key, &value).ok();
@@ -156,14 +158,15 @@ impl Mirror {
     fn insert(&mut self, name: RecordName, value: Bytes) -> Vec<Write> {
         let kind = name.kind();
         let records = self.records.entry(kind).or_default();
-        let before = records.get(&name).map(|record| record.value.len());
+        let old_len = records.get(&name).map(|record| record.value.len());
         let bytes = self.bytes.entry(kind).or_default();
-        let new_bytes = *bytes - before.unwrap_or_default() + value.len();
-        if new_bytes > limit_bytes(kind) || (before.is_none() && records.len() >= limit(kind)) {
+        let new_bytes = *bytes - old_len.unwrap_or_default() + value.len();
+        if new_bytes > limit_bytes(kind) || (old_len.is_none() && records.len() >= limit(kind)) {
             *self.overflow.entry(kind).or_default() += 1;
-            // The copy has the old value, which is outdated.
+            // Remove the record, or the copy would keep its outdated value.
             return self.remove(&name);
         }
+
         let cidrs = cidr_count(&self.rules.origin, &name, &value);
         self.total_cidrs -= self.cidrs.remove(&name).unwrap_or_default();
         if self.total_cidrs + cidrs > MAX_CIDRS {
@@ -174,11 +177,12 @@ impl Mirror {
             self.cidrs.insert(name.clone(), cidrs);
             self.total_cidrs += cidrs;
         }
+
         *bytes = new_bytes;
         self.check(name, value)
     }
 
-    /// Removes a record of the peer. Returns the changes of the copy.
+    /// Removes a record of the peer. Returns the writes that update the copy.
     pub fn delete(&mut self, key: &str) -> Vec<Write> {
         self.changes += 1;
         self.invalid_keys.remove(key);
@@ -198,10 +202,12 @@ impl Mirror {
         let Some(Record { value, result }) = removed else {
             return Vec::new();
         };
+
         *self.bytes.entry(name.kind()).or_default() -= value.len();
         self.total_cidrs -= self.cidrs.remove(name).unwrap_or_default();
         self.refused.remove(&(name.kind(), name.clone()));
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
+
         let Ok(admitted) = result else {
             return Vec::new();
         };
@@ -213,35 +219,40 @@ impl Mirror {
         [delete].into_iter().chain(services).collect()
     }
 
-    /// Checks the records that new rules can affect. Returns the changes of the copy.
+    /// Replaces the admission rules and rechecks the records that the change can affect. Returns
+    /// the writes that update the copy.
     pub fn set_rules(&mut self, rules: AdmissionRules) -> Vec<Write> {
-        let before = std::mem::replace(&mut self.rules, rules);
+        let old_rules = std::mem::replace(&mut self.rules, rules);
         let rules = &self.rules;
-        // Nodes and peers come and go, and all peers get new rules each time. That rarely affects their records.
-        let affects_all = before.origin != rules.origin
-            || before.pod_cidrs != rules.pod_cidrs
-            || before.node_cidrs != rules.node_cidrs
-            || !before
+
+        // Every peer gets new rules whenever a node or a peer is added or removed. That rarely
+        // affects a peer's records, so avoid rechecking all of them.
+        let affects_all = old_rules.origin != rules.origin
+            || old_rules.pod_cidrs != rules.pod_cidrs
+            || old_rules.node_cidrs != rules.node_cidrs
+            || !old_rules
                 .pod_ranges_of_others()
                 .eq(rules.pod_ranges_of_others());
-        let in_use = self.nodes.keys().chain(self.hosts.keys());
-        let lost: BTreeSet<IpAddr> = in_use
+
+        let used_node_ips = self.nodes.keys().chain(self.hosts.keys());
+        let lost_node_ips: BTreeSet<IpAddr> = used_node_ips
             .copied()
             .filter(|address| !rules.allows_node_at(*address))
             .collect();
+
         let is_affected = |record: &Record| match &record.result {
             _ if affects_all => true,
             Ok(admitted) => admitted
                 .node_addresses
                 .iter()
                 .chain(&admitted.host)
-                .any(|address| lost.contains(address)),
+                .any(|address| lost_node_ips.contains(address)),
             Err(refusal) => matches!(
                 refusal,
                 Refusal::NodeInUse { .. } | Refusal::AddressInUse { .. }
             ),
         };
-        let affected = if affects_all || !lost.is_empty() {
+        let affected_records = if affects_all || !lost_node_ips.is_empty() {
             values_of(self.records.values().flatten(), is_affected)
         } else {
             values_of(
@@ -251,11 +262,12 @@ impl Mirror {
                 is_affected,
             )
         };
-        self.changes += u64::from(!affected.is_empty());
-        self.recheck(affected)
+
+        self.changes += u64::from(!affected_records.is_empty());
+        self.recheck(affected_records)
     }
 
-    /// Returns the addresses of all nodes that are valid, whether another peer has them or not.
+    /// Returns the addresses of the peer's valid nodes, including addresses that another peer owns.
     pub fn claimed_nodes(&self) -> BTreeSet<IpAddr> {
         let nodes = self
             .records
@@ -284,6 +296,7 @@ impl Mirror {
             .copies()
             .map(|(name, value)| (self.copy.key(name), value))
             .collect();
+
         let puts = self.copies().filter_map(|(name, value)| {
             let key = self.copy.key(name);
             (actual.get(key.as_str()) != Some(&&value[..])).then(|| Write::Put {
@@ -291,16 +304,17 @@ impl Mirror {
                 value: value.to_vec(),
             })
         });
+
         // Reverse order: an address is deleted before its identity.
-        let stale = actual
+        let stale_keys = actual
             .keys()
             .rev()
             .filter(|key| !desired.contains_key(**key));
-        let deletions = stale.map(|key| Write::Delete {
+        let deletions = stale_keys.map(|key| Write::Delete {
             key: (*key).to_owned(),
         });
 
-        // The epoch says that the copy has all earlier changes.
+        // The epoch goes last, because it tells readers that the copy contains all earlier changes.
         puts.chain(deletions).chain(self.epoch_write()).collect()
     }
 
@@ -319,7 +333,27 @@ impl Mirror {
             admitted: admitted.collect(),
             ..Counts::default()
         };
-        let mut harmless = Vec::new();
+
+        let harmless_refusals = self.count_refused_records(&mut counts);
+        counts.admitted.retain(|_, records| *records > 0);
+        self.count_invalid_keys(&mut counts);
+        self.count_exceeded_limits(&mut counts);
+
+        for (name, refusal) in self.slices.iter().flat_map(|slices| &slices.refused) {
+            *counts.refused.entry(refusal.reason()).or_default() += 1;
+            counts
+                .refusals
+                .push(format!("endpoint slice {name}: {refusal}"));
+        }
+
+        counts.refusals.extend(harmless_refusals);
+        counts
+    }
+
+    /// Adds the refused records to `counts`, and subtracts the completely refused records from the
+    /// admitted counts. Returns the messages for harmless refusals, which are not counted.
+    fn count_refused_records(&self, counts: &mut Counts) -> Vec<String> {
+        let mut harmless_refusals = Vec::new();
         for (kind, name) in &self.refused {
             let refusal = match &self.records[kind][name].result {
                 Ok(admitted) => admitted
@@ -334,18 +368,22 @@ impl Mirror {
             let Some((refusal, remark)) = refusal else {
                 continue;
             };
-            let listed = if matches!(refusal, Refusal::UnusedAddress { .. }) {
-                &mut harmless
+
+            let messages = if matches!(refusal, Refusal::UnusedAddress { .. }) {
+                &mut harmless_refusals
             } else {
                 *counts.refused.entry(refusal.reason()).or_default() += 1;
                 &mut counts.refusals
             };
-            if listed.len() < MAX_LISTED_REFUSALS {
+            if messages.len() < MAX_LISTED_REFUSALS {
                 let key = self.rules.origin.keyspace.key(name);
-                listed.push(format!("{key}: {refusal}{remark}"));
+                messages.push(format!("{key}: {refusal}{remark}"));
             }
         }
-        counts.admitted.retain(|_, records| *records > 0);
+        harmless_refusals
+    }
+
+    fn count_invalid_keys(&self, counts: &mut Counts) {
         if !self.invalid_keys.is_empty() {
             *counts
                 .refused
@@ -359,34 +397,29 @@ impl Mirror {
                     .map(|key| format!("{key:?}: {}", Refusal::InvalidKey)),
             );
         }
-        let of_kinds = self.overflow.iter().map(|(kind, records)| {
-            (
-                Refusal::TooMany {
-                    kind: *kind,
-                    limit: limit(*kind),
-                    limit_bytes: limit_bytes(*kind),
-                },
-                *records,
-            )
-        });
-        let of_cidrs =
-            (self.cidr_overflow > 0).then_some((Refusal::TooManyCidrs, self.cidr_overflow));
-        for (refusal, records) in of_kinds.chain(of_cidrs) {
-            *counts.refused.entry(refusal.reason()).or_default() += records;
-            counts.refusals.push(refusal.to_string());
-        }
-        for (name, refusal) in self.slices.iter().flat_map(|slices| &slices.refused) {
-            *counts.refused.entry(refusal.reason()).or_default() += 1;
-            counts
-                .refusals
-                .push(format!("endpoint slice {name}: {refusal}"));
-        }
-        counts.refusals.extend(harmless);
-        counts
     }
 
-    /// Whether records were ignored because of a limit, and there is room for them now. Only a new list has
-    /// them.
+    fn count_exceeded_limits(&self, counts: &mut Counts) {
+        let mut add_refusal = |refusal: Refusal, ignored_records: u64| {
+            *counts.refused.entry(refusal.reason()).or_default() += ignored_records;
+            counts.refusals.push(refusal.to_string());
+        };
+
+        for (&kind, &ignored_records) in &self.overflow {
+            let refusal = Refusal::TooMany {
+                kind,
+                limit: limit(kind),
+                limit_bytes: limit_bytes(kind),
+            };
+            add_refusal(refusal, ignored_records);
+        }
+        if self.cidr_overflow > 0 {
+            add_refusal(Refusal::TooManyCidrs, self.cidr_overflow);
+        }
+    }
+
+    /// Whether records were ignored because of a limit and usage is now below 90% of that limit.
+    /// Ignored records are not kept, so only a relist can recover them.
     pub fn needs_relist(&self) -> bool {
         let len = |kind| self.records.get(&kind).map_or(0, BTreeMap::len);
         let bytes = |kind| self.bytes.get(&kind).copied().unwrap_or_default();
@@ -396,7 +429,7 @@ impl Mirror {
             || (self.cidr_overflow > 0 && self.total_cidrs < MAX_CIDRS / 10 * 9)
     }
 
-    /// Checks a record and stores it with the result. Returns the changes of the copy.
+    /// Runs admission on a record and stores the result. Returns the writes that update the copy.
     fn check(&mut self, name: RecordName, value: Bytes) -> Vec<Write> {
         let result = admit(
             &self.rules,
@@ -413,29 +446,25 @@ impl Mirror {
         } else {
             self.refused.insert((name.kind(), name.clone()));
         }
+
         let record = Record { value, result };
         let copy = record.copy().cloned();
-        let nodes = |record: &Record| {
-            record
-                .result
-                .as_ref()
-                .map(|admitted| admitted.node_addresses.clone())
-                .unwrap_or_default()
-        };
-        let (new, host) = (nodes(&record), record.host());
+        let new_node_ips = record.node_addresses();
+        let host = record.host();
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
-        let before = self
+        let old_record = self
             .records
             .entry(name.kind())
             .or_default()
             .insert(name, record);
         recount(
             &mut self.hosts,
-            &before.as_ref().and_then(Record::host),
+            &old_record.as_ref().and_then(Record::host),
             &host,
         );
-        let write = match (before.as_ref().and_then(Record::copy), copy) {
-            (Some(before), Some(copy)) if *before == copy => None,
+
+        let write = match (old_record.as_ref().and_then(Record::copy), copy) {
+            (Some(old_copy), Some(copy)) if *old_copy == copy => None,
             (_, Some(copy)) => Some(Write::Put {
                 key,
                 value: copy.into(),
@@ -443,11 +472,16 @@ impl Mirror {
             (Some(_), None) => Some(Write::Delete { key }),
             (None, None) => None,
         };
-        let services = self.replace_node(&before.as_ref().map(nodes).unwrap_or_default(), &new);
+
+        let old_node_ips = old_record
+            .as_ref()
+            .map(Record::node_addresses)
+            .unwrap_or_default();
+        let services = self.replace_node(&old_node_ips, &new_node_ips);
         write.into_iter().chain(services).collect()
     }
 
-    /// Replaces the addresses of a node, and checks the services again that depend on them.
+    /// Replaces the addresses of a node and rechecks the services that depend on node addresses.
     fn replace_node(&mut self, old: &BTreeSet<IpAddr>, new: &BTreeSet<IpAddr>) -> Vec<Write> {
         if old == new {
             return Vec::new();
@@ -482,7 +516,7 @@ impl Mirror {
         }
     }
 
-    /// The values in the copy.
+    /// Returns the name and value of every record that belongs in the copy.
     fn copies(&self) -> impl Iterator<Item = (&RecordName, &Bytes)> {
         self.records
             .values()
@@ -495,13 +529,13 @@ fn values_of<'a>(
     records: impl Iterator<Item = (&'a RecordName, &'a Record)>,
     is_wanted: impl Fn(&Record) -> bool,
 ) -> Vec<(RecordName, Bytes)> {
-    let wanted = records.filter(|(_, record)| is_wanted(record));
-    wanted
+    records
+        .filter(|(_, record)| is_wanted(record))
         .map(|(name, record)| (name.clone(), record.value.clone()))
         .collect()
 }
 
-/// Counts the `new` addresses of a record instead of its `old` ones.
+/// Updates the reference counts of addresses when a record changes from `old` to `new` addresses.
 fn recount<'a>(
     counts: &mut BTreeMap<IpAddr, usize>,
     old: impl IntoIterator<Item = &'a IpAddr>,
@@ -522,7 +556,15 @@ fn recount<'a>(
 }
 
 impl Record {
-    /// The node of an admitted pod.
+    /// Returns the underlay addresses if the record is an admitted node, otherwise an empty set.
+    fn node_addresses(&self) -> BTreeSet<IpAddr> {
+        match &self.result {
+            Ok(admitted) => admitted.node_addresses.clone(),
+            Err(_) => BTreeSet::new(),
+        }
+    }
+
+    /// Returns the IP of the pod's node if the record is an admitted pod IP.
     fn host(&self) -> Option<IpAddr> {
         self.result.as_ref().ok()?.host
     }

@@ -1,14 +1,15 @@
-//! The CIDRs in which a peer may have nodes. Pure.
+//! The CIDRs in which a peer may have nodes. This module does no I/O.
 //!
-//! A peer gets the traffic to the addresses of its nodes, and may send from them. A kubelet writes these addresses itself. So
-//! they are fixed when clusters are connected, as pod CIDRs are, and only an administrator of this cluster widens them.
+//! A peer receives the traffic to its node IPs and may send from them, but each kubelet reports its
+//! own node IPs. The allowed CIDRs are therefore fixed when two clusters are connected, like pod
+//! CIDRs, and only an administrator of the local cluster can widen them.
 //!
-//! | address of a node | default CIDR |
+//! | node IP | default CIDR |
 //! |---|---|
 //! | private, with a subnet that its agent reports | that subnet, at most /16 or /48 |
-//! | public, with such a subnet | that subnet, at most /24 or /48 |
-//! | private IPv4, or IPv6, without one | /24 or /64 |
-//! | public IPv4 without one | the address alone: its neighbours belong to strangers |
+//! | public, with a reported subnet | that subnet, at most /24 or /48 |
+//! | private IPv4 or any IPv6, without a subnet | /24 or /64 |
+//! | public IPv4, without a subnet | /32, because adjacent addresses belong to third parties |
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,7 +23,7 @@ use crate::addresses::contains;
 /// Maximum number of CIDRs that an invited cluster chooses for itself.
 pub const MAX_INVITED_CIDRS: usize = 64;
 
-/// RFC 1918, 6598, 2544 and 4193.
+/// The private address ranges of RFC 1918, RFC 6598, RFC 2544 and RFC 4193.
 static PRIVATE: LazyLock<[IpPrefix; 6]> = LazyLock::new(|| {
     [
         "10.0.0.0/8",
@@ -40,7 +41,8 @@ pub fn is_private(cidr: &IpPrefix) -> bool {
     PRIVATE.iter().any(|private| contains(private, cidr))
 }
 
-/// The length of the widest CIDR that a cluster gets for a node without an administrator's choice.
+/// Returns the shortest prefix length that the default CIDR for the node IP `address` can have.
+/// Only an administrator can allow a wider CIDR.
 pub fn min_len(address: IpAddr) -> u8 {
     match address {
         IpAddr::V4(_) if is_private(&IpPrefix::host(address)) => 16,
@@ -49,7 +51,7 @@ pub fn min_len(address: IpAddr) -> u8 {
     }
 }
 
-/// Returns the default CIDR for the address of a node. `subnets` are the networks of that node, if they are known.
+/// Returns the default CIDR for a node IP. `subnets` lists the subnets of the node, if known.
 pub fn default_cidr(address: IpAddr, subnets: &[IpPrefix]) -> IpPrefix {
     let host = IpPrefix::host(address);
     let subnet = subnets
@@ -64,28 +66,29 @@ pub fn default_cidr(address: IpAddr, subnets: &[IpPrefix]) -> IpPrefix {
     IpPrefix::containing(address, len).unwrap_or(host)
 }
 
-/// Returns the addresses that other nodes send to: the internal ones. A node without any is reached at the others.
+/// Returns the IPs at which other nodes reach `node`: its internal IPs, or all of its underlay
+/// addresses if it has no internal IP.
 pub fn needed_addresses(node: &Node) -> Vec<IpAddr> {
-    let internal = node
+    let internal_ips = node
         .addresses
         .iter()
         .filter(|address| address.address_type == AddressType::InternalIp);
-    let internal: Vec<_> = internal.map(|address| address.ip).collect();
-    if internal.is_empty() {
+    let internal_ips: Vec<_> = internal_ips.map(|address| address.ip).collect();
+    if internal_ips.is_empty() {
         underlay_addresses(node).collect()
     } else {
-        internal
+        internal_ips
     }
 }
 
-/// Sorts CIDRs, and leaves out those that another one contains.
+/// Sorts `cidrs` and removes each CIDR that is contained in another.
 pub fn merged(cidrs: impl IntoIterator<Item = IpPrefix>) -> Vec<IpPrefix> {
     let mut cidrs = Vec::from_iter(BTreeSet::from_iter(cidrs));
     cidrs.dedup_by(|later, earlier| contains(earlier, later));
     cidrs
 }
 
-/// Whether one of `cidrs` has `address`.
+/// Whether any of `cidrs` contains `address`.
 pub fn allows(cidrs: &[IpPrefix], address: IpAddr) -> bool {
     cidrs.iter().any(|cidr| cidr.contains(address))
 }

@@ -1,4 +1,4 @@
-//! Which peer has which node address. Pure, except for `copied_nodes`.
+//! Tracks which peer owns each node IP. Only `copied_nodes` does I/O.
 //!
 //! ```text
 //! free ── a peer publishes it ──► owned ◄── publishes it again ── withdrawn
@@ -6,9 +6,10 @@
 //!   └───────────────── after HOLD_TIME, or if it is disconnected ───┘
 //! ```
 //!
-//! If several peers publish one address, the first keeps it. It also keeps the address for some time after it has withdrawn the
-//! record: a node may register again, or the peer may rebuild its store. Otherwise another peer that always publishes the
-//! address would get it in this moment, and then keep it.
+//! If several peers publish the same address, the first peer owns it. The owner keeps the address
+//! for a while after withdrawing the node record, because the node may register again or the peer
+//! may be rebuilding its store. Without this hold time, another peer that keeps publishing the
+//! address would take it over permanently.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,10 +21,11 @@ use landbridge_kvstore_schema::{ClusterId, ClusterName, Keyspace, Kind, Node, Or
 
 use super::admission::underlay_addresses;
 
-/// How long a peer keeps an address that it has withdrawn. It is enough to install and reboot a node.
+/// How long a peer keeps an address after withdrawing it: long enough to install and reboot a node.
 const HOLD_TIME: Duration = Duration::from_mins(10);
 
-/// Withdrawn addresses that a peer keeps. Otherwise it could fill the memory with new ones.
+/// Maximum number of withdrawn addresses held per peer. The limit stops a peer from exhausting
+/// memory by changing its addresses all the time.
 const MAX_WITHDRAWN: usize = 10_000;
 
 /// The node addresses of all peers.
@@ -33,7 +35,7 @@ pub struct NodeOwners(BTreeMap<IpAddr, Owner>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Owner {
     peer: ClusterName,
-    /// When the peer has withdrawn the address.
+    /// When the peer withdrew the address, or `None` while the peer still publishes it.
     withdrawn: Option<Instant>,
 }
 
@@ -51,25 +53,28 @@ impl NodeOwners {
             .map(|(address, _)| *address)
     }
 
-    /// Returns the owners after the peers have published `claims`. Peers without an entry there are disconnected.
+    /// Returns the new owners, given the node IPs that each peer now publishes in `claims`.
+    ///
+    /// A peer that is missing from `claims` counts as disconnected and loses its addresses.
     #[must_use]
     pub fn update(&self, claims: &BTreeMap<ClusterName, BTreeSet<IpAddr>>, now: Instant) -> Self {
-        let kept = self.0.iter().filter_map(|(address, owner)| {
+        let retained_owners = self.0.iter().filter_map(|(address, owner)| {
             let is_claimed = claims.get(&owner.peer)?.contains(address);
-            let withdrawn = (!is_claimed).then(|| owner.withdrawn.unwrap_or(now));
-            let is_over = withdrawn.is_some_and(|since| now.duration_since(since) >= HOLD_TIME);
-            (!is_over).then(|| {
-                (
-                    *address,
-                    Owner {
-                        peer: owner.peer.clone(),
-                        withdrawn,
-                    },
-                )
-            })
+            let withdrawn = if is_claimed {
+                None
+            } else {
+                Some(owner.withdrawn.unwrap_or(now))
+            };
+            if withdrawn.is_some_and(|since| now.duration_since(since) >= HOLD_TIME) {
+                return None;
+            }
+
+            let peer = owner.peer.clone();
+            Some((*address, Owner { peer, withdrawn }))
         });
-        let mut owners: BTreeMap<_, _> = kept.collect();
+        let mut owners: BTreeMap<_, _> = retained_owners.collect();
         release_oldest(&mut owners);
+
         for (peer, nodes) in claims {
             for address in nodes {
                 owners.entry(*address).or_insert_with(|| Owner {
@@ -81,7 +86,7 @@ impl NodeOwners {
         Self(owners)
     }
 
-    /// Whether a withdrawn address is free now.
+    /// Whether the hold time of any withdrawn address has expired, so that an update would free it.
     pub fn is_update_due(&self, now: Instant) -> bool {
         let mut withdrawn = self.0.values().filter_map(|owner| owner.withdrawn);
         withdrawn.any(|since| now.duration_since(since) >= HOLD_TIME)
@@ -95,11 +100,12 @@ fn release_oldest(owners: &mut BTreeMap<IpAddr, Owner>) {
         .filter_map(|(address, owner)| Some((&owner.peer, Reverse(owner.withdrawn?), *address)));
     let mut withdrawn: Vec<_> = withdrawn.collect();
     withdrawn.sort_unstable();
-    let oldest = withdrawn
+
+    let oldest_addresses = withdrawn
         .chunk_by(|a, b| a.0 == b.0)
-        .flat_map(|of_peer| of_peer.iter().skip(MAX_WITHDRAWN));
-    let oldest: Vec<_> = oldest.map(|(.., address)| *address).collect();
-    for address in oldest {
+        .flat_map(|peer_addresses| peer_addresses.iter().skip(MAX_WITHDRAWN));
+    let oldest_addresses: Vec<_> = oldest_addresses.map(|(.., address)| *address).collect();
+    for address in oldest_addresses {
         owners.remove(&address);
     }
 }
@@ -121,6 +127,7 @@ pub async fn copied_nodes(
         .list(origin.keyspace.watch_prefix(Kind::Nodes).as_str())
         .await?
         .key_values;
+
     let nodes = copies
         .iter()
         .filter_map(|copy| match origin.keyspace.parse(copy.key.as_bytes()) {
@@ -140,7 +147,8 @@ mod tests {
     fn a_peer_that_changes_its_addresses_all_the_time_keeps_only_the_last_ones() {
         let [lyon, nice] = ["lyon", "nice"].map(|name| ClusterName::new(name).unwrap());
         let address = |number: usize| IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
-        let (start, of_nice) = (Instant::now(), IpAddr::from([172, 30, 3, 1]));
+        let start = Instant::now();
+        let of_nice = IpAddr::from([172, 30, 3, 1]);
         let mut owners =
             NodeOwners::default().update(&[(nice.clone(), [of_nice].into())].into(), start);
         for (round, seconds) in (0..4).zip(1..) {

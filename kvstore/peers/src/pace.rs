@@ -1,8 +1,11 @@
-//! When the stores of peers are polled, so that an idle apiserver stays idle.
+//! Schedules the polling of peer stores so that an idle apiserver uses little CPU.
 //!
-//! - With many peers, each is polled less often. Records do not wait for this: watches deliver them.
-//! - Requests are sent at whole seconds since the start. A wake-up of the process costs more than a request.
-//! - The ID of a peer decides in which second of an interval it has its turn. So about `GROUP_LEN` peers share a second.
+//! - The more peers there are, the less often each peer is polled. This does not delay records,
+//!   which arrive through watches.
+//! - Requests are aligned to whole seconds since the start, because waking the process costs more
+//!   than sending a request.
+//! - The peer ID selects the second within an interval in which the peer is polled, so about
+//!   `GROUP_LEN` peers share each second.
 
 use std::time::Duration;
 
@@ -15,51 +18,51 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time after which a watch without events is asked for its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
-/// A renewal needs two checks. The shortest certificates, of 10 minutes, leave 200 s for it.
+/// Upper bound for all polling intervals. A certificate renewal takes two checks, and the
+/// shortest-lived certificates (10 minutes) leave 200 s for the renewal.
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
-/// The intervals become longer with each group of this many peers.
+/// A polling interval grows by its base value for each additional group of this many peers.
 const GROUP_LEN: usize = 25;
 
 /// Computes the times of requests to one peer.
 #[derive(Clone, Debug)]
 pub struct Pace {
     pub peer_count: watch::Receiver<usize>,
-    /// The same for all peers.
+    /// The origin of the schedule, which all peers share.
     pub start: Instant,
     pub peer_id: u16,
 }
 
 impl Pace {
-    /// The time of the next probe, if the last one began at `last`.
+    /// Returns when to probe the peer's store next, if the previous probe began at `last`.
     pub fn next_probe(&self, last: Instant) -> Instant {
-        self.next_turn(last, self.stretched(PROBE_INTERVAL))
+        self.next_turn(last, self.scaled(PROBE_INTERVAL))
     }
 
-    /// Likewise for checks.
+    /// Returns when to check the peer next, if the previous check began at `last`.
     pub fn next_check(&self, last: Instant) -> Instant {
-        self.next_turn(last, self.stretched(CHECK_INTERVAL))
+        self.next_turn(last, self.scaled(CHECK_INTERVAL))
     }
 
     pub fn progress_interval(&self) -> Duration {
-        self.stretched(PROGRESS_INTERVAL)
+        self.scaled(PROGRESS_INTERVAL)
     }
 
-    fn stretched(&self, interval: Duration) -> Duration {
+    fn scaled(&self, interval: Duration) -> Duration {
         interval_for(*self.peer_count.borrow(), interval)
     }
 
-    /// The first turn after `last`. It is at most `interval` later, which has whole seconds.
+    /// Returns the peer's first time slot after `last`, at most `interval` later. `interval` must
+    /// be a whole number of seconds.
     fn next_turn(&self, last: Instant, interval: Duration) -> Instant {
-        let (second, interval) = (
-            last.duration_since(self.start).as_secs(),
-            interval.as_secs(),
-        );
-        let since_turn = (second + u64::from(self.peer_id)) % interval;
-        self.start + Duration::from_secs(second + interval - since_turn)
+        let elapsed_secs = last.duration_since(self.start).as_secs();
+        let interval_secs = interval.as_secs();
+        let secs_since_turn = (elapsed_secs + u64::from(self.peer_id)) % interval_secs;
+        self.start + Duration::from_secs(elapsed_secs + interval_secs - secs_since_turn)
     }
 }
 
-/// Returns the interval of a task in a mesh with this many `peers`. With few of them, it is `shortest`.
+/// Scales the interval of a periodic task to the number of `peers`. A small mesh uses `shortest`.
 pub fn interval_for(peers: usize, shortest: Duration) -> Duration {
     let groups = u32::try_from(peers.div_ceil(GROUP_LEN).max(1)).unwrap_or(u32::MAX);
     shortest.saturating_mul(groups).min(MAX_INTERVAL)

@@ -17,19 +17,19 @@ use super::state::PeerState;
 
 /// A peer has up to five keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
-/// Longer values are cut off, which makes them invalid. A store accepts less.
+/// Longer values are truncated, which makes them invalid. A store's own size limit is lower.
 const MAX_VALUE_BYTES: usize = 2 << 20;
 /// Shortest pause before a new list after an interruption.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
-/// A watch that ends sooner has not worked.
+/// A watch that ends within this time counts as failed and increases the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(10);
-/// Longest pause, and that if the peer has too many keys.
+/// Maximum pause before a relist. This pause also applies when the peer has too many keys.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The last known records of a peer. `None` until they were listed once.
 pub type SharedView = watch::Receiver<Option<SharedRecords>>;
 
-/// A value as the peer has written it. `None` if it has no such record.
+/// A raw value from the peer's store, or `None` if the record does not exist.
 pub type SharedValue = Option<Arc<[u8]>>;
 
 #[derive(Clone, Debug, Default)]
@@ -40,14 +40,14 @@ pub struct SharedRecords {
     pub wanted_labels: SharedValue,
     pub trust_bundle: SharedValue,
     pub authentication_rules: SharedValue,
-    /// About the drains of this cluster.
+    /// The peer's report on how the drains of this cluster affect its clients.
     pub clients: SharedValue,
-    /// About the epochs of this cluster.
+    /// The peer's confirmations of this cluster's epochs.
     pub confirmations: SharedValue,
     pub store_endpoints: SharedValue,
-    /// For the store of this cluster.
+    /// The peer's request for a certificate to access this cluster's store.
     pub certificate_request: SharedValue,
-    /// For the store of the peer.
+    /// The certificate that the peer has signed for access to its own store.
     pub signed_certificate: SharedValue,
 }
 
@@ -66,7 +66,7 @@ pub async fn wait_until_current(view: &mut SharedView) {
 /// Watches the records of one peer.
 pub struct SharedWatcher {
     pub peer: ClusterName,
-    /// This cluster.
+    /// The name of the local cluster.
     pub cluster: ClusterName,
     pub peer_store: KvClient,
     pub view: watch::Sender<Option<SharedRecords>>,
@@ -85,20 +85,22 @@ impl SharedWatcher {
                 MAX_KEYS,
                 self.pace.progress_interval(),
             );
-            let (mut reader, started) = (Reader::new(&self.cluster, &self.view), Instant::now());
-            let shortest = loop {
+            let mut reader = Reader::new(&self.cluster, &self.view);
+            let started = Instant::now();
+            let min_pause = loop {
                 let Some(event) = feed.next().await else {
                     return;
                 };
                 if let FeedEvent::TooManyKeys { .. } | FeedEvent::Synced { .. } = event {
                     self.report(matches!(event, FeedEvent::TooManyKeys { .. }));
                 }
-                if let Some(shortest) = reader.apply(event) {
-                    break shortest;
+                if let Some(min_pause) = reader.apply(event) {
+                    break min_pause;
                 }
             };
+
             drop(feed);
-            pause = next_pause(pause, started.elapsed()).max(shortest);
+            pause = next_pause(pause, started.elapsed()).max(min_pause);
             sleep(pause).await;
         }
     }
@@ -113,7 +115,8 @@ impl SharedWatcher {
     }
 }
 
-/// Doubles the pause while watches end soon: a peer may answer each list, and cancel each watch.
+/// Returns the backoff before the next relist. The backoff doubles as long as watches end early,
+/// because a peer may answer every list but cancel every watch.
 fn next_pause(last: Duration, watched_for: Duration) -> Duration {
     if watched_for < STABLE_TIME {
         (2 * last).min(RELIST_INTERVAL)
@@ -122,11 +125,16 @@ fn next_pause(last: Duration, watched_for: Duration) -> Duration {
     }
 }
 
+/// A key in the peer's store and the field of [`SharedRecords`] that holds its value.
+struct WatchedKey {
+    key: String,
+    field: fn(&mut SharedRecords) -> &mut SharedValue,
+}
+
 /// Applies the events of one feed to the view.
 struct Reader<'a> {
-    /// In the order of the fields of [`SharedRecords`].
-    keys: [String; 9],
-    /// The first list, until it is complete.
+    keys: [WatchedKey; 9],
+    /// The records of the initial list so far, or `None` once the list is complete and published.
     listed: Option<SharedRecords>,
     view: &'a watch::Sender<Option<SharedRecords>>,
 }
@@ -134,24 +142,51 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn new(cluster: &ClusterName, view: &'a watch::Sender<Option<SharedRecords>>) -> Self {
         let keys = [
-            Drains::key(),
-            WantedLabels::key(),
-            TrustBundle::key(),
-            AuthenticationRules::key(),
-            ClientView::key(cluster),
-            Confirmations::key(cluster),
-            StoreEndpoints::key(),
-            certificate_request_key(cluster),
-            signed_certificate_key(cluster),
+            WatchedKey {
+                key: Drains::key().to_string(),
+                field: |records| &mut records.drains,
+            },
+            WatchedKey {
+                key: WantedLabels::key().to_string(),
+                field: |records| &mut records.wanted_labels,
+            },
+            WatchedKey {
+                key: TrustBundle::key().to_string(),
+                field: |records| &mut records.trust_bundle,
+            },
+            WatchedKey {
+                key: AuthenticationRules::key().to_string(),
+                field: |records| &mut records.authentication_rules,
+            },
+            WatchedKey {
+                key: ClientView::key(cluster).to_string(),
+                field: |records| &mut records.clients,
+            },
+            WatchedKey {
+                key: Confirmations::key(cluster).to_string(),
+                field: |records| &mut records.confirmations,
+            },
+            WatchedKey {
+                key: StoreEndpoints::key().to_string(),
+                field: |records| &mut records.store_endpoints,
+            },
+            WatchedKey {
+                key: certificate_request_key(cluster).to_string(),
+                field: |records| &mut records.certificate_request,
+            },
+            WatchedKey {
+                key: signed_certificate_key(cluster).to_string(),
+                field: |records| &mut records.signed_certificate,
+            },
         ];
         Self {
-            keys: keys.map(|key| key.to_string()),
+            keys,
             listed: Some(SharedRecords::default()),
             view,
         }
     }
 
-    /// Returns the shortest pause until the next feed, if this one has to end.
+    /// Applies an event. If the feed has to be closed, returns the minimum pause before reopening it.
     fn apply(&mut self, event: FeedEvent) -> Option<Duration> {
         match event {
             FeedEvent::Upsert(record) => self.set(&record.key, Some(&record.value)),
@@ -164,7 +199,8 @@ impl<'a> Reader<'a> {
                     }));
                 }
             }
-            // A resumed watch would miss writes if the peer's store was restored meanwhile. A certificate request is written once.
+            // Relist instead of resuming. A resumed watch would miss writes if the peer's store was
+            // restored in the meantime, and a certificate request is written only once.
             FeedEvent::Interrupted { .. } if self.listed.is_none() => {
                 return Some(self.end(SHORTEST_PAUSE));
             }
@@ -175,35 +211,14 @@ impl<'a> Reader<'a> {
     }
 
     fn set(&mut self, key: &str, value: Option<&[u8]>) {
-        let Some(index) = self.keys.iter().position(|own| own == key) else {
+        let Some(watched_key) = self.keys.iter().find(|watched| watched.key == key) else {
             return;
         };
-        let value = value.map(|value| value[..value.len().min(MAX_VALUE_BYTES)].into());
-        let set = |records: &mut SharedRecords| {
-            let SharedRecords {
-                drains,
-                wanted_labels,
-                trust_bundle,
-                authentication_rules,
-                clients,
-                confirmations,
-                store_endpoints,
-                certificate_request,
-                signed_certificate,
-                ..
-            } = records;
-            *[
-                drains,
-                wanted_labels,
-                trust_bundle,
-                authentication_rules,
-                clients,
-                confirmations,
-                store_endpoints,
-                certificate_request,
-                signed_certificate,
-            ][index] = value;
-        };
+        let field = watched_key.field;
+        let value: SharedValue =
+            value.map(|value| value[..value.len().min(MAX_VALUE_BYTES)].into());
+        let set = |records: &mut SharedRecords| *field(records) = value;
+
         match &mut self.listed {
             Some(records) => set(records),
             None => self
@@ -212,6 +227,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Marks the records in the view as outdated and returns `pause`.
     fn end(&self, pause: Duration) -> Duration {
         self.view.send_modify(|view| {
             for records in view.iter_mut() {

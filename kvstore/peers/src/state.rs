@@ -23,9 +23,9 @@ pub struct PeerState {
     /// Duration of the last request.
     pub round_trip: Option<Duration>,
     pub counts: Counts,
-    /// Why the record of what the peer drains is refused.
+    /// Why the peer's drain record is refused, if it is.
     pub refused_drains: Option<String>,
-    /// What the drains of this cluster mean for the peer, as last seen.
+    /// The peer's latest report on how the drains of this cluster affect its clients.
     pub clients: Option<Arc<ClientView>>,
     /// Whether the peer has more keys below `landbridge/shared/` than this cluster reads.
     pub shares_too_much: bool,
@@ -42,7 +42,7 @@ pub enum Phase {
     Synced,
 }
 
-/// A time in which the peer's store does not respond.
+/// A period during which the peer's store does not respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub since: Instant,
@@ -70,10 +70,14 @@ impl PeerState {
         }
     }
 
-    /// Notes that the outage has begun before the watcher, unless the peer has responded since.
+    /// Backdates the current outage to `last_response`, a time before this watcher started. Does
+    /// nothing if the peer has already responded to this watcher.
     pub fn extend_outage(&mut self, last_response: Instant) {
-        if let (None, Some(outage)) = (self.last_response, &mut self.outage) {
-            (self.last_response, outage.since) = (Some(last_response), last_response);
+        if self.last_response.is_none()
+            && let Some(outage) = &mut self.outage
+        {
+            self.last_response = Some(last_response);
+            outage.since = last_response;
         }
     }
 

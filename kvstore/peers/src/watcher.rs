@@ -10,10 +10,11 @@
 //!
 //! - While the peer's store does not respond, the copy stays as it is. When it responds again, nothing is
 //!   written until it has confirmed its config and canaries: a wiped store must not delete the copy.
-//! - The config is written first and the canaries last, so that agents never take an incomplete copy for a
-//!   complete one.
+//! - The config is written first and the canaries last, so that agents never mistake an incomplete
+//!   copy for a complete copy.
 //! - After a failed write, a full sync compares all records with the copy and repairs it.
-//! - Of the apiservers, only the one with the publisher lock writes. The others watch as well, ready to take over.
+//! - Only the apiserver that holds the publisher lock writes. The other apiservers also watch, so
+//!   that they are ready to take over.
 
 mod destination;
 mod records;
@@ -42,9 +43,10 @@ use super::state::{Outage, PeerState, Phase};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two lists of a peer that has more records than the limit.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
-/// The watcher needs memory for each key of a peer, whether it is copied or not. Twice the limits of all kinds.
+/// Maximum number of keys read from a peer, about twice the sum of the per-kind limits. Every key
+/// takes memory, whether its record is copied or not.
 const MAX_RECORDS: usize = 700_000;
-/// A peer has one for each kind of records.
+/// Maximum number of canary keys read from a peer. A healthy peer has one canary per record kind.
 const MAX_CANARIES: usize = 1_000;
 /// Prefix of all records that a cluster publishes about itself.
 const STATE_PREFIX: &str = "cilium/state/";
@@ -92,12 +94,13 @@ impl<D: Destination> PeerWatcher<D> {
                     state.outage = Some(Outage { since, message });
                 }
             });
-            let next = if result.is_ok() {
+
+            let next_probe = if result.is_ok() {
                 self.pace.next_probe(started)
             } else {
                 started + PROBE_INTERVAL
             };
-            sleep_until(next).await;
+            sleep_until(next_probe).await;
         }
     }
 
@@ -149,6 +152,7 @@ impl<D: Destination> PeerWatcher<D> {
         let record = self.peer_store.get(&cluster_config_key(&self.name)).await;
         let record = record
             .map_err(|error| ConfigError::Unavailable(format!("its config: {}", chain(&error))))?;
+
         let not_agreed = |waiting_for| Err(ConfigError::NotAgreed(waiting_for));
         let Some(record) = record else {
             let name = &self.name;
@@ -163,6 +167,7 @@ impl<D: Destination> PeerWatcher<D> {
                     return not_agreed(format!("its config, which is invalid: {}", chain(&error)));
                 }
             };
+
         let id = config.id;
         if id != agreed_id {
             return not_agreed(format!(
@@ -181,28 +186,31 @@ impl<D: Destination> PeerWatcher<D> {
 
     /// Waits until the peer has published all records of each kind.
     async fn wait_for_canaries(&self, config: &ClusterConfig) {
-        let mut missing = self.canaries(config);
-        let open = || {
+        let mut missing_canaries = self.canaries(config);
+        let open_feed = || {
             self.peer_store.feed_with_limit(
                 synced_prefix(&self.name).as_str(),
                 MAX_CANARIES,
                 self.pace.progress_interval(),
             )
         };
-        let mut feed = open();
-        while !missing.is_empty() {
+
+        let mut feed = open_feed();
+        while !missing_canaries.is_empty() {
             let waiting_for = format!(
                 "its apiserver to publish all records: {} missing",
-                missing.join(", ")
+                missing_canaries.join(", ")
             );
             self.set_phase(Phase::Syncing { waiting_for });
             match feed.next().await {
-                Some(FeedEvent::Upsert(canary)) => missing.retain(|key| *key != canary.key),
+                Some(FeedEvent::Upsert(canary)) => {
+                    missing_canaries.retain(|key| *key != canary.key)
+                }
                 Some(_) => {}
-                // It has too many keys.
+                // The feed has ended because the peer has too many canary keys.
                 None => {
                     sleep(RELIST_INTERVAL).await;
-                    feed = open();
+                    feed = open_feed();
                 }
             }
         }
@@ -210,7 +218,8 @@ impl<D: Destination> PeerWatcher<D> {
 
     /// Copies records until the peer's config has to be checked again.
     async fn copy_records(&self, config: &ClusterConfig) {
-        let (mut rules, mut may_write) = (self.rules.clone(), self.may_write.clone());
+        let mut rules = self.rules.clone();
+        let mut may_write = self.may_write.clone();
         let mut records = PeerRecords::new(
             rules.borrow_and_update().clone(),
             config.capabilities.endpoint_slices_export_mode,
@@ -220,19 +229,22 @@ impl<D: Destination> PeerWatcher<D> {
             MAX_RECORDS,
             self.pace.progress_interval(),
         );
+
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut config_read, started) = (Instant::now(), Instant::now());
+        let mut last_config_read = Instant::now();
+        let started = Instant::now();
         self.set_phase(Phase::Syncing {
             waiting_for: "the list of its records".to_owned(),
         });
+
         loop {
-            let next_config_read = self.pace.next_check(config_read);
+            let next_config_read = self.pace.next_check(last_config_read);
             tokio::select! {
                 event = feed.next() => {
                     let Some(event) = event else { return };
                     if let Err(TooManyRecords { limit }) = records.apply_available(event, &mut feed) {
-                        // Free the memory first.
+                        // Free the memory of the records before the long wait.
                         drop((records, feed));
                         return self.wait_for_fewer_records(limit).await;
                     }
@@ -249,10 +261,11 @@ impl<D: Destination> PeerWatcher<D> {
                     records.needs_full_sync |= *may_write.borrow_and_update();
                 }
                 () = sleep_until(next_config_read) => {
-                    config_read = Instant::now();
+                    last_config_read = Instant::now();
                     match self.read_config().await {
-                        Err(ConfigError::Unavailable(_)) => {} // the probe reports the reason
-                        read => if read.as_ref() != Ok(config) { return },
+                        // The probe task reports why the store is unavailable.
+                        Err(ConfigError::Unavailable(_)) => {}
+                        result => if result.as_ref() != Ok(config) { return },
                     }
                 }
                 _ = ticks.tick(), if records.has_work_for_later() => {
@@ -264,15 +277,19 @@ impl<D: Destination> PeerWatcher<D> {
                     records.can_write = true;
                 }
             }
+
             if let Some(nodes) = records.changed_nodes() {
                 self.claimed_nodes.send_replace(Some(nodes));
             }
             if records.list == ListState::Unverified && records.can_write {
-                match self.is_still_complete(config).await {
-                    Some(true) => records.list = ListState::Complete,
-                    Some(false) => return,
-                    // The full sync includes all changes until then, so they need not be stored.
-                    None => (records.can_write, records.needs_full_sync) = (false, true),
+                match self.verify_peer_store(config).await {
+                    Verification::StillComplete => records.list = ListState::Complete,
+                    Verification::Changed => return,
+                    Verification::Unavailable => {
+                        // A full sync will cover all changes, so they need not be queued meanwhile.
+                        records.can_write = false;
+                        records.needs_full_sync = true;
+                    }
                 }
             }
             if records.list == ListState::Complete && records.can_write {
@@ -281,7 +298,7 @@ impl<D: Destination> PeerWatcher<D> {
         }
     }
 
-    /// Keeps the copy as it is for a while. The peer is damaged or hostile.
+    /// Pauses copying from a peer that has too many records and is therefore broken or hostile.
     async fn wait_for_fewer_records(&self, limit: usize) {
         let waiting_for = format!(
             "it to delete records: its store has more than {limit} below {STATE_PREFIX}, or very long keys, and nothing is copied from it"
@@ -290,24 +307,27 @@ impl<D: Destination> PeerWatcher<D> {
         sleep(RELIST_INTERVAL).await;
     }
 
-    /// Whether the peer still has the same config and all canaries. `None` if its store does not respond.
-    async fn is_still_complete(&self, config: &ClusterConfig) -> Option<bool> {
+    /// Checks whether the peer still has the same config and all of its canaries.
+    async fn verify_peer_store(&self, config: &ClusterConfig) -> Verification {
         match self.read_config().await {
-            Err(ConfigError::Unavailable(_)) => return None,
-            read if read.as_ref() != Ok(config) => return Some(false),
+            Err(ConfigError::Unavailable(_)) => return Verification::Unavailable,
+            result if result.as_ref() != Ok(config) => return Verification::Changed,
             _ => {}
         }
+
         if config.capabilities.synced_canaries {
             for canary in self.canaries(config) {
-                if self.peer_store.get(&canary).await.ok()?.is_none() {
-                    return Some(false);
+                match self.peer_store.get(&canary).await {
+                    Ok(Some(_)) => {}
+                    Ok(None) => return Verification::Changed,
+                    Err(_) => return Verification::Unavailable,
                 }
             }
         }
-        Some(true)
+        Verification::StillComplete
     }
 
-    /// Keys of the peer's canaries. Each says that all records of one kind are published.
+    /// Returns the peer's canary keys. A canary signals that all records of one kind are published.
     fn canaries(&self, config: &ClusterConfig) -> Vec<String> {
         let keyspace = self.rules.borrow().origin.keyspace.clone();
         let Capabilities {
@@ -323,23 +343,29 @@ impl<D: Destination> PeerWatcher<D> {
                 kind
             }
         });
-        let exports = (*service_exports_enabled == Some(true)).then_some(Kind::ServiceExports);
-        kinds
+
+        let mut keys: Vec<String> = kinds
             .into_iter()
-            .chain(exports)
             .map(|kind| keyspace.canary(kind))
-            .collect()
+            .collect();
+        if *service_exports_enabled == Some(true) {
+            keys.push(keyspace.canary(Kind::ServiceExports));
+        }
+        keys
     }
 
+    /// Brings the destination up to date if this replica may write, and updates the peer's state.
     async fn write(&self, records: &mut PeerRecords) {
         if !*self.may_write.borrow() {
             records.pending.clear();
             records.needs_full_sync = true;
-            // This replica has all records. The publisher writes them.
+            // A standby replica counts as synced once it has read all records. The replica with the
+            // publisher lock writes them.
             self.set_mirrored(records.revision);
             self.set_phase(records.interrupted_phase().unwrap_or(Phase::Synced));
             return;
         }
+
         let is_full_sync = records.needs_full_sync;
         let mut may_write = self.may_write.clone();
         let lock_lost = async { may_write.wait_for(|may_write| !may_write).await.map(drop) };
@@ -350,12 +376,13 @@ impl<D: Destination> PeerWatcher<D> {
                 self.write_pending(records).await
             }
         };
-        // Once this replica has lost the lock, another one may write.
+        // Stop writing as soon as the lock is lost, because another replica may then write.
         let result = tokio::select! {
             biased;
             _ = lock_lost => None,
             result = writing => Some(result),
         };
+
         match result {
             None => records.needs_full_sync = true,
             Some(Ok(())) => {
@@ -395,6 +422,16 @@ impl<D: Destination> PeerWatcher<D> {
         records.needs_full_sync = false;
         Ok(())
     }
+}
+
+/// The result of rechecking a peer's store after the connection to it was lost.
+enum Verification {
+    /// The config is unchanged and all canaries exist.
+    StillComplete,
+    /// The config has changed or a canary is missing, so the sync has to start over.
+    Changed,
+    /// The peer's store did not respond.
+    Unavailable,
 }
 
 /// Why the peer's config cannot be used. Both variants describe what the watcher waits for.

@@ -1,4 +1,5 @@
-//! The addresses of all clusters, with an index. So a check of a record does not depend on the number of clusters.
+//! The addresses of all clusters, indexed so that the cost of checking a record does not grow with
+//! the number of clusters.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,57 +7,61 @@ use std::ops::Deref;
 
 use landbridge_kvstore_schema::{Addresses, ClusterName, IpPrefix};
 
-/// Addresses by cluster, including this one. It can be read as a map.
+/// The addresses of each cluster, including the local cluster. Dereferences to a map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressesByCluster {
     clusters: BTreeMap<ClusterName, Addresses>,
-    /// The CIDRs and node addresses that are not within others, by their first address.
+    /// The CIDRs and node IPs that no other CIDR contains, keyed by their first address.
     outermost: BTreeMap<IpAddr, UsedRange>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct UsedRange {
     range: IpPrefix,
-    /// `None` if several clusters use addresses of the range.
+    /// The only cluster that uses addresses in the range, or `None` if several clusters do.
     user: Option<ClusterName>,
 }
 
 impl AddressesByCluster {
-    /// Returns the first cluster besides `own` that uses an address of `range`, with its CIDR or node address.
+    /// Returns the first cluster other than `excluded_cluster` that uses an address in `range`,
+    /// together with the overlapping CIDR or node IP.
     pub fn find_overlap(
         &self,
         range: &IpPrefix,
-        own: &ClusterName,
+        excluded_cluster: &ClusterName,
     ) -> Option<(&ClusterName, IpPrefix)> {
-        self.overlaps(range, own).next()
+        self.overlaps(range, excluded_cluster).next()
     }
 
-    /// Likewise, but all of them.
+    /// Returns every CIDR and node IP that overlaps `range`, together with its cluster. The
+    /// addresses of `excluded_cluster` are ignored.
     pub fn overlaps(
         &self,
         range: &IpPrefix,
-        own: &ClusterName,
+        excluded_cluster: &ClusterName,
     ) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
-        let first = range.network();
-        let around = self
+        let first_address = range.network();
+        let enclosing_range = self
             .outermost
-            .range(..first)
+            .range(..first_address)
             .next_back()
-            .filter(|(_, used)| used.range.contains(first));
-        let within = self
+            .filter(|(_, used)| used.range.contains(first_address));
+        let inner_ranges = self
             .outermost
-            .range(first..)
+            .range(first_address..)
             .take_while(|(start, _)| range.contains(**start));
-        let has_others = around
+        let overlaps_other_cluster = enclosing_range
             .into_iter()
-            .chain(within)
-            .any(|(_, used)| used.user.as_ref() != Some(own));
-        let others = has_others
+            .chain(inner_ranges)
+            .any(|(_, used)| used.user.as_ref() != Some(excluded_cluster));
+
+        // Scan the clusters only if the index shows a possible overlap.
+        let other_clusters = overlaps_other_cluster
             .then_some(&self.clusters)
             .into_iter()
             .flatten()
-            .filter(move |(cluster, _)| *cluster != own);
-        others.flat_map(|(cluster, addresses)| {
+            .filter(move |(cluster, _)| *cluster != excluded_cluster);
+        other_clusters.flat_map(|(cluster, addresses)| {
             addresses.overlaps(range).map(move |used| (cluster, used))
         })
     }
@@ -73,15 +78,12 @@ impl Deref for AddressesByCluster {
 impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
     fn from(clusters: BTreeMap<ClusterName, Addresses>) -> Self {
         let mut ranges = Vec::new();
-        for (
-            cluster,
-            Addresses {
+        for (cluster, addresses) in &clusters {
+            let Addresses {
                 pod_cidrs,
                 service_cidrs,
                 nodes,
-            },
-        ) in &clusters
-        {
+            } = addresses;
             let nodes = nodes.iter().copied().map(IpPrefix::host);
             ranges.extend(
                 pod_cidrs
@@ -92,7 +94,8 @@ impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
                     .map(|range| (range, cluster)),
             );
         }
-        // In this order, a range comes before those within it.
+
+        // This order puts each range before the ranges that it contains.
         ranges.sort_by_key(|(range, _)| (range.network(), range.len()));
         let mut outermost = BTreeMap::<_, UsedRange>::new();
         for (range, cluster) in ranges {
@@ -109,6 +112,7 @@ impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
                 );
             }
         }
+
         Self {
             clusters,
             outermost,

@@ -1,4 +1,4 @@
-//! Makes service records of the endpoint slices of a peer that publishes nothing else.
+//! Builds service records for a peer that publishes its services only as endpoint slices.
 
 use std::collections::BTreeMap;
 
@@ -17,36 +17,39 @@ pub(super) struct Slices {
     by_service: BTreeMap<NamespacedName, BTreeMap<ObjectName, ClusterEndpointSlice>>,
     /// The service of each slice.
     services: BTreeMap<NamespacedName, NamespacedName>,
-    /// The sum of [`size`].
+    /// The estimated memory use of all slices, according to [`size`].
     bytes: usize,
-    /// The first ones.
+    /// The first [`MAX_LISTED_REFUSALS`] refused slices, each with the reason.
     pub(super) refused: BTreeMap<NamespacedName, Refusal>,
 }
 
-/// Compression hides how large a slice is.
+/// Estimates the memory use of a slice in bytes. The size of the stored value is no guide, because
+/// the value is compressed.
 fn size(slice: &ClusterEndpointSlice) -> usize {
-    let ports: usize = slice
+    let port_bytes: usize = slice
         .ports
         .keys()
         .map(|name| name.len() + ENTRY_BYTES)
         .sum();
-    let endpoints = slice.endpoints.iter().map(|endpoint| {
+    let endpoint_bytes = slice.endpoints.iter().map(|endpoint| {
         let zones = endpoint
             .zone
             .iter()
             .flat_map(|zone| zone.for_zones.iter().chain([&zone.zone]));
         ENTRY_BYTES
-            + ports
+            + port_bytes
             + zones
                 .chain(&endpoint.hostname)
                 .map(|text| size_of::<String>() + text.len())
                 .sum::<usize>()
     });
-    ports + endpoints.sum::<usize>()
+    port_bytes + endpoint_bytes.sum::<usize>()
 }
 
 impl Slices {
-    /// Adds, replaces or removes a slice. Returns the services that have changed, without a record if they are gone.
+    /// Adds or replaces a slice, or removes it if `value` is `None`.
+    ///
+    /// Returns each affected service with its new record, or with `None` if it has no slices left.
     pub(super) fn set(
         &mut self,
         origin: &Origin,
@@ -54,14 +57,15 @@ impl Slices {
         value: Option<&[u8]>,
     ) -> Vec<(NamespacedName, Option<ClusterService>)> {
         self.refused.remove(name);
-        let mut changed = Vec::from_iter(self.services.remove(name));
-        for service in &changed {
+        let mut changed_services = Vec::from_iter(self.services.remove(name));
+        for service in &changed_services {
             let removed = self
                 .by_service
                 .get_mut(service)
                 .and_then(|slices| slices.remove(&name.name));
             self.bytes -= removed.as_ref().map_or(0, size);
         }
+
         match value.map(|value| self.admit(origin, name, value)) {
             Some(Ok(slice)) => {
                 let service = NamespacedName {
@@ -74,27 +78,35 @@ impl Slices {
                     .entry(service.clone())
                     .or_default()
                     .insert(name.name.clone(), slice);
-                changed.push(service);
+                changed_services.push(service);
             }
             Some(Err(refusal)) if self.refused.len() < MAX_LISTED_REFUSALS => {
                 self.refused.insert(name.clone(), refusal);
             }
             _ => {}
         }
-        changed.dedup();
-        let record = |service: NamespacedName| {
-            let slices = self
-                .by_service
-                .remove(&service)
-                .filter(|slices| !slices.is_empty());
-            let record = slices
-                .as_ref()
-                .map(|slices| ClusterEndpointSlice::merge(service.clone(), slices.values()));
-            self.by_service
-                .extend(slices.map(|slices| (service.clone(), slices)));
-            (service, record)
-        };
-        changed.into_iter().map(record).collect()
+
+        changed_services.dedup();
+        changed_services
+            .into_iter()
+            .map(|service| {
+                let record = self.rebuild_service(&service);
+                (service, record)
+            })
+            .collect()
+    }
+
+    /// Merges the slices of `service` into a record. Forgets the service if it has no slices left.
+    fn rebuild_service(&mut self, service: &NamespacedName) -> Option<ClusterService> {
+        let slices = self.by_service.get(service)?;
+        if slices.is_empty() {
+            self.by_service.remove(service);
+            return None;
+        }
+        Some(ClusterEndpointSlice::merge(
+            service.clone(),
+            slices.values(),
+        ))
     }
 
     fn admit(
@@ -103,10 +115,8 @@ impl Slices {
         name: &NamespacedName,
         value: &[u8],
     ) -> Result<ClusterEndpointSlice, Refusal> {
-        let (slice, kind) = (
-            ClusterEndpointSlice::decode(origin, name, value)?,
-            Kind::EndpointSlices,
-        );
+        let slice = ClusterEndpointSlice::decode(origin, name, value)?;
+        let kind = Kind::EndpointSlices;
         if self.services.len() >= limit(kind) || self.bytes + size(&slice) > limit_bytes(kind) {
             return Err(Refusal::TooMany {
                 kind,

@@ -25,7 +25,7 @@ pub trait Destination: Send + Sync {
     ) -> impl Future<Output = Result<(), ClientError>> + Send;
 }
 
-/// The local store.
+/// Writes the records to the local store.
 impl Destination for KvClient {
     async fn change(&self, writes: Vec<Write>) -> Result<(), ClientError> {
         self.apply(writes).await.map(drop)
@@ -38,27 +38,30 @@ impl Destination for KvClient {
         mirror: &Mirror,
     ) -> Result<(), ClientError> {
         let config_key = cluster_config_key(peer);
-        let written = self.get(&config_key).await?;
-        if written.is_none_or(|written| *written.value != *config) {
+        let stored_config = self.get(&config_key).await?;
+        if stored_config.is_none_or(|stored_config| *stored_config.value != *config) {
             self.put(&config_key, config.to_vec(), None).await?;
         }
+
         let keyspace = Keyspace::cache(peer.clone());
-        let mut actual = Vec::new();
+        let mut stored_records = Vec::new();
         for kind in COPIED_KINDS {
-            actual.extend(
+            stored_records.extend(
                 self.list(keyspace.watch_prefix(kind).as_str())
                     .await?
                     .key_values,
             );
         }
-        let actual = actual
+        let stored_records = stored_records
             .iter()
             .map(|record| (record.key.as_str(), &record.value[..]));
-        let writes = mirror.diff(actual);
+
+        let writes = mirror.diff(stored_records);
         let count = writes.len();
         if count > 0 {
             self.apply(writes).await?;
         }
+
         self.delete(&lost_cache_key(peer)).await?;
         for kind in KINDS {
             let now = rfc3339(SystemTime::now());
@@ -67,6 +70,7 @@ impl Destination for KvClient {
                 info!(cluster = %peer, %kind, "all records of a kind are copied");
             }
         }
+
         info!(cluster = %peer, writes = count, "full sync of a peer is complete");
         Ok(())
     }

@@ -27,7 +27,7 @@ pub(super) struct PeerRecords {
     /// Revision of the peer's store that `mirror` reflects.
     pub(super) revision: i64,
     pub(super) list: ListState,
-    /// Why the watch delivers no changes. `None` while it does.
+    /// The error that interrupted the watch, or `None` while the watch is working.
     interruption: Option<String>,
     pub(super) needs_full_sync: bool,
     /// `false` after a failed request, until the next retry.
@@ -54,7 +54,8 @@ pub(super) struct TooManyRecords {
 
 impl PeerRecords {
     pub(super) fn new(rules: AdmissionRules, mode: EndpointSlicesExportMode) -> Self {
-        let (config, mirror) = (config_of(&rules), Mirror::new(rules));
+        let config = config_of(&rules);
+        let mirror = Mirror::new(rules);
         Self {
             config,
             mirror: if mode == EndpointSlicesExportMode::EndpointSlicesOnly {
@@ -97,11 +98,12 @@ impl PeerRecords {
                 if self.list == ListState::Incomplete {
                     self.list = ListState::Complete;
                 }
-                self.revision = revision; // lower than before if the store was created anew
+                // The revision can go backwards if the peer's store was recreated.
+                self.revision = revision;
                 return;
             }
             FeedEvent::Progress { revision } => (Vec::new(), revision),
-            // The watcher handles it.
+            // `apply_available` reports this event to the watcher as an error.
             FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 self.interruption = Some(chain(&error));
@@ -111,10 +113,12 @@ impl PeerRecords {
                 return;
             }
         };
+
         // The first list is ordered by key, not by revision. Its revision is known at its end.
         if self.list != ListState::Incomplete {
             self.revision = self.revision.max(revision);
         }
+
         // A full sync writes everything, so single changes are not needed before it.
         if !self.needs_full_sync {
             self.pending.extend(writes);
@@ -147,17 +151,19 @@ impl PeerRecords {
     pub(super) fn changed_nodes(&mut self) -> Option<BTreeSet<IpAddr>> {
         let changes = Some(self.mirror.node_changes());
         // An incomplete list would release addresses that are in use.
-        let is_new = self.list != ListState::Incomplete && self.reported_node_changes != changes;
-        is_new.then(|| {
-            self.reported_node_changes = changes;
-            self.mirror.claimed_nodes()
-        })
+        if self.list == ListState::Incomplete || self.reported_node_changes == changes {
+            return None;
+        }
+
+        self.reported_node_changes = changes;
+        Some(self.mirror.claimed_nodes())
     }
 
-    /// Applies an event, and those that have already arrived, so that a burst of changes needs few requests.
+    /// Applies `first` and the events that are already queued in `feed`, so that a burst of changes
+    /// is written in few requests.
     ///
     /// # Errors
-    /// If the peer has more records than the feed may have.
+    /// Fails if the peer has more records than the feed's limit.
     pub(super) fn apply_available(
         &mut self,
         first: FeedEvent,
@@ -169,9 +175,11 @@ impl PeerRecords {
                 return Err(TooManyRecords { limit });
             }
             self.apply(event);
-            next = (self.pending.len() < MAX_BATCH_LEN)
-                .then(|| feed.next().now_or_never().flatten())
-                .flatten();
+
+            if self.pending.len() >= MAX_BATCH_LEN {
+                break;
+            }
+            next = feed.next().now_or_never().flatten();
         }
         Ok(())
     }
@@ -187,7 +195,7 @@ fn config_of(rules: &AdmissionRules) -> Vec<u8> {
 
 /// Returns the peer's config for agents of this cluster.
 ///
-/// It says that the records are cached, and are of the copied kinds only.
+/// The config marks the records as cached and advertises only the kinds that are copied.
 pub fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> ClusterConfig {
     ClusterConfig {
         id,
