@@ -9,7 +9,8 @@ use crate::error::ClientError;
 use crate::key_value::Write;
 
 impl KvClient {
-    /// Applies writes in order, in as few transactions as possible. Returns the revision of the last one.
+    /// Applies writes in order, in as few transactions as possible. Returns the revision of the
+    /// last transaction.
     ///
     /// # Errors
     /// [`ClientError`] with the first key of the failed transaction. Earlier transactions stay applied.
@@ -17,24 +18,25 @@ impl KvClient {
         self.apply_with_lease(writes, 0).await
     }
 
-    /// Like [`Self::apply`], with the keys attached to `lease`; 0 for none.
+    /// Like [`Self::apply`], but attaches the keys to `lease`. A lease ID of 0 means no lease.
     pub(crate) async fn apply_with_lease(
         &self,
         writes: Vec<Write>,
         lease: i64,
     ) -> Result<i64, ClientError> {
-        let mut last = None;
+        let mut last_revision = None;
         for transaction in transactions(writes) {
             let key = transaction.first().map_or("", key_of).to_owned();
             let txn = Txn::new().and_then(ops(transaction, lease));
-            last = Some(
+            last_revision = Some(
                 self.txn("apply", &key, txn, |response| {
                     revision(response.header.as_ref())
                 })
                 .await?,
             );
         }
-        match last {
+
+        match last_revision {
             Some(revision) => Ok(revision),
             None => Ok(self.probe().await?.revision),
         }
@@ -57,9 +59,11 @@ fn ops(transaction: Vec<Write>, lease: i64) -> Vec<TxnOp> {
     transaction.into_iter().map(op).collect()
 }
 
-/// etcd's default limit for a transaction (`--max-txn-ops`) is 128. A fenced one contains another transaction.
+/// Maximum number of writes per transaction. etcd allows 128 operations by default
+/// (`--max-txn-ops`), and fencing takes one operation for the nested transaction.
 const MAX_WRITES: usize = 127;
-/// Well below etcd's default limit for a request (`--max-request-bytes`, 1.5 MiB).
+/// Maximum size of the keys and values in a transaction. This is well below etcd's default request
+/// limit (`--max-request-bytes`, 1.5 MiB).
 const MAX_BYTES: usize = 1 << 20;
 
 /// Splits `writes` into as few transactions as possible, in order. No transaction contains a key twice, which
@@ -79,6 +83,7 @@ pub(crate) fn transactions(writes: Vec<Write>) -> Vec<Vec<Write>> {
             keys.clear();
             bytes = 0;
         }
+
         keys.insert(key.clone());
         bytes += write_bytes;
         match transactions.last_mut() {

@@ -3,25 +3,25 @@
 use std::time::{Duration, Instant};
 
 /// Delay after the first failure.
-const FIRST: Duration = Duration::from_millis(100);
-/// Upper limit, so that clients find a recovered store within this time.
-const LONGEST: Duration = Duration::from_secs(5);
+const INITIAL_DELAY: Duration = Duration::from_millis(100);
+/// Maximum delay between attempts. Clients reconnect to a recovered store within this time.
+const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// Delay after `failures` consecutive failures. It doubles each time, and `random` in 0..1 spreads it over
-/// its upper half.
+/// Returns the delay after `failures` consecutive failures. The delay doubles with each failure,
+/// and `random` (0 to 1) scales it to between 50% and 100%.
 ///
 /// Without the jitter, all clients of a recovered store would reconnect at the same time.
 pub(crate) fn delay(failures: u32, random: f64) -> Duration {
     let Some(doublings) = failures.checked_sub(1) else {
         return Duration::ZERO;
     };
-    let whole = 2_u32
-        .checked_pow(doublings)
-        .map_or(LONGEST, |factor| FIRST.saturating_mul(factor).min(LONGEST));
-    whole.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
+    let full_delay = 2_u32.checked_pow(doublings).map_or(MAX_DELAY, |factor| {
+        INITIAL_DELAY.saturating_mul(factor).min(MAX_DELAY)
+    });
+    full_delay.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
 }
 
-/// The pauses between attempts at something that fails: from 0.1 s, doubling up to 5 s, with jitter.
+/// Exponential backoff with jitter. The delay starts at 0.1 s and doubles up to 5 s.
 #[derive(Debug, Default)]
 pub struct Backoff {
     failures: u32,
@@ -34,12 +34,14 @@ impl Backoff {
         delay(self.failures, fastrand::f64())
     }
 
-    /// Returns the pause after a failure. After a success it returns `None`, and begins with short pauses again.
+    /// Records the outcome of an attempt. A failure returns the delay before the next attempt, and
+    /// a success resets the backoff and returns `None`.
     pub fn after(&mut self, has_succeeded: bool) -> Option<Duration> {
         if has_succeeded {
             self.failures = 0;
+            return None;
         }
-        (!has_succeeded).then(|| self.failed())
+        Some(self.failed())
     }
 }
 
@@ -68,24 +70,26 @@ impl Rotation {
         self.selected
     }
 
-    /// When to connect. `None` for immediately.
+    /// Returns the earliest time of the next connection attempt, or `None` if there is no delay.
     pub(crate) fn not_before(&self) -> Option<Instant> {
         self.not_before
     }
 
-    /// The selected endpoint has responded.
+    /// Resets the backoff after the selected endpoint has responded.
     pub(crate) fn succeeded(&mut self) {
         self.failures = 0;
         self.not_before = None;
     }
 
-    /// The selected endpoint has failed: selects the next one.
+    /// Records a failure of the selected endpoint and selects the next endpoint.
     pub(crate) fn failed(&mut self, now: Instant, random: f64) {
         self.selected = (self.selected + 1) % self.endpoints;
         self.failures = self.failures.saturating_add(1);
-        let round = u32::try_from(self.endpoints).unwrap_or(u32::MAX);
-        let ends_round = self.failures.is_multiple_of(round);
-        self.not_before = ends_round.then(|| now + delay(self.failures / round, random));
+
+        let attempts_per_round = u32::try_from(self.endpoints).unwrap_or(u32::MAX);
+        let ends_round = self.failures.is_multiple_of(attempts_per_round);
+        self.not_before =
+            ends_round.then(|| now + delay(self.failures / attempts_per_round, random));
     }
 }
 
@@ -106,9 +110,13 @@ mod tests {
     #[test]
     fn a_success_resets_the_pause() {
         let mut backoff = Backoff::default();
-        assert!((0..10).map(|_| backoff.failed()).last() >= Some(LONGEST / 2));
+        assert!((0..10).map(|_| backoff.failed()).last() >= Some(MAX_DELAY / 2));
         assert_eq!(backoff.after(true), None);
-        assert!(backoff.after(false).is_some_and(|pause| pause <= FIRST));
+        assert!(
+            backoff
+                .after(false)
+                .is_some_and(|pause| pause <= INITIAL_DELAY)
+        );
     }
 
     #[test]

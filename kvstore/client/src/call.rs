@@ -5,11 +5,11 @@ use std::fmt;
 /// A request: the operation, the key and the endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// For example `put`.
+    /// The name of the operation, for example `put`.
     pub operation: &'static str,
-    /// The key, prefix or lease.
+    /// The key, prefix or lease ID that the request refers to.
     pub key: String,
-    /// The selected endpoint, or all of them if none was selected yet.
+    /// The selected endpoint, or a list of all endpoints if none has been selected yet.
     pub endpoint: String,
 }
 

@@ -27,11 +27,13 @@ use crate::request::{Effect, Requests, ResponseError};
 
 /// A key that every user of a Landbridge store may read. It does not have to exist.
 const PROBE_KEY: &str = "cilium/.heartbeat";
-/// How often a list restarts because a compaction removed its revision.
+/// Maximum number of times a list restarts because its revision was compacted.
 const MAX_LIST_RESTARTS: u32 = 3;
-/// Pages and batches of events can contain many values of up to 1.5 MiB.
+/// Maximum response size from a trusted store. A page or an event batch can contain many values of
+/// up to 1.5 MiB each.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
-/// The default of gRPC. A message of empty events needs almost 100 times its size when it is decoded.
+/// Maximum response size from an untrusted store, equal to the gRPC default. A message full of
+/// empty events grows almost 100-fold when decoded.
 const MAX_UNTRUSTED_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Client of one store. Clones share its connection.
@@ -41,7 +43,7 @@ const MAX_UNTRUSTED_MESSAGE_BYTES: usize = 4 << 20;
 #[derive(Clone)]
 pub struct KvClient {
     requests: Arc<Requests>,
-    /// See [`KvClient::fenced`].
+    /// The lock that writes require, if any. See [`KvClient::fenced`].
     fence: Option<watch::Receiver<Option<Fence>>>,
 }
 
@@ -57,7 +59,7 @@ impl KvClient {
     /// Creates a client without connecting. It tries its endpoints in random order.
     ///
     /// # Errors
-    /// [`OptionsError`]. TLS files are read later.
+    /// [`OptionsError`] if the options are invalid. TLS files are not read until the first request.
     pub fn new(options: ClientOptions) -> Result<Self, OptionsError> {
         Self::with_seed(options, fastrand::u64(..))
     }
@@ -67,7 +69,7 @@ impl KvClient {
     /// Lists then use smaller pages, and a feed lists its keys again if it cannot receive a batch of events.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// [`OptionsError`] if the options are invalid.
     pub fn untrusted(options: ClientOptions) -> Result<Self, OptionsError> {
         Self::with_limit(options, MAX_UNTRUSTED_MESSAGE_BYTES, Rng::new())
     }
@@ -75,7 +77,7 @@ impl KvClient {
     /// Like [`Self::new`], with reproducible randomness for tests.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// [`OptionsError`] if the options are invalid.
     pub fn with_seed(options: ClientOptions, seed: u64) -> Result<Self, OptionsError> {
         Self::with_limit(options, MAX_MESSAGE_BYTES, Rng::with_seed(seed))
     }
@@ -101,7 +103,7 @@ impl KvClient {
     /// Returns a client whose writes fail with [`ClientError::LockLost`] unless the current lock of `fence` is
     /// held when they are applied.
     ///
-    /// It shares the connection of this one. Leases and reads do not need the lock.
+    /// The new client shares this client's connection. Leases and reads do not need the lock.
     #[must_use]
     pub fn fenced(&self, fence: watch::Receiver<Option<Fence>>) -> Self {
         Self {
@@ -115,9 +117,15 @@ impl KvClient {
     /// # Errors
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn get(&self, key: &str) -> Result<Option<KeyValue>, ClientError> {
-        let send = |response: PbRangeResponse| only(key, response.kvs);
-        self.range("get", key, key.as_bytes().to_vec(), GetOptions::new(), send)
-            .await
+        let check = |response: PbRangeResponse| single_key_value(key, response.kvs);
+        self.range(
+            "get",
+            key,
+            key.as_bytes().to_vec(),
+            GetOptions::new(),
+            check,
+        )
+        .await
     }
 
     /// Reads all keys with `prefix` at one revision, in pages.
@@ -132,7 +140,7 @@ impl KvClient {
                 Err(ClientError::RevisionGone { .. }) if restarts < MAX_LIST_RESTARTS => {
                     restarts += 1;
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -140,10 +148,15 @@ impl KvClient {
     async fn list_once(&self, prefix: &str) -> Result<Listing, ClientError> {
         let range = KeyRange::of_prefix(prefix);
         let mut limit = PageLimit::default();
-        let first = self.page(prefix, &range, None, &mut limit).await?;
-        let (cluster_id, revision) = (first.header.cluster_id, first.header.revision);
-        let (mut key_values, mut next) = (first.key_values, first.next);
-        while let Some(start) = next {
+        let first_page = self.page(prefix, &range, None, &mut limit).await?;
+        let Header {
+            cluster_id,
+            revision,
+        } = first_page.header;
+        let mut key_values = first_page.key_values;
+        let mut next_start = first_page.next;
+
+        while let Some(start) = next_start {
             let page = self
                 .page(
                     prefix,
@@ -158,15 +171,16 @@ impl KvClient {
                 return Err(ClientError::RevisionGone { call, message });
             }
             key_values.extend(page.key_values);
-            next = page.next;
+            next_start = page.next;
         }
+
         Ok(Listing {
             key_values,
             revision,
         })
     }
 
-    /// Reads the page at `position`, or the first one.
+    /// Reads the page at `position`, or the first page if `position` is `None`.
     pub(crate) async fn page(
         &self,
         prefix: &str,
@@ -179,6 +193,7 @@ impl KvClient {
             None => (range.start.clone(), options),
             Some(Position { start, revision }) => (start, options.with_revision(revision)),
         };
+
         let check = |response| Page::from_wire(range, &start, response);
         let page = loop {
             let options = options.clone().with_limit(limit.keys());
@@ -190,6 +205,7 @@ impl KvClient {
                 page => break page?,
             }
         };
+
         limit.increase();
         self.requests.note_skipped(prefix, &page.skipped);
         Ok(page)
@@ -204,9 +220,14 @@ impl KvClient {
         check: impl Fn(PbRangeResponse) -> Result<T, &'static str>,
     ) -> Result<T, ClientError> {
         let send = |connection: Arc<Connection>| {
-            let (mut kv, start, options) = (connection.kv.clone(), start.clone(), options.clone());
+            let mut kv = connection.kv.clone();
+            let start = start.clone();
+            let options = options.clone();
             let check = &check;
-            async move { check(kv.get(start, Some(options)).await?.0).map_err(ResponseError::Malformed) }
+            async move {
+                let response = kv.get(start, Some(options)).await?.0;
+                check(response).map_err(ResponseError::Malformed)
+            }
         };
         self.requests
             .call(operation, key, Effect::Reads, send)
@@ -233,8 +254,11 @@ impl KvClient {
                 })
                 .await;
         }
+
         let send = |connection: Arc<Connection>| {
-            let (mut kv, value, options) = (connection.kv.clone(), value.clone(), options.clone());
+            let mut kv = connection.kv.clone();
+            let value = value.clone();
+            let options = options.clone();
             async move { revision(kv.put(key, value, Some(options)).await?.0.header.as_ref()) }
         };
         self.requests.call("put", key, Effect::Writes, send).await
@@ -256,21 +280,23 @@ impl KvClient {
             .when([Compare::version(key, CompareOp::Equal, 0)])
             .and_then([TxnOp::put(key, value, Some(options))])
             .or_else([TxnOp::get(key, None)]);
+
         let check = |response: PbTxnResponse| {
             if response.succeeded {
                 return Ok(Creation::Created {
                     revision: revision(response.header.as_ref())?,
                 });
             }
-            let first = response
+
+            let first_response = response
                 .responses
                 .into_iter()
                 .next()
                 .and_then(|op| op.response);
-            let Some(PbTxnOpResponse::ResponseRange(range)) = first else {
+            let Some(PbTxnOpResponse::ResponseRange(range)) = first_response else {
                 return Err(ResponseError::Malformed("the range response is missing"));
             };
-            let existing = only(key, range.kvs).map_err(ResponseError::Malformed)?;
+            let existing = single_key_value(key, range.kvs).map_err(ResponseError::Malformed)?;
             existing
                 .map(Creation::Exists)
                 .ok_or(ResponseError::Malformed("the key exists, but is missing"))
@@ -278,10 +304,10 @@ impl KvClient {
         self.txn("create", key, txn, check).await
     }
 
-    /// Sets a key if its mod revision is `expected_mod_revision`, and keeps its lease. Returns whether it
-    /// did.
+    /// Sets a key if its mod revision is `expected_mod_revision`, and keeps its lease. Returns
+    /// whether the key was set.
     ///
-    /// 0 means that the key must not exist.
+    /// An `expected_mod_revision` of 0 means that the key must not exist.
     ///
     /// # Errors
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
@@ -315,7 +341,7 @@ impl KvClient {
         Ok(deleted > 0)
     }
 
-    /// Deletes all keys with `prefix` at one revision. Returns their number.
+    /// Atomically deletes all keys with `prefix`. Returns the number of deleted keys.
     ///
     /// # Errors
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
@@ -350,8 +376,11 @@ impl KvClient {
                 };
             return self.txn(operation, key, txn, check).await;
         }
+
         let send = |connection: Arc<Connection>| {
-            let (mut kv, start, options) = (connection.kv.clone(), start.clone(), options.clone());
+            let mut kv = connection.kv.clone();
+            let start = start.clone();
+            let options = options.clone();
             async move { Ok(kv.delete(start, Some(options)).await?.deleted()) }
         };
         self.requests
@@ -359,6 +388,8 @@ impl KvClient {
             .await
     }
 
+    /// Sends a transaction and converts the response with `check`. A fenced client makes the
+    /// transaction conditional on its lock.
     pub(crate) async fn txn<T>(
         &self,
         operation: &'static str,
@@ -370,15 +401,19 @@ impl KvClient {
         let txn = match &fence {
             None => txn,
             Some(Some(fence)) => fence.guard(txn),
+            // The client is fenced but does not currently hold the lock.
             Some(None) => {
                 return Err(ClientError::LockLost {
                     call: self.requests.unsent(operation, key),
                 });
             }
         };
+
         let send = |connection: Arc<Connection>| {
-            let (mut kv, txn) = (connection.kv.clone(), txn.clone());
-            let (check, is_fenced) = (&check, fence.is_some());
+            let mut kv = connection.kv.clone();
+            let txn = txn.clone();
+            let check = &check;
+            let is_fenced = fence.is_some();
             async move {
                 let response = kv.txn(txn).await?.0;
                 check(if is_fenced {
@@ -393,12 +428,12 @@ impl KvClient {
             .await
     }
 
-    /// Checks that the store serves linearizable reads, with the cheapest one, and measures the round trip.
+    /// Sends a minimal linearizable read to check the store's health and measure the round trip.
     ///
     /// # Errors
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn probe(&self) -> Result<Probe, ClientError> {
-        let asked = Instant::now();
+        let started = Instant::now();
         let check = |response: PbRangeResponse| {
             Header::from_wire(response.header.as_ref()).ok_or("it has no cluster ID")
         };
@@ -411,24 +446,24 @@ impl KvClient {
         Ok(Probe {
             revision,
             cluster_id,
-            round_trip: asked.elapsed(),
+            round_trip: started.elapsed(),
         })
     }
 
-    /// The URLs that it tries.
+    /// Returns the endpoint URLs that the client connects to.
     pub fn endpoints(&self) -> Vec<String> {
         self.requests.connections.endpoints()
     }
 
-    /// Replaces the URLs of this client and of its clones. An open connection stays.
+    /// Replaces the endpoint URLs of this client and its clones. An open connection is kept.
     ///
     /// # Errors
-    /// [`OptionsError`] if one is invalid, or there is none. Then nothing changes.
+    /// [`OptionsError`] if `endpoints` is empty or has an invalid URL. The old endpoints then stay.
     pub fn set_endpoints(&self, endpoints: &BTreeSet<String>) -> Result<(), OptionsError> {
         self.requests.connections.set_endpoints(endpoints)
     }
 
-    /// Returns the URLs for clients of all members of the store.
+    /// Returns the client URLs of all members of the store.
     ///
     /// # Errors
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
@@ -462,8 +497,8 @@ impl KvClient {
     /// The keys exist as long as the returned [`LeasedKeys`] does. If the lease is lost, or another client
     /// changes or deletes a key, it is written again. Must be called within a Tokio runtime.
     ///
-    /// This watches all keys with `prefix`: the client needs permission to read them, and there should be few
-    /// others.
+    /// This watches all keys with `prefix`, so the client needs permission to read them, and the
+    /// prefix should contain few unrelated keys.
     pub fn leased_keys(&self, prefix: &str, ttl: Duration) -> LeasedKeys {
         LeasedKeys::start(self.clone(), prefix, ttl)
     }
@@ -473,12 +508,14 @@ impl KvClient {
         feed::start(self.clone(), prefix, feed::SILENCE, usize::MAX)
     }
 
-    /// Like [`KvClient::feed`], for a store that is not trusted: with more than `max_keys` keys, the feed ends with
-    /// [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys). It needs memory for each key, so it also ends if all of them
-    /// together have more than `max_keys` times 256 bytes.
+    /// Like [`KvClient::feed`], but with bounded memory use, for an untrusted store.
     ///
-    /// It asks for progress after `silence` without events. With a longer one, it sends fewer requests, and notices a stalled
-    /// watch later. A broken connection is noticed as soon as with other feeds.
+    /// The feed ends with [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys) if there are more
+    /// than `max_keys` keys, or if their total length exceeds `max_keys` times 256 bytes.
+    ///
+    /// The feed requests a progress notification after `silence` without events. A longer `silence`
+    /// means fewer requests but slower detection of a stalled watch. It does not delay the
+    /// detection of a broken connection.
     pub fn feed_with_limit(&self, prefix: &str, max_keys: usize, silence: Duration) -> Feed {
         feed::start(self.clone(), prefix, silence, max_keys)
     }
@@ -486,7 +523,7 @@ impl KvClient {
     /// Like [`KvClient::feed`], with [`FeedEvent::Progress`](crate::FeedEvent::Progress) after each
     /// `interval` without other events.
     ///
-    /// Each one costs the store a message in both directions.
+    /// Each progress event costs the store one request and one response.
     pub fn feed_with_progress(&self, prefix: &str, interval: Duration) -> Feed {
         feed::start(self.clone(), prefix, interval, usize::MAX)
     }
@@ -501,15 +538,18 @@ impl KvClient {
     }
 }
 
-/// The revision after a write.
+/// Returns the store revision from the response header of a write.
 pub(crate) fn revision(header: Option<&PbResponseHeader>) -> Result<i64, ResponseError> {
     Ok(Header::from_wire(header)
         .ok_or(ResponseError::Malformed("it has no cluster ID"))?
         .revision)
 }
 
-/// The version of `key` in a response that can have at most this key.
-fn only(key: &str, key_values: Vec<PbKeyValue>) -> Result<Option<KeyValue>, &'static str> {
+/// Extracts `key` from the response to a single-key read. Fails if the store returned another key.
+fn single_key_value(
+    key: &str,
+    key_values: Vec<PbKeyValue>,
+) -> Result<Option<KeyValue>, &'static str> {
     let Some(first) = key_values.into_iter().next() else {
         return Ok(None);
     };

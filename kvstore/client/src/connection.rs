@@ -27,9 +27,9 @@ use crate::call::Call;
 use crate::error::ClientError;
 use crate::options::{OptionsError, TlsFiles, check_endpoints};
 
-/// After this time, the next endpoint is tried.
+/// Connect timeout per endpoint. When it expires, the client tries the next endpoint.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval of keepalive pings. Servers close connections with more than one every 5 s.
+/// Interval between keepalive pings. Servers disconnect clients that ping more than once in 5 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A connection without a response to a ping for this long is broken.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
     pub(crate) watch: WatchClient,
     pub(crate) lease: LeaseClient,
     pub(crate) cluster: ClusterClient,
-    /// The client certificate, as in its file. Empty without TLS.
+    /// The contents of the client certificate file, or empty without TLS.
     certificate: Vec<u8>,
 }
 
@@ -53,9 +53,9 @@ pub(crate) struct Connections {
     state: Mutex<State>,
 }
 
-/// Never locked across an await point.
+/// The mutable state of [`Connections`]. Its lock is never held across an await point.
 struct State {
-    /// In the order in which they are tried.
+    /// The endpoint URLs, in the order in which they are tried.
     endpoints: Vec<String>,
     current: Option<Arc<Connection>>,
     opened: u64,
@@ -65,7 +65,7 @@ struct State {
 }
 
 impl Connections {
-    /// `endpoints` must be valid, and at least one.
+    /// Creates an unconnected instance. `endpoints` must contain only valid URLs and not be empty.
     pub(crate) fn new(
         mut endpoints: Vec<String>,
         tls: Option<TlsFiles>,
@@ -121,26 +121,32 @@ impl Connections {
         key: &str,
     ) -> Result<Arc<Connection>, ClientError> {
         loop {
-            let (selected, not_before) = {
+            let (endpoint, not_before) = {
                 let state = self.lock();
                 if let Some(current) = &state.current {
                     return Ok(current.clone());
                 }
                 (state.selected().to_owned(), state.rotation.not_before())
             };
-            if let Some(not_before) = not_before.filter(|at| *at > Instant::now()) {
+            if let Some(not_before) = not_before
+                && not_before > Instant::now()
+            {
                 tokio::time::sleep_until(not_before.into()).await;
-                continue; // another request may have connected in the meantime
+                // Another request may have connected during the backoff.
+                continue;
             }
+
             let call = Call {
                 operation,
                 key: key.to_owned(),
-                endpoint: selected.clone(),
+                endpoint: endpoint.clone(),
             };
             let opened = self.open(&call).await;
+
             let mut state = self.lock();
             match opened {
-                Ok(_) if state.current.is_some() || state.selected() != selected => {}
+                // Start over if another request has connected or selected a different endpoint.
+                Ok(_) if state.current.is_some() || state.selected() != endpoint => {}
                 Ok(mut connection) => {
                     state.opened += 1;
                     connection.number = state.opened;
@@ -154,7 +160,7 @@ impl Connections {
         }
     }
 
-    /// `connection` has returned a response.
+    /// Records that `connection` has returned a response, which resets the backoff.
     pub(crate) fn succeeded(&self, connection: &Connection) {
         let mut state = self.lock();
         if state.is_current(connection) {
@@ -162,7 +168,7 @@ impl Connections {
         }
     }
 
-    /// `connection` has failed: the next request uses another one.
+    /// Records that `connection` has failed, so that the next request opens a new connection.
     pub(crate) fn failed(&self, connection: &Connection, error: &ClientError) {
         let mut state = self.lock();
         if state.is_current(connection) {
@@ -171,11 +177,14 @@ impl Connections {
         }
     }
 
-    /// Whether a new connection may be admitted, although the store denies this one: another replica may have complete records,
-    /// or a revoked certificate was replaced. It reads that small file without a thread, because denials are rare.
+    /// Whether reconnecting might help after the store has denied permission on `denied`.
+    ///
+    /// Another replica may have complete records, or a revoked certificate may have been replaced
+    /// on disk. The certificate is read with blocking I/O, because it is small and denials are rare.
     pub(crate) fn has_alternative(&self, denied: &Connection) -> bool {
         let is_replaced = |files: &TlsFiles| {
-            std::fs::read(&files.certificate).is_ok_and(|now| now != denied.certificate)
+            std::fs::read(&files.certificate)
+                .is_ok_and(|certificate| certificate != denied.certificate)
         };
         self.lock().endpoints.len() > 1 || self.tls.as_ref().is_some_and(is_replaced)
     }
@@ -214,7 +223,8 @@ impl Connections {
             certificate = read(&files.certificate, call).await?;
             options = options.with_tls(tls_options(files, &certificate, call).await?);
         }
-        // Without a user, this does not connect yet.
+
+        // Without a user name to authenticate, `connect` defers connecting to the first request.
         let client = etcd_client::Client::connect([&call.endpoint], Some(options)).await;
         let client = client.map_err(|error| ClientError::from_library(call.clone(), error))?;
         Ok(Connection {
@@ -256,12 +266,12 @@ impl State {
 }
 
 async fn read(path: &Path, call: &Call) -> Result<Vec<u8>, ClientError> {
-    let failed = |source| ClientError::TlsFile {
+    let to_client_error = |source| ClientError::TlsFile {
         call: call.clone(),
         path: path.to_owned(),
         source: Arc::new(source),
     };
-    tokio::fs::read(path).await.map_err(failed)
+    tokio::fs::read(path).await.map_err(to_client_error)
 }
 
 async fn tls_options(
@@ -271,6 +281,7 @@ async fn tls_options(
 ) -> Result<TlsOptions, ClientError> {
     let ca = Certificate::from_pem(read(&files.ca, call).await?);
     let identity = Identity::from_pem(certificate, read(&files.key, call).await?);
+
     let uri: Uri = call
         .endpoint
         .parse()
@@ -281,6 +292,7 @@ async fn tls_options(
         .expect("endpoints are checked to have a host")
         .trim_matches(['[', ']']);
     let name = files.server_name.as_deref().unwrap_or(host);
+
     Ok(TlsOptions::new()
         .ca_certificate(ca)
         .identity(identity)

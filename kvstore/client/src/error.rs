@@ -70,7 +70,7 @@ pub enum ClientError {
         /// The store's message.
         message: String,
     },
-    /// The response was not read. A write may have been applied.
+    /// The response exceeded the size limit and was not read. A write may have been applied.
     #[error("{call}: the response is too large")]
     TooLarge { call: Call },
     /// The response violates the API.
@@ -113,7 +113,8 @@ impl ClientError {
         }
     }
 
-    /// Whether to retry over another connection. The only place that decides it.
+    /// Whether the error is a failure of the connection, so that a retry needs a new connection.
+    /// No other code classifies errors in this way.
     pub(crate) fn is_connection_error(&self) -> bool {
         match self {
             Self::TlsFile { .. }
@@ -156,6 +157,7 @@ impl ClientError {
                 source: Arc::new(LocalFailure(status)),
             };
         }
+
         let message = status.message().to_owned();
         match status.code() {
             Code::Unavailable => Self::Unavailable { call, message },
@@ -170,7 +172,7 @@ impl ClientError {
             Code::OutOfRange if message.contains("mvcc: required revision") => {
                 Self::RevisionGone { call, message }
             }
-            // From the decoder of tonic.
+            // tonic's decoder reports this when a response exceeds the client's size limit.
             Code::OutOfRange if message.contains("decoded message length too large") => {
                 Self::TooLarge { call }
             }
@@ -183,7 +185,8 @@ impl ClientError {
     }
 }
 
-/// A status that this side of the connection has made. A [`Status`] itself displays a debug dump of its cause.
+/// A gRPC status created on the client side. This wrapper displays the cause as plain text, whereas
+/// [`Status`] displays a debug dump.
 #[derive(Debug)]
 struct LocalFailure(Status);
 

@@ -29,9 +29,9 @@ use crate::key_range::KeyRange;
 use crate::key_value::KeyValue;
 use crate::page::PageLimit;
 
-/// Slightly more than a page.
+/// Capacity of the event queue, slightly more than the keys of one page.
 const QUEUE_LEN: usize = 512;
-/// After events of this size, the task waits until the queue is empty.
+/// After queuing this many bytes of events, the task waits for the receiver to drain the queue.
 const QUEUE_BYTES: usize = 4 << 20;
 /// How often the revision of the store is read while no watch can start.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,15 +50,15 @@ pub enum FeedEvent {
     },
     /// The events so far give exactly the keys of the store at `revision`.
     ///
-    /// Comes after the first list, and after each list that was necessary because the history was lost.
+    /// Sent after the initial list, and after each relist that follows a loss of watch history.
     Synced { revision: i64 },
     /// All changes up to `revision` were delivered.
     ///
-    /// Without other events, it comes about every 15 seconds or at the interval of
-    /// [`KvClient::feed_with_progress`], and soon after an interruption. etcd before 3.5.13 can send it
-    /// slightly too early.
+    /// An idle feed sends this event about every 15 seconds, or at the interval passed to
+    /// [`KvClient::feed_with_progress`]. The event is also sent soon after an interruption. etcd
+    /// before 3.5.13 can report progress slightly too early.
     Progress { revision: i64 },
-    /// The store cannot be read. Comes once for each interruption.
+    /// The store cannot be read. Sent once per interruption.
     ///
     /// The feed continues automatically. Until the next event of another kind, the keys may be outdated.
     Interrupted { error: ClientError },
@@ -67,7 +67,7 @@ pub enum FeedEvent {
 }
 
 impl FeedEvent {
-    /// The size of its key and value.
+    /// Returns the size of the event's key and value in bytes.
     fn bytes(&self) -> usize {
         match self {
             Self::Upsert(key_value) => key_value.key.len() + key_value.value.len(),
@@ -94,7 +94,8 @@ impl Feed {
 /// A watch without messages for this long is asked for its progress.
 pub(crate) const SILENCE: Duration = Duration::from_secs(15);
 
-/// Starts a feed that asks for progress after `silence` without messages, and ends with more than `max_keys`.
+/// Starts a feed. The feed requests progress after `silence` without messages, and ends if the
+/// prefix has more than `max_keys` keys.
 pub(crate) fn start(client: KvClient, prefix: &str, silence: Duration, max_keys: usize) -> Feed {
     let (sender, events) = mpsc::channel(QUEUE_LEN);
     let rng = client.requests().connections.fork_rng();
@@ -129,7 +130,10 @@ impl Source {
     async fn run(self, events: mpsc::Sender<FeedEvent>, mut rng: Rng) {
         let prefix = &self.prefix;
         let mut state = FeedState::new(self.max_keys);
-        let (mut watch, mut page_limit, mut queued_bytes) = (None, PageLimit::default(), 0);
+        let mut watch = None;
+        let mut page_limit = PageLimit::default();
+        let mut queued_bytes = 0;
+
         loop {
             let step = state.step();
             let input = self
@@ -140,7 +144,8 @@ impl Source {
                     error => Input::Failed(error),
                 });
             let ends_watch = matches!(input, Input::Failed(_) | Input::Compacted);
-            let failures = state.failures();
+            let previous_failures = state.failures();
+
             for event in state.handle(input) {
                 let is_last = matches!(event, FeedEvent::TooManyKeys { .. });
                 queued_bytes += event.bytes();
@@ -150,21 +155,25 @@ impl Source {
             }
             if queued_bytes > QUEUE_BYTES {
                 queued_bytes = 0;
+                // Reserving the whole capacity waits until the receiver has drained the queue.
                 drop(events.reserve_many(QUEUE_LEN).await);
             }
-            let relists = watch.is_some() && matches!(state.step(), Step::List(_));
-            if relists {
+
+            let needs_relist = watch.is_some() && matches!(state.step(), Step::List(_));
+            if needs_relist {
                 info!(prefix, "watch history is lost, listing again");
             }
-            if ends_watch || relists {
+            if ends_watch || needs_relist {
                 watch = None;
             }
-            if state.failures() > failures {
+
+            if state.failures() > previous_failures {
                 tokio::time::sleep(delay(state.failures(), rng.f64())).await;
             }
         }
     }
 
+    /// Executes `step`: reads one page, or one watch message. Opens the watch if necessary.
     async fn act(
         &self,
         step: Step,
@@ -186,17 +195,19 @@ impl Source {
             }
             Step::Watch { from } => from,
         };
-        let running = match watch {
-            Some(running) => running,
+
+        let open_watch = match watch {
+            Some(open_watch) => open_watch,
             None => {
                 watch.insert(Watch::open(client.requests(), prefix, range, from, *silence).await?)
             }
         };
-        match running.next(client.requests()).await {
-            // The store would send the same batch again. A list has the same result.
+        match open_watch.next(client.requests()).await {
+            // A new watch would receive the same oversized batch, so catch up with a list instead.
             Err(ClientError::TooLarge { .. }) => {
                 *watch = None;
-                // A watch repeats the last known revision. If that is the batch, nothing is new yet.
+                // A watch replays the last known revision. If that revision is the oversized batch,
+                // there is nothing new to list until the store's revision changes.
                 while client.probe().await?.revision == from - 1 {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }

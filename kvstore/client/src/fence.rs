@@ -14,17 +14,17 @@ use crate::request::ResponseError;
 pub struct Fence {
     /// Key of the lock, usually with a lease.
     pub key: String,
-    /// From [`Creation::Created`](crate::Creation::Created). The lock of a later holder has a higher
-    /// revision.
+    /// The revision that created the key, from [`Creation::Created`](crate::Creation::Created).
+    /// A later holder of the lock has a higher revision.
     pub create_revision: i64,
 }
 
 impl Fence {
     /// Returns a transaction that executes `txn` only while the lock is held.
     pub(crate) fn guard(&self, txn: Txn) -> Txn {
-        let held =
+        let lock_is_held =
             Compare::create_revision(self.key.as_str(), CompareOp::Equal, self.create_revision);
-        Txn::new().when([held]).and_then([TxnOp::txn(txn)])
+        Txn::new().when([lock_is_held]).and_then([TxnOp::txn(txn)])
     }
 }
 

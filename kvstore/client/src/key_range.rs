@@ -4,7 +4,7 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyRange {
     pub(crate) start: Vec<u8>,
-    /// One zero byte means no end.
+    /// The exclusive upper bound. A single zero byte means that the range is unbounded.
     pub(crate) end: Vec<u8>,
 }
 

@@ -45,7 +45,8 @@ impl KeyValue {
     }
 }
 
-/// Frees unused capacity, which limits do not count. A field that a message repeats keeps the capacity of its longest version.
+/// Frees excess capacity, which the size limits do not account for. If a protobuf message repeats a
+/// field, the decoded field keeps the capacity of the longest occurrence.
 fn compact(bytes: Vec<u8>) -> Vec<u8> {
     if bytes.capacity() > 2 * bytes.len() {
         bytes.as_slice().to_vec()
@@ -92,7 +93,7 @@ pub struct Probe {
     pub round_trip: Duration,
 }
 
-/// Origin of a response. A valid response always has a cluster ID.
+/// The cluster ID and revision from a response header. A valid response always has a cluster ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) cluster_id: u64,

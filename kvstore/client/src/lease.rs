@@ -40,7 +40,7 @@ impl std::fmt::Debug for LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    /// Lease ID for puts.
+    /// Returns the lease ID, which a put needs to attach its key to the lease.
     pub fn id(&self) -> i64 {
         self.id
     }
@@ -53,7 +53,7 @@ impl LeaseKeeper {
     /// Waits until the lease is lost: the store reports it, or the time to live has passed without a renewal.
     /// Cancel safe.
     ///
-    /// In the second case, the store may keep the lease slightly longer, but never shorter.
+    /// If the time to live has passed, the store may expire the lease slightly later, never earlier.
     pub async fn lost(&mut self) {
         self.lost.cancelled().await;
     }
@@ -67,6 +67,7 @@ impl LeaseKeeper {
             id, task, requests, ..
         } = self;
         drop(task);
+
         let send = |connection: Arc<Connection>| {
             let mut lease = connection.lease.clone();
             async move { Ok(lease.revoke(id).await.map(drop)?) }
@@ -76,12 +77,12 @@ impl LeaseKeeper {
             .await
         {
             Err(ClientError::LeaseNotFound { .. }) => Ok(()),
-            done => done,
+            result => result,
         }
     }
 }
 
-/// In hexadecimal, like etcdctl.
+/// Formats a lease ID in hexadecimal, as etcdctl does.
 fn name(id: i64) -> String {
     format!("{id:x}")
 }
@@ -96,20 +97,21 @@ pub(crate) async fn grant(
     let send = |connection: Arc<Connection>| {
         let mut lease = connection.lease.clone();
         async move {
-            let requested = Instant::now();
+            let requested_at = Instant::now();
             let granted = lease.grant(whole_seconds, None).await?;
             let ttl = u64::try_from(granted.ttl())
                 .ok()
                 .filter(|seconds| *seconds > 0);
             let ttl = ttl.ok_or(ResponseError::Malformed("the granted TTL is 0"))?;
-            Ok((requested, granted.id(), Duration::from_secs(ttl)))
+            Ok((requested_at, granted.id(), Duration::from_secs(ttl)))
         }
     };
-    let (requested, id, ttl) = requests
+    let (requested_at, id, ttl) = requests
         .call("lease grant", "", Effect::Writes, send)
         .await?;
+
     let lost = CancellationToken::new();
-    let renewal = Renewal::new(ttl, requested);
+    let renewal = Renewal::new(ttl, requested_at);
     let rng = requests.connections.fork_rng();
     let task = tokio::spawn(keep(
         requests.clone(),
@@ -138,7 +140,7 @@ async fn keep(
     let lease = name(id);
     loop {
         match renewal.next(Instant::now()) {
-            Next::RenewAt(at) => tokio::time::sleep_until(at.into()).await,
+            Next::RenewAt(renew_at) => tokio::time::sleep_until(renew_at.into()).await,
             Next::Lost => {
                 warn!(
                     lease,
@@ -147,12 +149,13 @@ async fn keep(
                 return;
             }
         }
-        let requested = Instant::now();
+
+        let requested_at = Instant::now();
         let deadline = renewal
-            .deadline(requested)
-            .min(requested + requests.timeout);
+            .deadline(requested_at)
+            .min(requested_at + requests.timeout);
         match renew(&requests, id, &lease, deadline).await {
-            Ok(true) => renewal.renewed(requested),
+            Ok(true) => renewal.renewed(requested_at),
             Ok(false) => {
                 warn!(lease, "lease no longer exists in the store");
                 return;

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Invariants:
-//! - The feed decides what is missing, not the successful writes. So all keys are restored after another
-//!   client has deleted them, after the lease has expired, and after the store was replaced.
+//! - Missing keys are determined from the feed, not from earlier successful writes. Keys are thus
+//!   restored after another client deletes them, the lease expires, or the store is replaced.
 //! - Changes of other clients to the same keys are overwritten at most once a second.
 
 mod plan;
@@ -48,7 +48,7 @@ pub struct LeasedKeys {
 /// The desired keys with their values.
 #[derive(Clone, Debug, Default)]
 struct Desired {
-    /// Increases with each change.
+    /// A counter that increases with each change to `keys`.
     version: u64,
     keys: BTreeMap<String, Vec<u8>>,
 }
@@ -72,6 +72,7 @@ impl LeasedKeys {
             lease: None,
             failures: 0,
         };
+
         let task = keeper
             .run(stop.clone())
             .instrument(debug_span!("leased keys", prefix));
@@ -91,7 +92,7 @@ impl LeasedKeys {
         self.change(|keys| drop(keys.insert(key, value.into())));
     }
 
-    /// Deletes the key `<prefix><name>`, if it was set here.
+    /// Deletes the key `<prefix><name>` if this instance has set it.
     pub fn remove(&self, name: &str) {
         let key = format!("{}{name}", self.prefix);
         self.change(|keys| drop(keys.remove(&key)));
@@ -121,7 +122,7 @@ impl LeasedKeys {
     /// [`ClientError`] if the store does not confirm it. Then the keys expire with their lease.
     pub async fn withdraw(self) -> Result<(), ClientError> {
         self.stop.cancel();
-        // The task has ended, or the runtime shuts down.
+        // A join error means that the task has already ended or the runtime is shutting down.
         self.task.await.unwrap_or(Ok(()))
     }
 }
@@ -141,68 +142,77 @@ struct Keeper {
 }
 
 impl Keeper {
+    /// Keeps the store in sync with the desired keys until `stop` is canceled, then revokes the
+    /// lease.
+    ///
     /// # Errors
     /// [`ClientError`] if the lease cannot be revoked at the end.
     async fn run(mut self, stop: CancellationToken) -> Result<(), ClientError> {
         let mut not_before = Instant::now();
-        let mut is_requested = true;
+        // Local changes and a lost lease are urgent: they bypass the rate limit for repairs.
+        let mut is_urgent = true;
         loop {
             let desired = self.changes.borrow_and_update().clone();
-            let lease = self.lease.as_ref().map(LeaseKeeper::id);
-            let writes = self
-                .actual
-                .is_complete
-                .then(|| self.actual.plan(&desired.keys, lease));
-            let is_due = match &writes {
-                None => false,
-                Some(writes) if writes.is_empty() => {
-                    self.synced_out.send_replace(Some(desired.version));
-                    false
-                }
-                Some(_) => {
-                    self.synced_out.send_replace(None);
-                    true
-                }
-            };
-            if is_due && (is_requested && self.failures == 0 || Instant::now() >= not_before) {
+            let needs_write = self.update_sync_status(&desired);
+            let skips_delay = is_urgent && self.failures == 0;
+            if needs_write && (skips_delay || Instant::now() >= not_before) {
                 let pause = match self.write(&desired).await {
                     Ok(()) => REPAIR_INTERVAL,
-                    Err(error) => {
-                        if self.failures == 0 {
-                            warn!(
-                                error = &error as &dyn std::error::Error,
-                                "writing leased keys failed, will retry"
-                            );
-                        }
-                        self.failures = self.failures.saturating_add(1);
-                        delay(self.failures, self.rng.f64())
-                    }
+                    Err(error) => self.record_failure(&error),
                 };
                 not_before = Instant::now() + pause;
             }
-            is_requested = false;
+            is_urgent = false;
+
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 changed = self.changes.changed() => match changed {
-                    Ok(()) => is_requested = true,
+                    Ok(()) => is_urgent = true,
                     Err(_) => break,
                 },
                 () = lost(&mut self.lease) => {
                     self.lease = None;
-                    is_requested = true;
+                    is_urgent = true;
                 }
                 event = self.feed.next() => match event {
                     Some(event) => self.actual.apply(event),
                     None => return Ok(()),
                 },
-                () = sleep_until(not_before), if is_due => {}
+                () = sleep_until(not_before), if needs_write => {}
             }
         }
+
         match self.lease.take() {
             Some(lease) => lease.revoke().await,
             None => Ok(()),
         }
+    }
+
+    /// Publishes whether the store matches `desired`, and returns whether a write is needed. Does
+    /// nothing until the initial list is complete.
+    fn update_sync_status(&self, desired: &Desired) -> bool {
+        if !self.actual.is_complete {
+            return false;
+        }
+
+        let lease = self.lease.as_ref().map(LeaseKeeper::id);
+        let is_synced = self.actual.plan(&desired.keys, lease).is_empty();
+        self.synced_out
+            .send_replace(is_synced.then_some(desired.version));
+        !is_synced
+    }
+
+    /// Counts a failed write and returns the backoff. Only the first failure in a row is logged.
+    fn record_failure(&mut self, error: &ClientError) -> Duration {
+        if self.failures == 0 {
+            warn!(
+                error = error as &dyn std::error::Error,
+                "writing leased keys failed, will retry"
+            );
+        }
+        self.failures = self.failures.saturating_add(1);
+        delay(self.failures, self.rng.f64())
     }
 
     /// Writes the missing keys, with a new lease if necessary.
@@ -214,13 +224,15 @@ impl Keeper {
                 .insert(self.client.keep_lease(self.ttl).await?)
                 .id(),
         };
+
         let writes = self.actual.plan(&desired.keys, Some(lease));
         let count = writes.len();
-        let written = self.client.apply_with_lease(writes, lease).await;
-        if matches!(written, Err(ClientError::LeaseNotFound { .. })) {
+        let result = self.client.apply_with_lease(writes, lease).await;
+        if matches!(result, Err(ClientError::LeaseNotFound { .. })) {
             self.lease = None;
         }
-        written?;
+        result?;
+
         self.actual.note_written(desired.keys.keys());
         if std::mem::take(&mut self.failures) > 0 {
             info!(writes = count, "leased keys are written again");

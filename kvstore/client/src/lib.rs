@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Invariants:
-//! - Nothing waits forever: each request has a deadline. A watch without messages is checked, and reopened
-//!   without a response.
+//! - Nothing waits forever: each request has a deadline. A silent watch is probed with progress
+//!   requests, and is reopened if the store does not answer them.
 //! - A request that may have been applied is never sent again, unless it is read-only.
 //! - The events of a [`Feed`], applied in order, give the keys of the store under its prefix: without
 //!   duplicates or gaps, whatever happens to connections and history.

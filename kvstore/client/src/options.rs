@@ -10,7 +10,7 @@ pub struct ClientOptions {
     /// URLs of the store's members: `http://` or `https://`, with host and port. The client uses one at a
     /// time.
     pub endpoints: Vec<String>,
-    /// Required for `https://` endpoints, and refused for `http://` ones.
+    /// The TLS files, which `https://` endpoints require and `http://` endpoints do not allow.
     pub tls: Option<TlsFiles>,
     /// Timeout of a request, including connecting.
     pub request_timeout: Duration,
@@ -19,7 +19,7 @@ pub struct ClientOptions {
 /// PEM files, read again for each new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// CA certificates for the server's certificate. No others are trusted.
+    /// The CA certificates that verify the server certificate. No other CA is trusted.
     pub ca: PathBuf,
     /// Client certificate with its chain.
     pub certificate: PathBuf,
@@ -54,16 +54,16 @@ impl ClientOptions {
 }
 
 pub(crate) fn check_endpoints<'a>(
-    mut all: impl ExactSizeIterator<Item = &'a String>,
-    has_files: bool,
+    mut endpoints: impl ExactSizeIterator<Item = &'a String>,
+    has_tls_files: bool,
 ) -> Result<(), OptionsError> {
-    if all.len() == 0 {
+    if endpoints.len() == 0 {
         return Err(OptionsError::NoEndpoint);
     }
-    all.try_for_each(|endpoint| check_endpoint(endpoint, has_files))
+    endpoints.try_for_each(|endpoint| check_endpoint(endpoint, has_tls_files))
 }
 
-fn check_endpoint(endpoint: &str, has_files: bool) -> Result<(), OptionsError> {
+fn check_endpoint(endpoint: &str, has_tls_files: bool) -> Result<(), OptionsError> {
     let invalid = || OptionsError::InvalidEndpoint {
         endpoint: endpoint.to_owned(),
     };
@@ -71,16 +71,18 @@ fn check_endpoint(endpoint: &str, has_files: bool) -> Result<(), OptionsError> {
     uri.host()
         .filter(|host| !host.is_empty())
         .ok_or_else(invalid)?;
+
     let endpoint = endpoint.to_owned();
-    // The library also compares these prefixes, and treats everything else as a host without a scheme.
-    match (
-        endpoint.starts_with("https://"),
-        endpoint.starts_with("http://"),
-        has_files,
-    ) {
-        (true, _, true) | (_, true, false) => Ok(()),
-        (true, _, false) => Err(OptionsError::TlsWithoutFiles { endpoint }),
-        (_, true, true) => Err(OptionsError::FilesWithoutTls { endpoint }),
-        (false, false, _) => Err(OptionsError::InvalidEndpoint { endpoint }),
+    // `etcd_client` matches the same literal prefixes, and treats anything else as a bare host.
+    let uses_tls = endpoint.starts_with("https://");
+    if !uses_tls && !endpoint.starts_with("http://") {
+        return Err(OptionsError::InvalidEndpoint { endpoint });
     }
+    if uses_tls && !has_tls_files {
+        return Err(OptionsError::TlsWithoutFiles { endpoint });
+    }
+    if !uses_tls && has_tls_files {
+        return Err(OptionsError::FilesWithoutTls { endpoint });
+    }
+    Ok(())
 }

@@ -5,10 +5,12 @@ use etcd_client::proto::{PbKeyValue, PbRangeResponse};
 use crate::key_range::KeyRange;
 use crate::key_value::{Header, KeyValue};
 
-/// Keys in a page. For each page, the store counts all keys after it, and the client holds all its values.
+/// Maximum number of keys per page. Small pages are costly for the store, which counts all
+/// remaining keys for each page. Large pages are costly for the client, which buffers the values.
 const PAGE_KEYS: i64 = 500;
 
-/// The number of keys that the next page requests. It follows the size of the values, like the window of TCP.
+/// The number of keys to request in the next page. The limit adapts to the size of the values, much
+/// like a TCP congestion window.
 #[derive(Debug)]
 pub(crate) struct PageLimit(i64);
 
@@ -23,12 +25,12 @@ impl PageLimit {
         self.0
     }
 
-    /// After a page that was too large.
+    /// Lowers the limit after a page has exceeded the maximum response size.
     pub(crate) fn decrease(&mut self) {
         self.0 = (self.0 / 4).max(1);
     }
 
-    /// After a page that was received.
+    /// Raises the limit after a page was received successfully.
     pub(crate) fn increase(&mut self) {
         self.0 = (self.0 + self.0 / 4 + 1).min(PAGE_KEYS);
     }
@@ -44,7 +46,7 @@ pub(crate) struct Position {
 /// Part of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Page {
-    /// With the current revision of the store, not that of the list.
+    /// The response header. Its revision is the store's current revision, not the list revision.
     pub(crate) header: Header,
     pub(crate) key_values: Vec<KeyValue>,
     /// Keys that are not UTF-8.
@@ -68,6 +70,7 @@ impl Page {
         if !keys().is_sorted_by(|a, b| a < b) {
             return Err("its keys are not in order");
         }
+
         let next = match wire.kvs.last() {
             Some(last) if wire.more => Some([last.key.as_slice(), &[0]].concat()),
             None if wire.more => return Err("it is empty, but more pages follow"),

@@ -14,9 +14,9 @@ use crate::error::ClientError;
 /// Whether a request can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Changes nothing, so it can be sent again.
+    /// The request changes nothing, so it is always safe to retry.
     Reads,
-    /// Can only be sent again if it was certainly not sent before.
+    /// The request changes the store, so it is retried only if it was certainly never sent.
     Writes,
 }
 
@@ -77,7 +77,7 @@ impl Requests {
         for _ in 1..self.connections.endpoints().len().max(2) {
             match self.once(operation, key, deadline, &send).await {
                 Err(error) if may_retry(&error, effect) && Instant::now() < deadline => {}
-                done => return done.map(|(response, _)| response),
+                result => return result.map(|(response, _)| response),
             }
         }
         self.once(operation, key, deadline, &send)
@@ -104,6 +104,7 @@ impl Requests {
                 .deadline_error(operation, key, self.timeout));
         };
         let connection = connection?;
+
         let call = || Call {
             operation,
             key: key.to_owned(),
@@ -124,7 +125,8 @@ impl Requests {
         Err(error)
     }
 
-    /// Drops the connection if the error is one of the connection, or if a new one may be admitted.
+    /// Handles a failed request. Drops the connection after a connection error, or after a
+    /// permission error that reconnecting might resolve.
     pub(crate) fn report(&self, connection: &Connection, error: &ClientError) {
         let is_refused = matches!(error, ClientError::PermissionDenied { .. });
         if error.is_connection_error() || is_refused && self.connections.has_alternative(connection)
@@ -135,7 +137,7 @@ impl Requests {
         }
     }
 
-    /// A request that is not tied to a single endpoint.
+    /// Describes a request for an error that does not concern a particular endpoint.
     pub(crate) fn unsent(&self, operation: &'static str, key: &str) -> Call {
         Call {
             operation,

@@ -5,12 +5,13 @@
 //! "ip/paris/10.1.0.4" ► prefix "ip/paris/10.1."    suffixes "0.4" "0.40" … "1.7"
 //! ```
 //!
-//! A key is in the last block that does not start after it. The first block starts at `""`, and only it may be empty.
+//! Each key is stored in the last block whose start key is less than or equal to that key. The
+//! first block starts at `""` and is the only block that may be empty.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 
-/// Keys in a new block. It is divided when it has twice as many.
+/// Number of keys in a block after a split. A block is split when it outgrows twice this number.
 const BLOCK_LEN: usize = 24;
 
 #[derive(Debug)]
@@ -20,12 +21,12 @@ pub(super) struct KeyMap<V> {
     key_bytes: usize,
 }
 
-/// Neighbouring keys, in their order.
+/// A sorted run of adjacent keys, with their common prefix stored only once.
 #[derive(Debug)]
 struct Block<V> {
-    /// The start of all keys.
+    /// The prefix that all keys in the block share.
     prefix: String,
-    /// The rest of each key, without separators.
+    /// The suffixes of all keys, concatenated without separators.
     suffixes: String,
     /// The length of each suffix, and the value.
     entries: Vec<(usize, V)>,
@@ -34,7 +35,7 @@ struct Block<V> {
 /// The place of a key in a block.
 struct Place {
     index: usize,
-    /// In `suffixes`.
+    /// The byte offset of the key's suffix in `Block::suffixes`.
     offset: usize,
     is_present: bool,
 }
@@ -57,7 +58,7 @@ impl<V: Copy> KeyMap<V> {
         self.key_bytes
     }
 
-    /// Returns the former value.
+    /// Inserts or replaces the value of `key`, and returns the previous value.
     pub(super) fn insert(&mut self, key: &str, value: V) -> Option<V> {
         let (_, block) = self.block_of(key);
         match block.find(key) {
@@ -75,22 +76,23 @@ impl<V: Copy> KeyMap<V> {
             }
             // The block is full, or its prefix is too long for this key.
             _ => {
-                let mut all: Vec<_> = block.iter().collect();
-                all.insert(
-                    all.partition_point(|(other, _)| other.as_str() < key),
-                    (key.to_owned(), value),
-                );
-                let (first, second) = all.split_at(if all.len() > 2 * BLOCK_LEN {
+                let mut entries: Vec<_> = block.iter().collect();
+                let index = entries.partition_point(|(other, _)| other.as_str() < key);
+                entries.insert(index, (key.to_owned(), value));
+
+                let split_index = if entries.len() > 2 * BLOCK_LEN {
                     BLOCK_LEN
                 } else {
-                    all.len()
-                });
-                *block = Block::new(first);
-                if let Some((start, _)) = second.first() {
-                    self.blocks.insert(start.clone(), Block::new(second));
+                    entries.len()
+                };
+                let (kept_entries, moved_entries) = entries.split_at(split_index);
+                *block = Block::new(kept_entries);
+                if let Some((start, _)) = moved_entries.first() {
+                    self.blocks.insert(start.clone(), Block::new(moved_entries));
                 }
             }
         }
+
         self.len += 1;
         self.key_bytes += key.len();
         None
@@ -105,6 +107,7 @@ impl<V: Copy> KeyMap<V> {
             let start = start.clone();
             self.blocks.remove(&start);
         }
+
         self.len -= 1;
         self.key_bytes -= key.len();
         Some(value)
@@ -124,15 +127,15 @@ impl<V: Copy> KeyMap<V> {
 
     /// Returns the block for a key, with its start.
     fn block_of(&mut self, key: &str) -> (&String, &mut Block<V>) {
-        let mut before = self.blocks.range_mut::<str, _>((Unbounded, Included(key)));
-        before
+        let mut preceding_blocks = self.blocks.range_mut::<str, _>((Unbounded, Included(key)));
+        preceding_blocks
             .next_back()
             .expect("the first block starts at the empty key")
     }
 }
 
 impl<V: Copy> Block<V> {
-    /// `sorted` has keys with their values.
+    /// Builds a block from key-value pairs that are sorted by key.
     fn new(sorted: &[(String, V)]) -> Self {
         let ends = sorted.first().zip(sorted.last());
         let prefix = ends.map_or("", |((first, _), (last, _))| common_prefix(first, last));
@@ -146,17 +149,17 @@ impl<V: Copy> Block<V> {
         }
     }
 
-    /// Returns `None` if the key does not start with the prefix.
+    /// Returns where `key` is or would be inserted, or `None` if it lacks the block's prefix.
     fn find(&self, key: &str) -> Option<Place> {
-        let wanted = key.strip_prefix(self.prefix.as_str())?;
+        let key_suffix = key.strip_prefix(self.prefix.as_str())?;
         let mut offset = 0;
         for (index, (len, _)) in self.entries.iter().enumerate() {
             let suffix = &self.suffixes[offset..offset + len];
-            if suffix >= wanted {
+            if suffix >= key_suffix {
                 return Some(Place {
                     index,
                     offset,
-                    is_present: suffix == wanted,
+                    is_present: suffix == key_suffix,
                 });
             }
             offset += len;
@@ -178,9 +181,9 @@ impl<V: Copy> Block<V> {
     }
 }
 
-fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
-    let common = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
-    &one[..common
+fn common_prefix<'a>(left: &'a str, right: &str) -> &'a str {
+    let common = left.chars().zip(right.chars()).take_while(|(a, b)| a == b);
+    &left[..common
         .map(|(character, _)| character.len_utf8())
         .sum::<usize>()]
 }
@@ -199,7 +202,8 @@ mod tests {
         fn it_behaves_like_a_b_tree(
             changes in prop::collection::vec(("[abäö]{0,5}", prop::option::weighted(0.7, any::<u8>())), 0..800),
         ) {
-            let (mut map, mut model) = (KeyMap::new(), BTreeMap::new());
+            let mut map = KeyMap::new();
+            let mut model = BTreeMap::new();
             for (key, value) in changes {
                 if let Some(value) = value {
                     prop_assert_eq!(map.insert(&key, value), model.insert(key.clone(), value));

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Invariants:
-//! - `delivered` has the keys of the receiver: those that result from all events so far. It has a limit, for stores
-//!   that are not trusted.
+//! - `delivered` contains exactly the keys that the receiver has after applying all events so far.
+//!   Its size is limited to protect against untrusted stores.
 //! - All changes up to `reached` were delivered, so a watch can start at the next revision.
 //! - Revisions are only compared within one history. A store has a new history if its cluster ID changes or
 //!   its revision decreases.
@@ -21,7 +21,8 @@ use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
 use crate::page::{Page, Position};
 
-/// A feed with a limit has this much room for each key. A single key may have more than a megabyte.
+/// Average key length that a limited feed allows. Limiting the number of keys is not enough,
+/// because a single key can exceed a megabyte.
 const AVERAGE_KEY_BYTES: usize = 256;
 
 /// A change from a watch.
@@ -49,10 +50,10 @@ pub(crate) enum Input {
     Watching(Header),
     /// All changes of one or more revisions, in order.
     Changes(Header, Vec<Change>),
-    /// The store's revision.
+    /// A progress notification with the store's current revision.
     ///
-    /// An unrequested one confirms that all changes up to it were delivered. The response to a request does
-    /// not: etcd before 3.5.13 sends it too early (etcd issue 15220).
+    /// An unsolicited notification confirms that all changes up to its revision were delivered. A
+    /// requested notification does not: etcd before 3.5.13 sends it too early (etcd issue 15220).
     Progress { header: Header, requested: bool },
     /// The requested revision is compacted or does not exist.
     Compacted,
@@ -60,10 +61,10 @@ pub(crate) enum Input {
     Failed(ClientError),
 }
 
-/// What to do next.
+/// The next request that a feed sends to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Read the page at a position, or the first one.
+    /// Read the page at the given position, or the first page.
     List(Option<Position>),
     /// Watch, starting with this revision.
     Watch { from: i64 },
@@ -72,10 +73,10 @@ pub(crate) enum Step {
 #[derive(Clone, Debug)]
 enum Phase {
     Listing {
-        /// The next page; `None` before the first one.
-        rest: Option<Position>,
-        /// The revision has decreased. If the first page shows that only a member lags behind, no list is
-        /// needed.
+        /// The position of the next page, or `None` before the first page.
+        next_page: Option<Position>,
+        /// Whether the list was started on the mere suspicion that the store was replaced. The list
+        /// is abandoned if its first page shows that a member was only lagging behind.
         in_doubt: bool,
     },
     Watching,
@@ -84,7 +85,7 @@ enum Phase {
 /// A key that was delivered.
 #[derive(Clone, Copy, Debug)]
 struct Delivered {
-    /// 0 if the value is from an earlier history.
+    /// The mod revision of the delivered value, or 0 if the store has been replaced since.
     mod_revision: i64,
     /// Number of the last list that contained the key.
     list: u64,
@@ -95,12 +96,14 @@ struct Delivered {
 pub(crate) struct FeedState {
     phase: Phase,
     delivered: KeyMap<Delivered>,
-    /// A feed with more keys ends.
+    /// The feed ends if the number of keys exceeds this limit.
     max_keys: usize,
     cluster_id: Option<u64>,
+    /// The revision up to which all changes have been delivered.
     reached: i64,
     /// The highest revision that the store has reported.
     highest: i64,
+    /// The number of lists started so far, which also identifies the current list.
     lists: u64,
     interrupted: bool,
     failures: u32,
@@ -110,7 +113,7 @@ impl FeedState {
     pub(crate) fn new(max_keys: usize) -> Self {
         Self {
             phase: Phase::Listing {
-                rest: None,
+                next_page: None,
                 in_doubt: false,
             },
             delivered: KeyMap::new(),
@@ -124,17 +127,17 @@ impl FeedState {
         }
     }
 
-    /// What to do next.
+    /// Returns the next request to send to the store.
     pub(crate) fn step(&self) -> Step {
         match &self.phase {
-            Phase::Listing { rest, .. } => Step::List(rest.clone()),
+            Phase::Listing { next_page, .. } => Step::List(next_page.clone()),
             Phase::Watching => Step::Watch {
                 from: self.reached + 1,
             },
         }
     }
 
-    /// Consecutive failures, for the back-off.
+    /// Returns the number of consecutive failures, which determines the backoff.
     pub(crate) fn failures(&self) -> u32 {
         self.failures
     }
@@ -164,78 +167,89 @@ impl FeedState {
                     self.relist(true);
                     return Vec::new();
                 }
-                // A watch begins with changes that were delivered before, and may fail right after them.
+
+                // Only new changes show that the watch works. A watch starts by replaying delivered
+                // changes, and may fail right after them.
                 if changes
                     .iter()
                     .any(|change| change.revision() > self.reached)
                 {
-                    (self.failures, self.interrupted) = (0, false);
+                    self.failures = 0;
+                    self.interrupted = false;
                 }
                 self.changes(changes)
             }
             Input::Progress { header, requested } => self.progress(header, requested),
             Input::Compacted => {
                 self.failures = self.failures.saturating_add(1);
-                // The first pages are from another cluster.
+                // The history is gone, so a full list is needed in any case.
                 self.relist(false);
                 Vec::new()
             }
             Input::Failed(error) => {
                 self.failures = self.failures.saturating_add(1);
-                let first = !std::mem::replace(&mut self.interrupted, true);
-                first
-                    .then_some(FeedEvent::Interrupted { error })
-                    .into_iter()
-                    .collect()
+                if self.interrupted {
+                    return Vec::new();
+                }
+                self.interrupted = true;
+                vec![FeedEvent::Interrupted { error }]
             }
         }
     }
 
+    /// Processes one page of a list. After the last page, switches to watching.
     fn page(&mut self, page: Page) -> Vec<FeedEvent> {
-        let Phase::Listing { rest, in_doubt } = &self.phase else {
+        let Phase::Listing {
+            next_page,
+            in_doubt,
+        } = &self.phase
+        else {
             return Vec::new();
         };
-        let revision = match rest {
+
+        let revision = match next_page {
             Some(_) if !self.is_known(page.header) => {
-                // The rest of another cluster's list: its first pages are missing.
+                // The cluster ID changed during the list, so the earlier pages do not belong to it.
                 self.relist(false);
                 return Vec::new();
             }
             Some(position) => position.revision,
             None => {
-                let same = self.is_known(page.header) && page.header.revision >= self.highest;
-                if *in_doubt && same {
+                let is_same_history =
+                    self.is_known(page.header) && page.header.revision >= self.highest;
+                if *in_doubt && is_same_history {
                     self.phase = Phase::Watching;
                     return Vec::new();
                 }
-                if !same {
-                    self.delivered
-                        .values_mut()
-                        .for_each(|key| key.mod_revision = 0);
-                    (self.cluster_id, self.highest) = (Some(page.header.cluster_id), 0);
+                if !is_same_history {
+                    self.start_new_history(page.header.cluster_id);
                 }
                 self.lists += 1;
                 self.highest = self.highest.max(page.header.revision);
                 page.header.revision
             }
         };
+
         let mut events = self.upserts(page.key_values);
         if let Some(start) = page.next {
             self.phase = Phase::Listing {
-                rest: Some(Position { start, revision }),
+                next_page: Some(Position { start, revision }),
                 in_doubt: false,
             };
             return events;
         }
-        let vanished: Vec<_> = self
+
+        // The list is complete, so every delivered key that it did not contain has been deleted.
+        let deleted_keys: Vec<_> = self
             .delivered
             .iter()
             .filter(|(_, key)| key.list != self.lists)
             .collect();
-        for (key, _) in vanished {
+        for (key, _) in deleted_keys {
             self.delivered.remove(&key);
             events.push(FeedEvent::Delete { key, revision });
         }
+
         events.push(FeedEvent::Synced { revision });
         self.phase = Phase::Watching;
         self.interrupted = false;
@@ -243,16 +257,25 @@ impl FeedState {
         events
     }
 
+    /// Forgets all revisions after the store was replaced, so that every key is delivered again.
+    fn start_new_history(&mut self, cluster_id: u64) {
+        for key in self.delivered.values_mut() {
+            key.mod_revision = 0;
+        }
+        self.cluster_id = Some(cluster_id);
+        self.highest = 0;
+    }
+
     /// Returns the keys that are new or have changed since they were delivered.
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
         let list = self.lists;
         let changed = key_values.into_iter().filter(|kv| {
-            let now = Delivered {
+            let current = Delivered {
                 mod_revision: kv.mod_revision,
                 list,
             };
-            let before = self.delivered.insert(&kv.key, now);
-            before.is_none_or(|before| before.mod_revision != now.mod_revision)
+            let previous = self.delivered.insert(&kv.key, current);
+            previous.is_none_or(|previous| previous.mod_revision != current.mod_revision)
         });
         changed.map(FeedEvent::Upsert).collect()
     }
@@ -276,12 +299,15 @@ impl FeedState {
                     events.push(FeedEvent::Upsert(key_value));
                 }
                 Change::Delete { key, revision } => {
-                    let delivered = self.delivered.remove(&key);
-                    events.extend(delivered.map(|_| FeedEvent::Delete { key, revision }));
+                    if self.delivered.remove(&key).is_some() {
+                        events.push(FeedEvent::Delete { key, revision });
+                    }
                 }
             }
         }
-        // Not the revision in the header: older batches may follow this one (etcd `watchable_store.go`).
+
+        // The header revision is not used here, because batches with older revisions may still
+        // follow (etcd `watchable_store.go`).
         self.highest = self.highest.max(self.reached);
         events
     }
@@ -290,6 +316,7 @@ impl FeedState {
         if !self.check_history(header) {
             return Vec::new();
         }
+
         self.failures = 0;
         self.interrupted = false;
         self.highest = header.revision;
@@ -301,23 +328,24 @@ impl FeedState {
         }]
     }
 
-    /// Whether a watch belongs to the history that was delivered. Otherwise, lists again.
+    /// Returns whether a watch response continues the delivered history. Starts a relist if not.
     fn check_history(&mut self, header: Header) -> bool {
         if !matches!(self.phase, Phase::Watching) {
             return false;
         }
-        let known = self.is_known(header);
-        let same = known && header.revision >= self.highest;
-        if !same {
+
+        let is_same_cluster = self.is_known(header);
+        let is_same_history = is_same_cluster && header.revision >= self.highest;
+        if !is_same_history {
             self.failures = self.failures.saturating_add(1);
-            self.relist(known);
+            self.relist(is_same_cluster);
         }
-        same
+        is_same_history
     }
 
     fn relist(&mut self, in_doubt: bool) {
         self.phase = Phase::Listing {
-            rest: None,
+            next_page: None,
             in_doubt,
         };
     }

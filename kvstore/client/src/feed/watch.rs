@@ -18,7 +18,7 @@ use crate::request::Requests;
 const OPERATION: &str = "watch";
 /// Delay of the first progress request of a watch. It is short, to detect the end of an interruption soon.
 const FIRST_PROGRESS_REQUEST: Duration = Duration::from_millis(500);
-/// Interval of further requests. A store does not respond while the watch catches up.
+/// Interval between repeated progress requests. A store ignores them while the watch catches up.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 /// A watch without any message for this long after the first progress request has failed.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,14 +50,15 @@ impl Watch {
         from: i64,
         silence: Duration,
     ) -> Result<Self, ClientError> {
-        // Our store and newer versions of etcd ignore progress requests while a watch starts after their current
-        // revision. So a watch on an idle store would look broken, if it did not start one revision earlier.
+        // Start one revision early. Our store and newer etcd versions ignore progress requests for a
+        // watch that starts in the future, so a watch on an idle store would look broken.
         let options = WatchOptions::new()
             .with_range(range.end.clone())
             .with_start_revision((from - 1).max(1))
             .with_progress_notify();
         let send = |connection: Arc<Connection>| {
-            let (mut watch, options) = (connection.watch.clone(), options.clone());
+            let mut watch = connection.watch.clone();
+            let options = options.clone();
             async move {
                 Ok(watch
                     .watch(range.start.clone(), Some(options))
@@ -65,16 +66,16 @@ impl Watch {
                     .split())
             }
         };
+
         let deadline = Instant::now() + requests.timeout;
         let ((requests, responses), connection) =
             requests.once(OPERATION, prefix, deadline, send).await?;
-        let (prefix, range) = (prefix.to_owned(), range.clone());
         Ok(Self {
             requests,
             responses,
             connection,
-            prefix,
-            range,
+            prefix: prefix.to_owned(),
+            range: range.clone(),
             from,
             quiet_time: FIRST_PROGRESS_REQUEST,
             silence,
@@ -95,10 +96,13 @@ impl Watch {
             Ok(response) => wire::decode(response.0, &self.range, &call),
             Err(error) => Err(error),
         };
+
         match input {
             Ok((input, skipped)) => {
                 requests.note_skipped(&self.prefix, &skipped);
-                // Until the receiver has got an event, it does not know that an interruption is over.
+
+                // Keep requesting progress quickly until the receiver gets an event, because only an
+                // event tells the receiver that an interruption is over.
                 let is_event = match &input {
                     Input::Watching(_) => false,
                     Input::Changes(_, changes) => {
@@ -118,6 +122,7 @@ impl Watch {
         }
     }
 
+    /// Waits for the next response, and sends progress requests while the watch is silent.
     async fn response(&mut self, call: &Call) -> Result<WatchResponse, ClientError> {
         let mut first_request = None;
         loop {
@@ -138,13 +143,15 @@ impl Watch {
                 Ok(Err(error)) => return Err(ClientError::from_library(call.clone(), error)),
                 Err(_) => {}
             }
-            let since = first_request.get_or_insert_with(Instant::now).elapsed();
+
+            let silent_for = first_request.get_or_insert_with(Instant::now).elapsed();
             // If the store does not read, the request waits behind a blocked stream. That counts as silence.
-            let sent = timeout(PROGRESS_REQUEST_INTERVAL, self.requests.request_progress()).await;
-            if since >= PROGRESS_TIMEOUT || matches!(sent, Ok(Err(_))) {
+            let send_result =
+                timeout(PROGRESS_REQUEST_INTERVAL, self.requests.request_progress()).await;
+            if silent_for >= PROGRESS_TIMEOUT || matches!(send_result, Ok(Err(_))) {
                 return Err(ClientError::TimedOut {
                     call: call.clone(),
-                    after: since,
+                    after: silent_for,
                 });
             }
         }

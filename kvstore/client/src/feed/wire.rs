@@ -9,10 +9,10 @@ use crate::error::ClientError;
 use crate::key_range::KeyRange;
 use crate::key_value::{Header, KeyValue};
 
-/// Watch ID of responses for all watches of a stream.
+/// The watch ID of a response that applies to all watches on the stream.
 const WHOLE_STREAM: i64 = -1;
 
-/// Decodes a message of a stream with one watch, over `range`. Also returns the keys that are not UTF-8.
+/// Decodes a response to a watch on `range`. Also returns the non-UTF-8 keys that were skipped.
 pub(crate) fn decode(
     message: PbWatchResponse,
     range: &KeyRange,
@@ -22,6 +22,7 @@ pub(crate) fn decode(
         call: call.clone(),
         reason,
     };
+
     if message.canceled && message.compact_revision != 0 {
         return Ok((Input::Compacted, Vec::new()));
     }
@@ -36,6 +37,7 @@ pub(crate) fn decode(
             reason: reason.to_owned(),
         });
     }
+
     let header = Header::from_wire(message.header.as_ref());
     let header = header.ok_or_else(|| malformed("it has no cluster ID"))?;
     if message.created {
@@ -45,6 +47,7 @@ pub(crate) fn decode(
         let requested = message.watch_id == WHOLE_STREAM;
         return Ok((Input::Progress { header, requested }, Vec::new()));
     }
+
     let mut skipped = Vec::new();
     let mut changes = Vec::with_capacity(message.events.len());
     for event in message.events {
@@ -64,6 +67,7 @@ fn change(event: PbEvent, range: &KeyRange) -> Result<Result<Change, Vec<u8>>, &
     if !range.contains(&key_value.key) {
         return Err("an event has a key outside of the watched range");
     }
+
     Ok(
         KeyValue::from_wire(key_value).map(|key_value| match event_type {
             EventType::Put => Change::Put(key_value),

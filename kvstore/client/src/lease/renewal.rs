@@ -10,16 +10,16 @@ const MIN_ATTEMPT: Duration = Duration::from_secs(1);
 /// What to do with a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Renew it at this time.
+    /// Renew the lease at this time.
     RenewAt(Instant),
-    /// It may have expired.
+    /// Give up the lease, because it may have expired.
     Lost,
 }
 
 /// Timing of one lease.
 ///
-/// The holder considers it lost before the store does: its time starts when the renewal is sent, which is
-/// before the store grants it.
+/// The holder considers the lease lost before the store does, because the holder counts the time
+/// to live from when it sent the renewal, not from when the store granted it.
 #[derive(Debug)]
 pub(crate) struct Renewal {
     ttl: Duration,
@@ -30,7 +30,7 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// A lease that was requested at `requested`.
+    /// Starts the schedule for a lease whose grant request was sent at `requested`.
     pub(crate) fn new(ttl: Duration, requested: Instant) -> Self {
         Self {
             ttl,
@@ -40,7 +40,7 @@ impl Renewal {
         }
     }
 
-    /// What to do at `now`.
+    /// Returns when to renew the lease, or that the lease is lost as of `now`.
     pub(crate) fn next(&self, now: Instant) -> Next {
         let expiry = self.expiry();
         if now >= expiry {
@@ -52,7 +52,8 @@ impl Renewal {
 
     /// Deadline for a renewal that is sent at `requested`.
     ///
-    /// Early enough to try another connection or endpoint, and never after the lease has expired.
+    /// The deadline leaves time to try another connection or endpoint, and is never later than the
+    /// expiry of the lease.
     pub(crate) fn deadline(&self, requested: Instant) -> Instant {
         self.expiry()
             .min(requested + (self.ttl / 3).max(MIN_ATTEMPT))
@@ -63,7 +64,7 @@ impl Renewal {
         self.renewed + self.ttl
     }
 
-    /// The renewal that was sent at `requested` has succeeded.
+    /// Records the success of the renewal that was sent at `requested`.
     pub(crate) fn renewed(&mut self, requested: Instant) {
         *self = Self::new(self.ttl, requested);
     }

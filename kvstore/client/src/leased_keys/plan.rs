@@ -43,8 +43,11 @@ impl Actual {
         lease: Option<i64>,
     ) -> Vec<Write> {
         let exists = |key: &str, value: &[u8]| {
-            let found = self.keys.get(key);
-            found.is_some_and(|(found, of)| *found == value && Some(*of) == lease)
+            self.keys
+                .get(key)
+                .is_some_and(|(stored_value, stored_lease)| {
+                    *stored_value == value && Some(*stored_lease) == lease
+                })
         };
         let puts = desired
             .iter()
@@ -73,13 +76,12 @@ mod tests {
 
     fn upsert(key: &str, value: &[u8], lease: i64) -> FeedEvent {
         let value = Bytes::copy_from_slice(value);
-        let (create_revision, mod_revision, version) = (1, 1, 1);
         FeedEvent::Upsert(KeyValue {
             key: key.to_owned(),
             value,
-            create_revision,
-            mod_revision,
-            version,
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
             lease,
         })
     }
