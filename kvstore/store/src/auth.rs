@@ -43,7 +43,7 @@ pub struct AuthStore {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// bcrypt hash. An empty one matches no password.
+    /// The bcrypt hash of the password. An empty hash matches no password.
     pub password_hash: Bytes,
     /// The user can only authenticate with a certificate.
     pub no_password: bool,
@@ -53,7 +53,7 @@ pub struct User {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// Sorted by key. Permissions with the same key stay in the order in which they were granted.
+    /// The role's permissions, sorted by key and then by the order in which they were granted.
     pub permissions: Vec<Permission>,
 }
 
@@ -61,7 +61,7 @@ pub struct Role {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
     pub kind: PermissionKind,
-    /// The first key.
+    /// The first key of the range.
     pub key: Bytes,
     /// End of the range in etcd's form: empty for one key, one zero byte for no end.
     pub range_end: Bytes,
@@ -126,7 +126,8 @@ impl AuthStore {
         self.enabled
     }
 
-    /// Starts at 1. Increases with each change of users and roles, and when authentication is disabled.
+    /// Returns the auth revision. It starts at 1, and increases with each change to users or roles
+    /// and when authentication is disabled.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -148,12 +149,12 @@ impl AuthStore {
         self.enabled && version != 0 && version != self.revision
     }
 
-    /// Sorted by name.
+    /// Returns all users, sorted by name.
     pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
         self.users.iter().map(|(name, user)| (&name[..], user))
     }
 
-    /// Sorted by name.
+    /// Returns all roles, sorted by name.
     pub fn roles(&self) -> impl Iterator<Item = (&str, &Role)> {
         self.roles.iter().map(|(name, role)| (&name[..], role))
     }
@@ -179,6 +180,7 @@ impl AuthStore {
         if user.is_empty() {
             return Err(AuthError::UserEmpty);
         }
+
         let user = self.user(user).ok_or(AuthError::UserNotFound)?;
         if user.roles.contains(ROOT) {
             Ok(())
@@ -196,22 +198,23 @@ impl AuthStore {
                 .filter_map(|role| self.role(role))
                 .flat_map(|role| &role.permissions)
         };
-        let cover = |kind| {
+        let allowed_keys = |kind| {
             permissions()
-                .filter(|given| given.allows(kind))
+                .filter(|permission| permission.allows(kind))
                 .map(Permission::range)
                 .collect()
         };
+
         Some(EffectivePermissions {
             root: user.roles.contains(ROOT),
-            read: cover(PermissionKind::Read),
-            write: cover(PermissionKind::Write),
+            read: allowed_keys(PermissionKind::Read),
+            write: allowed_keys(PermissionKind::Write),
         })
     }
 }
 
 impl PermissionKind {
-    /// The number in etcd's API.
+    /// Returns the numeric value of this permission type in etcd's API.
     pub fn number(self) -> i32 {
         match self {
             Self::Read => 0,

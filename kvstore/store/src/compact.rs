@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Invariants:
-//! - Apart from its size, no answer of a store depends on the progress of the steps.
-//! - The next compaction visits the changes of the compacted revision again. It removes deletions there,
-//!   whether or not the steps of the previous compaction had passed them.
+//! - The progress of the removal affects only the reported size of the store, no other response.
+//! - The next compaction revisits the previously compacted revision and removes its deletion
+//!   markers, even if the previous compaction had already visited them.
 
 use crate::store::size_of_version;
 use crate::tree::Change;
@@ -17,27 +17,30 @@ use crate::{RangeError, Store};
 /// Revision of the first write in a store.
 pub(crate) const FIRST_REVISION: i64 = 2;
 
-/// Progress of the removal.
+/// Tracks the incremental removal of compacted versions from memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sweep {
-    /// The next revision to visit, and the number of its changes that are done.
-    next: (i64, usize),
-    /// Everything that a compaction to this revision makes invisible is removed.
-    done: i64,
+    /// The next revision to visit.
+    next_revision: i64,
+    /// The number of changes in `next_revision` that have already been visited.
+    visited_changes: usize,
+    /// The most recent compaction revision for which the removal is complete.
+    completed_revision: i64,
 }
 
 impl Sweep {
     /// Progress of a store without invisible versions, compacted to `compacted`.
     pub(crate) fn new(compacted: i64) -> Self {
         Self {
-            next: (compacted.max(FIRST_REVISION), 0),
-            done: compacted,
+            next_revision: compacted.max(FIRST_REVISION),
+            visited_changes: 0,
+            completed_revision: compacted,
         }
     }
 }
 
 impl Store {
-    /// Makes all data invisible that only reads and watches before `revision` can see.
+    /// Hides all data that only reads and watches before `revision` could see.
     ///
     /// `revision` itself stays readable and watchable. The cost does not depend on the amount of data:
     /// [`Store::compact_step`] frees the memory.
@@ -52,10 +55,10 @@ impl Store {
         if revision > self.revision() {
             return Err(RangeError::Future);
         }
+
         self.history.hide_before(revision);
-        let (next, done) = &mut self.sweep.next;
-        if *next == self.compacted {
-            *done = 0;
+        if self.sweep.next_revision == self.compacted {
+            self.sweep.visited_changes = 0;
         }
         self.compacted = revision;
         Ok(())
@@ -64,44 +67,53 @@ impl Store {
     /// Removes invisible versions of at most `max_keys` keys from memory. Returns whether more are left.
     pub fn compact_step(&mut self, max_keys: usize) -> bool {
         let compacted = self.compacted;
-        let mut left = max_keys;
-        while self.sweep.done < compacted && left > 0 {
-            let (revision, done) = self.sweep.next;
+        let mut budget = max_keys;
+        while self.sweep.completed_revision < compacted && budget > 0 {
+            let revision = self.sweep.next_revision;
+            let visited_changes = self.sweep.visited_changes;
             let changes = self.history.at(revision);
             let events = changes
                 .as_ref()
-                .and_then(|changes| changes.get(done..))
+                .and_then(|changes| changes.get(visited_changes..))
                 .unwrap_or_default();
-            let now = events.len().min(left);
-            for event in &events[..now] {
-                let size = &mut self.size;
-                self.keys.alter(event.key(), |versions| {
-                    let is_left = versions.is_none_or(|versions| {
-                        versions.compact(compacted, |gone| *size -= size_of_version(gone))
-                    });
-                    (
-                        if is_left {
-                            Change::Keep
-                        } else {
-                            Change::Remove
-                        },
-                        (),
-                    )
-                });
+
+            let batch_len = events.len().min(budget);
+            for event in &events[..batch_len] {
+                self.compact_key(event.key());
             }
-            // A revision without changes also counts, so that a step is bounded.
-            left -= now.max(1);
-            if now < events.len() {
-                self.sweep.next = (revision, done + now);
+            // A revision without changes also uses up budget, so that the work per step is bounded.
+            budget -= batch_len.max(1);
+
+            if batch_len < events.len() {
+                self.sweep.visited_changes += batch_len;
             } else if revision < compacted {
                 drop(changes);
                 self.history.remove(revision);
-                self.sweep.next = (revision + 1, 0);
+                self.sweep.next_revision = revision + 1;
+                self.sweep.visited_changes = 0;
             } else {
                 self.sweep = Sweep::new(compacted);
             }
         }
-        self.sweep.done < compacted
+
+        self.sweep.completed_revision < compacted
+    }
+
+    /// Removes the compacted versions of `key` from memory, and the key itself if none are left.
+    fn compact_key(&mut self, key: &[u8]) {
+        let compacted = self.compacted;
+        let size = &mut self.size;
+        self.keys.alter(key, |versions| {
+            let keeps_key = versions.is_none_or(|versions| {
+                versions.compact(compacted, |removed| *size -= size_of_version(removed))
+            });
+            let change = if keeps_key {
+                Change::Keep
+            } else {
+                Change::Remove
+            };
+            (change, ())
+        });
     }
 }
 

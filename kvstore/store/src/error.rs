@@ -11,7 +11,7 @@ pub enum RangeError {
     Future,
 }
 
-/// A refused request has changed nothing.
+/// Why the store refuses a request. A refused request changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error(transparent)]
@@ -23,13 +23,13 @@ pub enum StoreError {
     Auth(#[from] AuthError),
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// `ignore_value` or `ignore_lease` for a key that does not exist.
+    /// A put sets `ignore_value` or `ignore_lease` for a key that does not exist.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// `ignore_value` with a value.
+    /// A put sets `ignore_value` but also provides a value.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// `ignore_lease` with a lease.
+    /// A put sets `ignore_lease` but also provides a lease.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
     #[error("etcdserver: requested lease not found")]

@@ -23,14 +23,14 @@ use crate::{Event, KeyValue, LeaseId, Store};
 /// A part of an exported store. Parts come in the order of the variants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorePart {
-    /// Comes first, exactly once.
+    /// The header, which is the first part and occurs exactly once.
     Header {
-        /// -1 before the first compaction.
+        /// The compacted revision, or -1 before the first compaction.
         compacted: i64,
         /// The current revision.
         revision: i64,
     },
-    /// Leases are sorted by their IDs.
+    /// A lease. Leases are sorted by ID.
     Lease {
         id: LeaseId,
         /// The granted time to live.
@@ -40,10 +40,10 @@ pub enum StorePart {
     Version(Event),
 }
 
-/// Why parts do not make a store.
+/// Why a store cannot be built from the given parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The first part is not the header, or another one is.
+    /// The header is missing, invalid, repeated, or not the first part.
     #[error("a store has exactly one header, as its first part")]
     MisplacedHeader,
     /// A part is not in order, or comes twice.
@@ -59,7 +59,7 @@ pub enum BuildError {
 impl Store {
     /// Exports the store.
     pub fn parts(&self) -> impl Iterator<Item = StorePart> {
-        let beginning = StorePart::Header {
+        let header = StorePart::Header {
             compacted: self.compacted,
             revision: self.revision(),
         };
@@ -71,7 +71,7 @@ impl Store {
         let versions = self
             .versions()
             .map(|version| StorePart::Version(Event::new(version.clone())));
-        iter::once(beginning).chain(leases).chain(versions)
+        iter::once(header).chain(leases).chain(versions)
     }
 
     /// All versions that are not compacted, in the order of their keys and then of their revisions.
@@ -90,8 +90,16 @@ pub struct StoreBuilder {
     revision: i64,
     /// Versions of the key that is being added.
     last: Option<Versions>,
-    /// Changes for the history, with their revision and sub revision.
-    changes: Vec<(i64, u32, Event)>,
+    /// The changes from which the history is rebuilt, not yet sorted by revision.
+    changes: Vec<HistoryEntry>,
+}
+
+/// A change with its position in the history, decoded once so that sorting is cheap.
+#[derive(Debug)]
+struct HistoryEntry {
+    revision: i64,
+    sub_revision: u32,
+    event: Event,
 }
 
 impl StoreBuilder {
@@ -105,26 +113,9 @@ impl StoreBuilder {
     /// [`BuildError`] if the part does not follow the previous ones. The builder cannot be used afterwards.
     pub fn add(&mut self, part: StorePart) -> Result<(), BuildError> {
         let Some(store) = &mut self.store else {
-            let StorePart::Header {
-                compacted,
-                revision,
-            } = part
-            else {
-                return Err(BuildError::MisplacedHeader);
-            };
-            if compacted < -1 || revision < compacted.max(1) {
-                return Err(BuildError::MisplacedHeader);
-            }
-            let history = History::from(compacted.max(FIRST_REVISION));
-            self.store = Some(Store {
-                history,
-                compacted,
-                sweep: Sweep::new(compacted),
-                ..Store::new()
-            });
-            self.revision = revision;
-            return Ok(());
+            return self.add_header(&part);
         };
+
         match part {
             StorePart::Header { .. } => Err(BuildError::MisplacedHeader),
             StorePart::Lease { id, ttl_seconds } => {
@@ -147,29 +138,57 @@ impl StoreBuilder {
     pub fn finish(mut self) -> Result<Store, BuildError> {
         self.finish_key()?;
         let mut store = self.store.ok_or(BuildError::MisplacedHeader)?;
+
         self.changes
-            .sort_unstable_by_key(|(revision, number, _)| (*revision, *number));
+            .sort_unstable_by_key(|entry| (entry.revision, entry.sub_revision));
         let mut changes = self.changes.into_iter().peekable();
         for revision in store.revision() + 1..=self.revision {
             let mut events = Vec::new();
-            while let Some((_, number, event)) = changes.next_if(|(at, ..)| *at == revision) {
-                // etcd before 3.5.16 removes deletions at the compacted revision.
-                if usize::try_from(number) != Ok(events.len()) && revision != store.compacted {
+            while let Some(entry) = changes.next_if(|entry| entry.revision == revision) {
+                // The compacted revision may have gaps: etcd before 3.5.16 removes its deletions.
+                let has_gap = usize::try_from(entry.sub_revision) != Ok(events.len());
+                if has_gap && revision != store.compacted {
                     return Err(BuildError::UnknownVersion { revision });
                 }
-                events.push(event);
+                events.push(entry.event);
             }
+
             // A restore can raise the revision. Then the compacted revision has no changes.
             if events.is_empty() && revision != store.compacted {
                 return Err(BuildError::UnknownVersion { revision });
             }
             store.history.push(Changes::new(events));
         }
+
         if changes.next().is_some() {
             Err(BuildError::OutOfOrder)
         } else {
             Ok(store)
         }
+    }
+
+    /// Creates the empty store from the first part, which must be a valid header.
+    fn add_header(&mut self, part: &StorePart) -> Result<(), BuildError> {
+        let &StorePart::Header {
+            compacted,
+            revision,
+        } = part
+        else {
+            return Err(BuildError::MisplacedHeader);
+        };
+        if compacted < -1 || revision < compacted.max(1) {
+            return Err(BuildError::MisplacedHeader);
+        }
+
+        let history = History::from(compacted.max(FIRST_REVISION));
+        self.store = Some(Store {
+            history,
+            compacted,
+            sweep: Sweep::new(compacted),
+            ..Store::new()
+        });
+        self.revision = revision;
+        Ok(())
     }
 
     fn add_version(&mut self, event: Event) -> Result<(), BuildError> {
@@ -183,6 +202,7 @@ impl StoreBuilder {
         let Some(store) = &mut self.store else {
             return Err(BuildError::MisplacedHeader);
         };
+
         let version = event.key_value().clone();
         let revision = event.revision();
         store.size += size_of_version(&version);
@@ -193,14 +213,18 @@ impl StoreBuilder {
             Some(last) => last.push(version),
             None => self.last = Some(Versions::new(version)),
         }
+
         if revision >= store.history.revisions().oldest {
-            self.changes
-                .push((revision, event.key_value().sub_revision(), event));
+            self.changes.push(HistoryEntry {
+                revision,
+                sub_revision: event.key_value().sub_revision(),
+                event,
+            });
         }
         Ok(())
     }
 
-    /// Adds the key whose versions are complete to the store.
+    /// Moves the current key into the store once all of its versions have been added.
     fn finish_key(&mut self) -> Result<(), BuildError> {
         let (Some(versions), Some(store)) = (self.last.take(), &mut self.store) else {
             return Ok(());
@@ -212,6 +236,7 @@ impl StoreBuilder {
         {
             return Err(BuildError::OutOfOrder);
         }
+
         if let Some(kv) = versions.current()
             && let Some(lease) = kv.lease()
         {
@@ -220,6 +245,7 @@ impl StoreBuilder {
             }
             store.leases.put(None, kv);
         }
+
         store.keys.insert(versions);
         Ok(())
     }

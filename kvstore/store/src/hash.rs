@@ -1,7 +1,7 @@
-//! The checksum that members compare to detect corruption. etcd computes the same one for the same changes.
+//! The checksum that members compare to detect corruption. It matches etcd's checksum.
 //!
-//! Invariant: it depends only on the changes, the revision and the compacted revision, not on what is still
-//! in memory (etcd 3.5, `server/storage/mvcc/hash.go`).
+//! Invariant: the checksum depends only on the changes, the revision and the compacted revision,
+//! not on what is still in memory (etcd 3.5, `server/storage/mvcc/hash.go`).
 
 use crate::{KeyValue, RangeError, Store};
 
@@ -11,7 +11,7 @@ pub struct HashKv {
     /// CRC-32C of all versions that are not compacted, up to the revision.
     pub hash: u32,
     pub hash_revision: i64,
-    /// -1 before the first compaction.
+    /// The compacted revision, or -1 before the first compaction.
     pub compact_revision: i64,
 }
 
@@ -30,12 +30,15 @@ impl Store {
         if revision > 0 && revision < self.compacted {
             return Err(RangeError::Compacted);
         }
+
         let revision = if revision == 0 {
             self.revision()
         } else {
             revision
         };
-        // etcd takes the versions that a compaction to `revision` would keep, or all if no key exists there.
+
+        // Among the versions up to the compacted revision, etcd hashes only the versions that are
+        // still current at `revision`. If no key exists at `revision`, etcd hashes all of them.
         let none_exists = self
             .keys
             .iter()
@@ -43,11 +46,11 @@ impl Store {
         Ok(self.hash(revision, self.compacted, none_exists))
     }
 
-    /// The checksum that etcd computes during a compaction from `before` to `revision`, and returns for `revision`
-    /// until it restarts.
+    /// Returns the checksum that etcd computes while compacting from `previous_compaction` to
+    /// `revision`. etcd reports this checksum for `revision` until it restarts.
     ///
     /// [`Store::compact_step`] must not have run since the compaction to `revision`.
-    pub fn hash_compaction(&self, before: i64, revision: i64) -> HashKv {
+    pub fn hash_compaction(&self, previous_compaction: i64, revision: i64) -> HashKv {
         // A deletion at the compacted revision counts as a version that is kept.
         let is_kept =
             |change: &KeyValue| !change.is_deletion() || change.mod_revision() == revision;
@@ -55,52 +58,72 @@ impl Store {
             .keys
             .iter()
             .all(|versions| !versions.change_at(revision).is_some_and(is_kept));
-        self.hash(revision, before, none_is_kept)
+        self.hash(revision, previous_compaction, none_is_kept)
     }
 
     /// The checksum at `revision` of a store that is compacted to `compacted`.
     ///
-    /// With `everything`, it includes versions that a compaction to `revision` would remove.
-    fn hash(&self, revision: i64, compacted: i64, everything: bool) -> HashKv {
-        let mut hashed: Vec<(i64, u32, &KeyValue)> = Vec::with_capacity(self.keys.count().items);
+    /// `includes_superseded` adds the versions up to `compacted` that are not current at `revision`.
+    fn hash(&self, revision: i64, compacted: i64, includes_superseded: bool) -> HashKv {
+        let mut entries = Vec::with_capacity(self.keys.count().items);
         for versions in self.keys.iter() {
             let current = versions.at(revision);
             for version in versions.kept(compacted) {
-                let when = version.mod_revision();
-                let is_kept = when > compacted
-                    || everything
+                let mod_revision = version.mod_revision();
+                let is_kept = mod_revision > compacted
+                    || includes_superseded
                     || current.is_some_and(|current| current.is_same(version));
-                // etcd before 3.5.16 removed a deletion at the compacted revision. So it never counts.
-                let is_dropped_by_etcd = when == compacted && version.is_deletion();
-                if when <= revision && is_kept && !is_dropped_by_etcd {
-                    hashed.push((when, version.sub_revision(), version));
+                // A deletion at the compacted revision is never hashed, because etcd before 3.5.16
+                // removed it.
+                let is_dropped_by_etcd = mod_revision == compacted && version.is_deletion();
+                if mod_revision <= revision && is_kept && !is_dropped_by_etcd {
+                    entries.push(HashEntry {
+                        revision: mod_revision,
+                        sub_revision: version.sub_revision(),
+                        version,
+                    });
                 }
             }
         }
-        hashed.sort_unstable_by_key(|(when, number, _)| (*when, *number));
-        let hash =
-            hashed
-                .into_iter()
-                .fold(crc32c::crc32c(b"key"), |hash, (when, number, version)| {
-                    let mut place = [0; 18];
-                    place[..8].copy_from_slice(&when.to_be_bytes());
-                    place[8] = b'_';
-                    place[9..17].copy_from_slice(&u64::from(number).to_be_bytes());
-                    place[17] = b't';
-                    let place = if version.is_deletion() {
-                        &place[..]
-                    } else {
-                        &place[..17]
-                    };
-                    crc32c::crc32c_append(
-                        crc32c::crc32c_append(hash, place),
-                        version.stored_by_etcd(),
-                    )
-                });
+
+        // etcd hashes the name of its `key` bucket, then the entries in revision order.
+        entries.sort_unstable_by_key(|entry| (entry.revision, entry.sub_revision));
+        let mut hash = crc32c::crc32c(b"key");
+        for entry in entries {
+            hash = entry.append_to(hash);
+        }
+
         HashKv {
             hash,
             hash_revision: revision,
             compact_revision: compacted,
         }
+    }
+}
+
+/// A version to hash, with its position in the history decoded once so that sorting is cheap.
+struct HashEntry<'a> {
+    revision: i64,
+    sub_revision: u32,
+    version: &'a KeyValue,
+}
+
+impl HashEntry<'_> {
+    /// Extends `hash` with the key and the value that etcd stores on disk for this version.
+    fn append_to(&self, hash: u32) -> u32 {
+        // The key is `<revision>_<sub revision>`, followed by `t` for a tombstone.
+        let mut tombstone_key = [0; 18];
+        tombstone_key[..8].copy_from_slice(&self.revision.to_be_bytes());
+        tombstone_key[8] = b'_';
+        tombstone_key[9..17].copy_from_slice(&u64::from(self.sub_revision).to_be_bytes());
+        tombstone_key[17] = b't';
+        let key = if self.version.is_deletion() {
+            &tombstone_key[..]
+        } else {
+            &tombstone_key[..17]
+        };
+
+        let hash = crc32c::crc32c_append(hash, key);
+        crc32c::crc32c_append(hash, self.version.stored_by_etcd())
     }
 }

@@ -24,7 +24,7 @@ use crate::{KeyRange, KeyValue};
 pub struct Event(KeyValue);
 
 impl Event {
-    /// The change that created this version.
+    /// Creates the event for the change that produced `version`.
     pub fn new(version: KeyValue) -> Self {
         Self(version)
     }
@@ -101,7 +101,7 @@ impl Deref for Changes {
     }
 }
 
-/// By how much an event changes the number of keys.
+/// Returns the effect of an event on the key count: 1 if it creates a key, -1 if it deletes a key.
 fn key_count_change(event: &Event) -> i64 {
     let kv = event.key_value();
     match kv.version() {
@@ -158,9 +158,9 @@ impl History {
             .map(|changes| &**changes)
     }
 
-    /// By how much the number of keys in `range` has increased since `revision`.
+    /// Returns the net change in the number of keys in `range` since `revision`.
     ///
-    /// `None` if this needs more than `max_visits` comparisons.
+    /// Gives up and returns `None` if that takes more than `max_visits` comparisons.
     pub(crate) fn growth_since(
         &self,
         revision: i64,
@@ -168,17 +168,22 @@ impl History {
         max_visits: usize,
     ) -> Option<i64> {
         // Comparisons for the two binary searches in a chunk.
-        const COMPARED: usize = 2 * CHUNK_LEN.ilog2() as usize;
+        const COMPARISONS_PER_CHUNK: usize = 2 * CHUNK_LEN.ilog2() as usize;
+
         let bounds = range.bounds()?;
         let first = revision + 1;
         let mut visited = 0;
         let mut growth = 0;
         for chunk in self.chunks(first) {
-            if let Some(more) = chunk.growth(bounds).filter(|_| chunk.first() >= first) {
-                visited += COMPARED;
-                growth += more;
+            // The key index of a chunk can be used only if the whole chunk is after `revision`.
+            if chunk.first() >= first
+                && let Some(chunk_growth) = chunk.growth(bounds)
+            {
+                visited += COMPARISONS_PER_CHUNK;
+                growth += chunk_growth;
                 continue;
             }
+
             if visited > max_visits {
                 return None;
             }
@@ -218,6 +223,7 @@ impl History {
         if revision >= self.tail.first() {
             return remove(&mut self.tail);
         }
+
         let Some(first) = self.chunks(revision).next().map(Chunk::first) else {
             return;
         };
@@ -233,15 +239,15 @@ impl History {
 
     /// The chunks, starting with the one that contains revision `first`.
     fn chunks(&self, first: i64) -> impl Iterator<Item = &Chunk> {
-        let before = first.saturating_sub(CHUNK_REVISIONS);
+        let lower_bound = first.saturating_sub(CHUNK_REVISIONS);
         let full = self
             .full
-            .range((Bound::Excluded(&before), Bound::Unbounded));
+            .range((Bound::Excluded(&lower_bound), Bound::Unbounded));
         full.map(|chunk| &**chunk).chain([&*self.tail])
     }
 }
 
-/// By how much `events` increase the number of keys in `range`.
+/// Returns the net change that `events` make to the number of keys in `range`.
 pub(crate) fn growth(events: &[Event], range: &KeyRange) -> i64 {
     events
         .iter()

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Invariants:
-//! - The encoding is canonical, like etcd's: fields in order, without zero or empty ones, and numbers in
-//!   their shortest form. So equal versions have equal bytes, on all members and in etcd.
+//! - The encoding is canonical, like etcd's: fields are in order, zero and empty fields are omitted,
+//!   and numbers use their shortest form. Equal versions thus have equal bytes, here and in etcd.
 //! - A deletion is also a version. It has only a key and a mod revision, as in etcd's watch responses.
 
 mod wire;
@@ -33,7 +33,7 @@ pub struct Fields<'a> {
     pub mod_revision: i64,
     /// Number of puts since the key was created, starting with 1; 0 in a deletion.
     pub version: i64,
-    /// Can be empty.
+    /// The value, which may be empty.
     pub value: &'a [u8],
     pub lease: Option<LeaseId>,
 }
@@ -53,16 +53,16 @@ impl KeyValue {
         Self::with_sub_revision(fields, 0)
     }
 
-    /// Encodes the version that change number `sub_revision` of its revision made, starting with 0.
+    /// Encodes a version. `sub_revision` is the zero-based index of the change within its revision.
     pub fn with_sub_revision(fields: &Fields<'_>, sub_revision: u32) -> Self {
-        let prefix = if sub_revision == 0 { 0 } else { PREFIX_LEN };
+        let prefix_len = if sub_revision == 0 { 0 } else { PREFIX_LEN };
         // Encoded in place, so that there is only one allocation.
         let mut bytes: Arc<[u8]> =
-            std::iter::repeat_n(0, prefix + wire::encoded_len(fields)).collect();
+            std::iter::repeat_n(0, prefix_len + wire::encoded_len(fields)).collect();
         if let Some(bytes) = Arc::get_mut(&mut bytes) {
-            let (before, encoded) = bytes.split_at_mut(prefix);
-            if let Some(number) = before.get_mut(1..) {
-                number.copy_from_slice(&sub_revision.to_be_bytes());
+            let (prefix, encoded) = bytes.split_at_mut(prefix_len);
+            if let Some(sub_revision_bytes) = prefix.get_mut(1..) {
+                sub_revision_bytes.copy_from_slice(&sub_revision.to_be_bytes());
             }
             wire::encode(fields, encoded);
         }
@@ -78,6 +78,7 @@ impl KeyValue {
         if sub_revision == 0 {
             return Ok(Self(encoded.into()));
         }
+
         let mut bytes = Vec::with_capacity(PREFIX_LEN + encoded.len());
         bytes.push(SUB_REVISION);
         bytes.extend_from_slice(&sub_revision.to_be_bytes());
@@ -103,6 +104,7 @@ impl KeyValue {
                 Err(InvalidKeyValue)
             };
         }
+
         let version = Self::from_encoded(stored, sub_revision)?;
         let is_put = version.mod_revision() == revision && !version.is_deletion();
         if is_put {
@@ -112,9 +114,9 @@ impl KeyValue {
         }
     }
 
-    /// Reads from the start of the allocation, so that the processor fetches it.
+    /// Prefetches the start of the allocation into the CPU cache by reading two bytes from it.
     pub(crate) fn first_bytes(&self) -> u8 {
-        let byte = |at: usize| self.0.get(at).copied().unwrap_or(0);
+        let byte = |offset: usize| self.0.get(offset).copied().unwrap_or(0);
         byte(0) ^ byte(40)
     }
 
@@ -163,7 +165,7 @@ impl KeyValue {
         self.fields().lease
     }
 
-    /// Whether both share one allocation.
+    /// Whether `self` and `other` point to the same allocation.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -193,7 +195,7 @@ impl KeyValue {
     }
 }
 
-/// Ignores the sub revision, which clients do not see.
+/// Equality ignores the sub revision, which clients do not see.
 impl PartialEq for KeyValue {
     fn eq(&self, other: &Self) -> bool {
         self.encoded() == other.encoded()

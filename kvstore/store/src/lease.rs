@@ -48,14 +48,13 @@ impl Item for AttachedKey {
 }
 
 impl AttachedKey {
-    /// The keys of `attached` in order, preprefetched.
+    /// Returns the keys of `attached` in order, prefetching them one leaf at a time.
     ///
-    /// Keys are scattered in memory, and waiting for one after the other would dominate the cost. So this
-    /// reads a byte from each key of a leaf before it returns the first one: the processor fetches many at a
-    /// time.
+    /// Keys are scattered in memory, so sequential cache misses would dominate the cost. Touching
+    /// every key of a leaf first lets the CPU fetch many keys in parallel.
     pub(crate) fn prefetched(attached: &Tree<Self>) -> impl Iterator<Item = &[u8]> {
-        let mut all = attached.iter();
-        let leaves = std::iter::from_fn(move || all.next_leaf_items());
+        let mut items = attached.iter();
+        let leaves = std::iter::from_fn(move || items.next_leaf_items());
         leaves.flat_map(|leaf| {
             std::hint::black_box(leaf.iter().fold(0, |sum, item| sum ^ item.0.first_bytes()));
             leaf.iter().map(Item::key)
@@ -83,7 +82,7 @@ impl Item for Lease {
     }
 }
 
-/// All leases. A key is attached to at most one.
+/// All leases of a store. A key is attached to at most one lease.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leases(Tree<Lease>);
 
@@ -138,16 +137,17 @@ impl Leases {
         self.0.get(&id)?.keys.range(bounds).next().map(Item::key)
     }
 
-    /// Updates the leases after a put replaced version `before` with `now`.
-    pub(crate) fn put(&mut self, before: Option<&KeyValue>, now: &KeyValue) {
-        let (from, to) = (before.and_then(KeyValue::lease), now.lease());
-        if from != to
-            && let Some(id) = from
+    /// Updates the leases after a put replaced version `previous` with `current`.
+    pub(crate) fn put(&mut self, previous: Option<&KeyValue>, current: &KeyValue) {
+        let old_lease = previous.and_then(KeyValue::lease);
+        let new_lease = current.lease();
+        if old_lease != new_lease
+            && let Some(id) = old_lease
         {
-            self.change(id, |keys| drop(keys.remove(now.key())));
+            self.change(id, |keys| drop(keys.remove(current.key())));
         }
-        if let Some(id) = to {
-            self.change(id, |keys| drop(keys.insert(AttachedKey(now.clone()))));
+        if let Some(id) = new_lease {
+            self.change(id, |keys| drop(keys.insert(AttachedKey(current.clone()))));
         }
     }
 

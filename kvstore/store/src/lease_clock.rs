@@ -84,7 +84,8 @@ impl LeaseClock {
             .map(|timer| timer.deadline.saturating_duration_since(now))
     }
 
-    /// Up to `max` expired leases, the earliest deadline first. Includes them until they are revoked.
+    /// Returns up to `max` expired leases, earliest deadline first. An expired lease is returned
+    /// again until it is revoked.
     pub fn expired(&self, now: Instant, max: usize) -> Vec<LeaseId> {
         let due = self
             .by_deadline

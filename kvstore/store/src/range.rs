@@ -10,16 +10,17 @@ use crate::{Event, KeyRange, KeyValue, RangeError, Store, StoreError, history};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeRequest {
     pub range: KeyRange,
-    /// 0 and below read at the current revision.
+    /// The revision to read at. Zero or a negative value means the current revision.
     pub revision: i64,
     /// Maximum number of keys; 0 and below mean no limit.
     pub limit: i64,
-    /// `None` sorts by key, ascending.
+    /// The sort order of the result. `None` sorts by key in ascending order.
     pub sort: Option<(SortTarget, SortOrder)>,
     /// Omit the values.
     pub keys_only: bool,
     pub count_only: bool,
-    /// Return only keys with at least this mod revision. 0 means no bound, for this and the next three.
+    /// Return only keys with at least this mod revision. In all four revision bounds, 0 means no
+    /// bound.
     pub min_mod_revision: i64,
     pub max_mod_revision: i64,
     pub min_create_revision: i64,
@@ -46,7 +47,8 @@ pub enum SortOrder {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResponse {
-    /// Contains the values even with `keys_only`: the caller omits them on encoding.
+    /// The matching keys. Values are included even with `keys_only`; the caller omits them when it
+    /// encodes the response.
     pub kvs: Vec<KeyValue>,
     /// Number of keys in the range at that revision, regardless of the limit and revision bounds.
     pub count: i64,
@@ -105,21 +107,61 @@ impl RangeRequest {
         ];
         bounds == [0; 4]
     }
+
+    /// Builds the response to a request that filters by revision or does not sort by ascending key.
+    fn filter_and_sort(&self, keys: Keys<'_>, limit: usize) -> RangeResponse {
+        let limits_before_sorting =
+            matches!(self.sort, Some((_, SortOrder::AscendingAfterLimit))) && self.has_no_bounds();
+        let max_sorted_keys = if limits_before_sorting {
+            limit.saturating_add(1)
+        } else {
+            usize::MAX
+        };
+
+        // The count covers all keys in the range, regardless of the limit and revision bounds.
+        let mut count = 0;
+        let mut kvs: Vec<KeyValue> = Vec::new();
+        for kv in keys {
+            count += 1;
+            if kvs.len() < max_sorted_keys && self.is_within_bounds(kv) {
+                kvs.push(kv.clone());
+            }
+        }
+
+        if let Some((target, order)) = self.sort {
+            kvs.sort_by(|left, right| match order {
+                SortOrder::Ascending | SortOrder::AscendingAfterLimit => {
+                    target.compare(left, right)
+                }
+                SortOrder::Descending => target.compare(right, left),
+            });
+        }
+
+        let more = kvs.len() > limit;
+        kvs.truncate(limit);
+        RangeResponse {
+            kvs,
+            count: count_to_i64(count),
+            more,
+        }
+    }
 }
 
 impl SortTarget {
-    fn compare(self, one: &KeyValue, other: &KeyValue) -> Ordering {
+    fn compare(self, left: &KeyValue, right: &KeyValue) -> Ordering {
         match self {
-            Self::Key => one.key().cmp(other.key()),
-            Self::Version => one.version().cmp(&other.version()),
-            Self::CreateRevision => one.create_revision().cmp(&other.create_revision()),
-            Self::ModRevision => one.mod_revision().cmp(&other.mod_revision()),
-            Self::Value => one.value().cmp(other.value()),
+            Self::Key => left.key().cmp(right.key()),
+            Self::Version => left.version().cmp(&right.version()),
+            Self::CreateRevision => left.create_revision().cmp(&right.create_revision()),
+            Self::ModRevision => left.mod_revision().cmp(&right.mod_revision()),
+            Self::Value => left.value().cmp(right.value()),
         }
     }
 }
 
 impl Store {
+    /// Reads the keys in a range.
+    ///
     /// # Errors
     /// [`StoreError::EmptyKey`] or [`StoreError::Range`] if the key is empty, or the revision is compacted or in the future.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
@@ -139,62 +181,40 @@ impl Store {
         Ok(())
     }
 
-    /// Reads keys within a transaction. `pending` are its changes so far, which are not in the history yet.
+    /// Executes a range request that has passed validation. `pending` holds the changes that the
+    /// enclosing transaction has made so far, which are not in the history yet.
     pub(crate) fn range_checked(&self, request: &RangeRequest, pending: &[Event]) -> RangeResponse {
         let Some(bounds) = request.range.bounds() else {
             return RangeResponse::default();
         };
         let revision = (request.revision > 0).then_some(request.revision);
         if request.count_only {
-            let count = counted(self.count_at(&request.range, bounds, revision, pending));
+            let count = count_to_i64(self.count_at(&request.range, bounds, revision, pending));
             return RangeResponse {
                 count,
                 ..RangeResponse::default()
             };
         }
+
         let keys = self.keys_at(bounds, revision);
         let limit = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
             .unwrap_or(usize::MAX);
-        if request.keeps_key_order() {
-            let kvs: Vec<KeyValue> = keys.take(limit).cloned().collect();
-            let count = if kvs.len() < limit {
-                kvs.len()
-            } else {
-                self.count_at(&request.range, bounds, revision, pending)
-            };
-            return RangeResponse {
-                count: counted(count),
-                more: count > kvs.len(),
-                kvs,
-            };
+        if !request.keeps_key_order() {
+            return request.filter_and_sort(keys, limit);
         }
-        let mut count = 0;
-        let limited = matches!(request.sort, Some((_, SortOrder::AscendingAfterLimit)))
-            && request.has_no_bounds();
-        let sorted = if limited {
-            limit.saturating_add(1)
+
+        let kvs: Vec<KeyValue> = keys.take(limit).cloned().collect();
+        let count = if kvs.len() < limit {
+            kvs.len()
         } else {
-            usize::MAX
+            self.count_at(&request.range, bounds, revision, pending)
         };
-        let mut admitted = keys
-            .inspect(|_| count += 1)
-            .filter(|kv| request.is_within_bounds(kv));
-        let mut kvs: Vec<KeyValue> = admitted.by_ref().take(sorted).cloned().collect();
-        admitted.for_each(drop);
-        if let Some((target, order)) = request.sort {
-            kvs.sort_by(|one, other| match order {
-                SortOrder::Ascending | SortOrder::AscendingAfterLimit => target.compare(one, other),
-                SortOrder::Descending => target.compare(other, one),
-            });
-        }
-        let more = kvs.len() > limit;
-        kvs.truncate(limit);
         RangeResponse {
+            count: count_to_i64(count),
+            more: count > kvs.len(),
             kvs,
-            count: counted(count),
-            more,
         }
     }
 
@@ -209,8 +229,8 @@ impl Store {
 
     /// Number of keys in a range at `revision`, or at the current revision.
     ///
-    /// For an old revision, this is the current number without the changes since then, unless there are more
-    /// of these than keys in the range.
+    /// For a past revision, this subtracts the changes since that revision from the current count.
+    /// If there are more changes than keys in the range, it counts the keys directly instead.
     fn count_at(
         &self,
         range: &KeyRange,
@@ -218,20 +238,23 @@ impl Store {
         revision: Option<i64>,
         pending: &[Event],
     ) -> usize {
-        let now = self.keys.count_range(bounds);
+        let current_count = self.keys.count_range(bounds);
         let Some(revision) = revision else {
-            return now.live;
+            return current_count.live;
         };
-        let growth = self.history.growth_since(revision, range, now.items);
-        let then = growth.and_then(|growth| {
+
+        let growth = self
+            .history
+            .growth_since(revision, range, current_count.items);
+        let past_count = growth.and_then(|growth| {
             let growth = isize::try_from(growth + history::growth(pending, range)).ok()?;
-            now.live.checked_add_signed(-growth)
+            current_count.live.checked_add_signed(-growth)
         });
-        then.unwrap_or_else(|| self.keys_at(bounds, Some(revision)).count())
+        past_count.unwrap_or_else(|| self.keys_at(bounds, Some(revision)).count())
     }
 }
 
-fn counted(count: usize) -> i64 {
+fn count_to_i64(count: usize) -> i64 {
     i64::try_from(count).expect("there is less memory than numbers")
 }
 

@@ -1,11 +1,11 @@
-//! A jump to a later revision, for a store that continues from an old copy.
+//! Advances the revision of a store that was restored from an old copy.
 
 use crate::{BuildError, Event, Store, StoreBuilder, StorePart};
 
 impl Store {
     /// Returns the same keys and leases at a later revision, without any history.
     ///
-    /// Watchers that have seen revisions of the lost part start again with a list.
+    /// Clients that have watched the lost revisions get a compaction error and list again.
     ///
     /// # Errors
     /// [`BuildError`] if `revision` is not later than the current one.
@@ -13,11 +13,13 @@ impl Store {
         if revision <= self.revision() {
             return Err(BuildError::MisplacedHeader);
         }
+
         let mut builder = StoreBuilder::new();
         builder.add(StorePart::Header {
             compacted: revision,
             revision,
         })?;
+
         for part in self.parts().skip(1) {
             let is_old = |version: &Event| {
                 self.current(version.key())
@@ -37,7 +39,8 @@ mod tests {
 
     #[test]
     fn a_store_that_skips_revisions_keeps_its_keys_and_loses_its_history() {
-        let (mut store, lease) = (Store::new(), LeaseId::new(7).unwrap());
+        let mut store = Store::new();
+        let lease = LeaseId::new(7).unwrap();
         store.grant_lease(lease, 60).unwrap();
         for (key, lease) in [("a", None), ("b", Some(lease)), ("a", None), ("c", None)] {
             store

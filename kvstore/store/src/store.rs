@@ -28,7 +28,7 @@ pub struct Store {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutRequest {
-    /// Must not be empty.
+    /// The key, which must not be empty.
     pub key: Bytes,
     pub value: Bytes,
     /// The lease that the key is attached to. `None` detaches it.
@@ -105,11 +105,14 @@ impl Store {
         }
     }
 
+    /// Sets a key at a new revision.
+    ///
     /// # Errors
-    /// [`StoreError`]; then nothing has changed.
+    /// [`StoreError`] if the request is refused. The store is then unchanged.
     pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, StoreError> {
         request.validate()?;
         self.check_put(request)?;
+
         let mut write = Write::new(self);
         let response = write.put(request);
         write.commit();
@@ -119,9 +122,10 @@ impl Store {
     /// Deletes keys. Without any key in the range, the revision does not change.
     ///
     /// # Errors
-    /// [`StoreError`]; then nothing has changed.
+    /// [`StoreError`] if the request is refused. The store is then unchanged.
     pub fn delete(&mut self, request: &DeleteRequest) -> Result<DeleteResponse, StoreError> {
         request.validate()?;
+
         let mut write = Write::new(self);
         let response = write.delete(request);
         write.commit();
@@ -142,6 +146,7 @@ impl Store {
     /// [`StoreError::LeaseNotFound`] if there is no lease with this ID.
     pub fn revoke_lease(&mut self, id: LeaseId) -> Result<(), StoreError> {
         let keys = self.leases.revoke(id)?;
+
         let mut write = Write::new(self);
         write.events.reserve_exact(keys.count().items);
         write.delete_keys(AttachedKey::prefetched(&keys));
@@ -190,10 +195,10 @@ impl Store {
 
     /// Checks that the lease exists.
     pub(crate) fn check_put_lease(&self, request: &PutRequest) -> Result<(), StoreError> {
-        let missing = request
+        let is_lease_missing = request
             .lease
             .is_some_and(|lease| !self.leases.exists(lease));
-        if missing {
+        if is_lease_missing {
             Err(StoreError::LeaseNotFound)
         } else {
             Ok(())
@@ -202,8 +207,8 @@ impl Store {
 
     /// Checks that the key exists if the put keeps its value or lease.
     pub(crate) fn check_put_key(&self, request: &PutRequest) -> Result<(), StoreError> {
-        let keeps = request.ignore_value || request.ignore_lease;
-        if keeps && self.current(&request.key).is_none() {
+        let needs_existing_key = request.ignore_value || request.ignore_lease;
+        if needs_existing_key && self.current(&request.key).is_none() {
             Err(StoreError::KeyNotFound)
         } else {
             Ok(())
@@ -215,7 +220,8 @@ impl PutRequest {
     /// Checks the parts of a put that do not depend on the state.
     ///
     /// # Errors
-    /// If the key is empty, or the put has a value or a lease although it keeps the current one.
+    /// Fails if the key is empty, or if the put combines a value with `ignore_value` or a lease with
+    /// `ignore_lease`.
     pub fn validate(&self) -> Result<(), StoreError> {
         if self.key.is_empty() {
             return Err(StoreError::EmptyKey);
@@ -228,17 +234,41 @@ impl PutRequest {
         }
         Ok(())
     }
+
+    /// Returns the fields of the version that this put creates at `revision`. `previous` is the
+    /// current version of the key, if the key exists.
+    fn new_fields<'a>(&'a self, previous: Option<&'a KeyValue>, revision: i64) -> Fields<'a> {
+        let old_fields = previous.map(KeyValue::fields);
+        let lease = if self.ignore_lease {
+            old_fields.and_then(|fields| fields.lease)
+        } else {
+            self.lease
+        };
+        let value = match old_fields {
+            Some(fields) if self.ignore_value => fields.value,
+            _ => &self.value[..],
+        };
+
+        Fields {
+            key: &self.key,
+            create_revision: old_fields.map_or(revision, |fields| fields.create_revision),
+            mod_revision: revision,
+            version: old_fields.map_or(0, |fields| fields.version) + 1,
+            value,
+            lease,
+        }
+    }
 }
 
 impl DeleteRequest {
-    /// An empty start is an error in etcd. The range of all keys starts with one zero byte.
+    /// Checks the parts of a deletion that do not depend on the state.
     pub(crate) fn validate(&self) -> Result<(), StoreError> {
         self.range.validate()
     }
 }
 
 impl KeyRange {
-    /// An empty start is etcd's error, not "everything": that is a start of one zero byte.
+    /// Rejects an empty start key, as etcd does. The range of all keys starts at a single zero byte.
     pub(crate) fn validate(&self) -> Result<(), StoreError> {
         let (Self::Single(start) | Self::Between(start, _) | Self::From(start)) = self;
         if start.is_empty() {
@@ -266,7 +296,7 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// The revision that reads within the request see: the next one after the first change.
+    /// Returns the revision that reads within the request see. It advances with the first change.
     pub(crate) fn revision(&self) -> i64 {
         if self.events.is_empty() {
             self.revision - 1
@@ -276,27 +306,13 @@ impl<'a> Write<'a> {
     }
 
     pub(crate) fn put(&mut self, request: &PutRequest) -> PutResponse {
-        let (revision, sub_revision) = (self.revision, self.sub_revision());
+        let revision = self.revision;
+        let sub_revision = self.sub_revision();
         let (previous, kv) = self.store.keys.alter(&request.key, |versions| {
             let previous = versions
                 .as_ref()
                 .and_then(|versions| versions.current().cloned());
-            let kept = previous.as_ref().map(KeyValue::fields);
-            let lease = if request.ignore_lease {
-                kept.and_then(|kv| kv.lease)
-            } else {
-                request.lease
-            };
-            let fields = Fields {
-                key: &request.key,
-                create_revision: kept.map_or(revision, |kv| kv.create_revision),
-                mod_revision: revision,
-                version: kept.map_or(0, |kv| kv.version) + 1,
-                value: kept
-                    .filter(|_| request.ignore_value)
-                    .map_or(&request.value, |kv| kv.value),
-                lease,
-            };
+            let fields = request.new_fields(previous.as_ref(), revision);
             let kv = KeyValue::with_sub_revision(&fields, sub_revision);
             let change = match versions {
                 Some(versions) => {
@@ -307,11 +323,12 @@ impl<'a> Write<'a> {
             };
             (change, (previous, kv))
         });
+
         self.store.size += size_of_version(&kv);
         self.store.leases.put(previous.as_ref(), &kv);
         self.events.push(Event::new(kv));
         PutResponse {
-            prev_kv: previous.filter(|_| request.prev_kv),
+            prev_kv: if request.prev_kv { previous } else { None },
         }
     }
 
@@ -319,28 +336,31 @@ impl<'a> Write<'a> {
         let Some(bounds) = request.range.bounds() else {
             return DeleteResponse::default();
         };
-        let existing: Vec<KeyValue> = self
+
+        let deleted_kvs: Vec<KeyValue> = self
             .store
             .keys
             .live(bounds)
             .map(|versions| versions.newest().clone())
             .collect();
-        self.delete_keys(existing.iter().map(KeyValue::key));
-        let mut leased: Vec<(LeaseId, &KeyValue)> = existing
+        self.delete_keys(deleted_kvs.iter().map(KeyValue::key));
+
+        let mut leased_kvs: Vec<(LeaseId, &KeyValue)> = deleted_kvs
             .iter()
             .filter_map(|kv| Some((kv.lease()?, kv)))
             .collect();
         // A stable sort, so that keys of one lease stay in order.
-        leased.sort_by_key(|(lease, _)| *lease);
-        for kvs in leased.chunk_by(|(one, _), (other, _)| one == other) {
+        leased_kvs.sort_by_key(|(lease, _)| *lease);
+        for kvs in leased_kvs.chunk_by(|(left, _), (right, _)| left == right) {
             self.store
                 .leases
                 .detach(kvs[0].0, kvs.iter().map(|(_, kv)| kv.key()));
         }
+
         DeleteResponse {
-            deleted: i64::try_from(existing.len()).expect("there is less memory than numbers"),
+            deleted: i64::try_from(deleted_kvs.len()).expect("there is less memory than numbers"),
             prev_kvs: if request.prev_kv {
-                existing
+                deleted_kvs
             } else {
                 Vec::new()
             },
@@ -384,7 +404,7 @@ fn sub_revision(events: &[Event]) -> u32 {
 
 /// How much a version adds to [`Store::size_bytes`].
 pub(crate) fn size_of_version(version: &KeyValue) -> u64 {
-    /// Handles in the index and in the history, and the entry of the key.
+    /// Estimated bytes per version for its pointers in the index and history, and its key entry.
     const OVERHEAD: usize = 64;
     (version.encoded().len() + OVERHEAD) as u64
 }

@@ -12,7 +12,8 @@
 //!   children.
 //! - The counts of a child are those of its leaves. So counting a range, and skipping a range without live
 //!   items, takes O(log n).
-//! - The keys below a child are not below the separator before it, and are below the separator after it.
+//! - Each key in a child's subtree is greater than or equal to the separator on the child's left,
+//!   and less than the separator on its right.
 
 mod batch;
 mod edit;
@@ -30,8 +31,8 @@ pub(crate) use edit::Change;
 pub(crate) use iter::Iter;
 use node::Node;
 
-/// Maximum number of items in a leaf, and of children in an inner node. Small enough to copy a node for a
-/// change after a clone.
+/// Maximum number of items in a leaf, and of children in an inner node. Nodes are small, so that
+/// copy-on-write is cheap.
 const NODE_LEN: usize = 64;
 
 /// An item of a tree.
@@ -40,7 +41,7 @@ pub(crate) trait Item: Clone {
     /// A key between two children.
     type Separator: Borrow<Self::Key> + Clone;
 
-    /// Never changes while the item is in a tree.
+    /// Returns the item's key, which must not change while the item is in a tree.
     fn key(&self) -> &Self::Key;
 
     /// Whether the item counts as live. A deleted key is an item that is not live.
@@ -48,7 +49,7 @@ pub(crate) trait Item: Clone {
         true
     }
 
-    /// A short key that is above that of `before` and not above that of `from`.
+    /// Returns a short key that is greater than the key of `before` and at most the key of `from`.
     fn separator(before: &Self, from: &Self) -> Self::Separator;
 }
 
@@ -56,7 +57,7 @@ pub(crate) type Bounds<'a, K> = (Bound<&'a K>, Bound<&'a K>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Count {
-    /// All items.
+    /// The number of items, whether live or not.
     pub(crate) items: usize,
     pub(crate) live: usize,
 }
@@ -143,7 +144,7 @@ impl<T: Item> Tree<T> {
                     return items
                         .binary_search_by(|item| item.key().cmp(key))
                         .ok()
-                        .map(|at| &items[at]);
+                        .map(|index| &items[index]);
                 }
             }
         }
@@ -161,38 +162,40 @@ impl<T: Item> Tree<T> {
     }
 
     /// The number of items in a range.
-    pub(crate) fn count_range(&self, (start, end): Bounds<'_, T::Key>) -> Count {
-        let before = match start {
+    pub(crate) fn count_range(&self, bounds: Bounds<'_, T::Key>) -> Count {
+        let (start, end) = bounds;
+        let start_rank = match start {
             Bound::Included(key) => self.rank(key, false),
             Bound::Excluded(key) => self.rank(key, true),
             Bound::Unbounded => Count::default(),
         };
-        let up_to = match end {
+        let end_rank = match end {
             Bound::Included(key) => self.rank(key, true),
             Bound::Excluded(key) => self.rank(key, false),
             Bound::Unbounded => self.count,
         };
-        up_to - before
+        end_rank - start_rank
     }
 
     /// The number of items below `key`, or up to and including it with `inclusive`.
     fn rank(&self, key: &T::Key, inclusive: bool) -> Count {
-        let mut before = Count::default();
+        let mut preceding_count = Count::default();
         let Some(mut node) = self.root.as_deref() else {
-            return before;
+            return preceding_count;
         };
+
         loop {
             match node {
                 Node::Inner(inner) => {
-                    let at = inner.index_of(key);
-                    before = before + inner.count_before(at);
-                    node = &inner.children[at].node;
+                    let index = inner.index_of(key);
+                    preceding_count = preceding_count + inner.count_before(index);
+                    node = &inner.children[index].node;
                 }
                 Node::Leaf(items) => {
-                    let at = items.partition_point(|item| {
+                    let index = items.partition_point(|item| {
                         item.key() < key || (inclusive && item.key() == key)
                     });
-                    return before + items[..at].iter().map(Count::of).sum();
+                    return preceding_count + items[..index].iter().map(Count::of).sum();
                 }
             }
         }
@@ -208,7 +211,7 @@ impl<T: Item> Tree<T> {
         Iter::new(self, bounds, false)
     }
 
-    /// The live items of a range in order. Subtrees without any are skipped.
+    /// Returns the live items in a range in order, skipping subtrees that have no live items.
     pub(crate) fn live(&self, bounds: Bounds<'_, T::Key>) -> Iter<'_, T> {
         Iter::new(self, bounds, true)
     }

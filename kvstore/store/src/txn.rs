@@ -67,13 +67,13 @@ pub enum CompareTarget {
 pub struct TxnResponse {
     /// Whether the comparisons held.
     pub succeeded: bool,
-    /// One for each operation of the selected branch, in order.
+    /// One response per operation of the selected branch, in order.
     pub responses: Vec<OpResponse>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpResponse {
-    /// The revision after the operation: that of the transaction once it has changed something.
+    /// The store revision after the operation. It advances with the transaction's first change.
     pub revision: i64,
     pub result: OpResult,
 }
@@ -88,7 +88,8 @@ pub enum OpResult {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxnLimits {
-    /// Maximum number of comparisons, and of operations in each branch. Nested transactions share the rest.
+    /// Maximum number of comparisons, and of operations in each branch. A nested transaction is
+    /// limited to what its parent leaves unused.
     /// Default 128, like etcd's `--max-txn-ops`.
     pub max_ops: usize,
 }
@@ -103,7 +104,7 @@ impl Store {
     /// Runs a transaction. Its changes have one revision; without changes, the revision stays the same.
     ///
     /// # Errors
-    /// [`StoreError`]; then nothing has changed.
+    /// [`StoreError`] if the transaction is refused. The store is then unchanged.
     pub fn txn(
         &mut self,
         request: &TxnRequest,
@@ -113,6 +114,7 @@ impl Store {
         request.check_changes()?;
         let branch = self.choose(request);
         self.check_branch(&branch)?;
+
         let mut write = Write::new(self);
         let response = write.run(&branch);
         write.commit();
@@ -122,7 +124,7 @@ impl Store {
     /// Runs a read-only transaction without a log entry. Returns the same response as [`Store::txn`].
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// [`StoreError`] if the transaction is invalid or reads an unavailable revision.
     ///
     /// # Panics
     /// If the request is not [read-only](TxnRequest::is_read_only).
@@ -193,7 +195,7 @@ impl Store {
 
     fn check_puts(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         branch.steps.iter().try_for_each(|step| match step {
-            // In reverse order compared with a single put, as in etcd.
+            // As in etcd, a transaction checks the key before the lease, unlike a single put.
             Step::Put(put) => self
                 .check_put_key(put)
                 .and_then(|()| self.check_put_lease(put)),
@@ -204,7 +206,7 @@ impl Store {
 
     fn check_ranges(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         branch.steps.iter().try_for_each(|step| match step {
-            // Only outside of a transaction does etcd read at the current revision for revisions below 0.
+            // etcd treats a negative revision as the current revision only outside of transactions.
             Step::Range(range)
                 if range.revision < 0 && range.revision < self.compacted_revision() =>
             {
@@ -230,7 +232,7 @@ impl TxnRequest {
     /// Checks that neither branch puts a key twice, or puts and deletes a key.
     ///
     /// # Errors
-    /// [`StoreError::DuplicateKey`] if one does.
+    /// [`StoreError::DuplicateKey`] if a branch has such a conflict.
     pub fn check_changes(&self) -> Result<(), StoreError> {
         Changes::of(&self.success)?;
         Changes::of(&self.failure)?;
@@ -240,19 +242,22 @@ impl TxnRequest {
 
 impl Compare {
     fn holds_for(&self, kv: Option<&KeyValue>) -> bool {
-        let number = |of: fn(&KeyValue) -> i64| kv.map_or(0, of);
+        let number = |field: fn(&KeyValue) -> i64| kv.map_or(0, field);
         let ordering = match &self.target {
-            CompareTarget::Version(given) => number(KeyValue::version).cmp(given),
-            CompareTarget::CreateRevision(given) => number(KeyValue::create_revision).cmp(given),
-            CompareTarget::ModRevision(given) => number(KeyValue::mod_revision).cmp(given),
-            CompareTarget::Lease(given) => {
-                number(|kv| kv.lease().map_or(0, LeaseId::get)).cmp(given)
+            CompareTarget::Version(operand) => number(KeyValue::version).cmp(operand),
+            CompareTarget::CreateRevision(operand) => {
+                number(KeyValue::create_revision).cmp(operand)
             }
-            CompareTarget::Value(given) => match kv {
-                Some(kv) => kv.value().cmp(given),
+            CompareTarget::ModRevision(operand) => number(KeyValue::mod_revision).cmp(operand),
+            CompareTarget::Lease(operand) => {
+                number(|kv| kv.lease().map_or(0, LeaseId::get)).cmp(operand)
+            }
+            CompareTarget::Value(operand) => match kv {
+                Some(kv) => kv.value().cmp(operand),
                 None => return false,
             },
         };
+
         match self.operator {
             CompareOperator::Equal => ordering.is_eq(),
             CompareOperator::NotEqual => ordering.is_ne(),
@@ -300,12 +305,15 @@ impl Write<'_> {
 
 /// Checks the form of both branches. [`TxnRequest::check_changes`] checks for duplicate keys.
 fn validate(request: &TxnRequest, max_ops: usize) -> Result<(), StoreError> {
-    let longest = request
+    let op_count = request
         .compare
         .len()
         .max(request.success.len())
         .max(request.failure.len());
-    let left = max_ops.checked_sub(longest).ok_or(StoreError::TooManyOps)?;
+    let remaining_ops = max_ops
+        .checked_sub(op_count)
+        .ok_or(StoreError::TooManyOps)?;
+
     request
         .compare
         .iter()
@@ -316,7 +324,7 @@ fn validate(request: &TxnRequest, max_ops: usize) -> Result<(), StoreError> {
                 Op::Range(range) => range.range.validate()?,
                 Op::Put(put) => put.validate()?,
                 Op::Delete(delete) => delete.validate()?,
-                Op::Txn(inner) => validate(inner, left)?,
+                Op::Txn(inner) => validate(inner, remaining_ops)?,
             }
         }
     }
@@ -336,7 +344,7 @@ impl<'r> Changes<'r> {
     fn of(ops: &'r [Op]) -> Result<Self, StoreError> {
         let mut changes = Self::default();
         for op in ops {
-            let more = match op {
+            let op_changes = match op {
                 Op::Range(_) => Self::default(),
                 Op::Put(put) => Self {
                     puts: [&put.key[..]].into(),
@@ -346,20 +354,22 @@ impl<'r> Changes<'r> {
                     deletes: vec![&delete.range],
                     ..Self::default()
                 },
-                // Only one of its branches runs, so both may change the same keys.
+                // Only one branch of a nested transaction runs, so both may change the same keys.
                 Op::Txn(inner) => Self::of(&inner.success)?.or(Self::of(&inner.failure)?),
             };
-            changes = changes.and(more)?;
+            changes = changes.and(op_changes)?;
         }
         Ok(changes)
     }
 
+    /// Combines the changes of alternative branches, which cannot conflict.
     fn or(mut self, other: Self) -> Self {
         self.puts.extend(other.puts);
         self.deletes.extend(other.deletes);
         self
     }
 
+    /// Combines the changes of operations that both run. Fails if the changes conflict.
     fn and(self, other: Self) -> Result<Self, StoreError> {
         let put_twice = !self.puts.is_disjoint(&other.puts);
         if put_twice || self.deletes_any_of(&other.puts) || other.deletes_any_of(&self.puts) {

@@ -1,7 +1,7 @@
 //! All versions of one key, oldest first.
 //!
 //! Invariants:
-//! - A key with a single put is one handle, without an allocation besides the version's own.
+//! - A key with a single put takes one pointer and needs no allocation besides the version itself.
 //! - Whether the key exists is stored here, so that counting the items of a leaf does not read the versions.
 
 use std::iter::once;
@@ -18,11 +18,11 @@ pub(crate) enum Versions {
     Many(Arc<VersionList>),
 }
 
-/// At least one version. The last two are stored inline, because most keys with list versions have two.
+/// A non-empty list of versions. The last two are stored inline, because most lists have two.
 #[derive(Clone, Debug)]
 pub(crate) struct VersionList {
     older: Vec<KeyValue>,
-    before: Option<KeyValue>,
+    previous: Option<KeyValue>,
     newest: KeyValue,
     is_live: bool,
 }
@@ -31,12 +31,12 @@ impl VersionList {
     fn iter(&self) -> impl DoubleEndedIterator<Item = &KeyValue> {
         self.older
             .iter()
-            .chain(&self.before)
+            .chain(&self.previous)
             .chain(once(&self.newest))
     }
 
     fn len(&self) -> usize {
-        self.older.len() + usize::from(self.before.is_some()) + 1
+        self.older.len() + usize::from(self.previous.is_some()) + 1
     }
 }
 
@@ -46,7 +46,7 @@ impl Versions {
         if newest.is_deletion() {
             Self::Many(Arc::new(VersionList {
                 older: Vec::new(),
-                before: None,
+                previous: None,
                 newest,
                 is_live: false,
             }))
@@ -59,19 +59,21 @@ impl Versions {
     pub(crate) fn push(&mut self, newest: KeyValue) {
         let is_live = !newest.is_deletion();
         match self {
-            Self::One(before) => {
-                let before = Some(before.clone());
+            Self::One(previous) => {
+                let previous = Some(previous.clone());
                 *self = Self::Many(Arc::new(VersionList {
                     older: Vec::new(),
-                    before,
+                    previous,
                     newest,
                     is_live,
                 }));
             }
             Self::Many(list) => {
                 let list = Arc::make_mut(list);
-                let before = std::mem::replace(&mut list.newest, newest);
-                list.older.extend(list.before.replace(before));
+                let previous = std::mem::replace(&mut list.newest, newest);
+                if let Some(displaced_version) = list.previous.replace(previous) {
+                    list.older.push(displaced_version);
+                }
                 list.is_live = is_live;
             }
         }
@@ -98,31 +100,34 @@ impl Versions {
 
     /// The last change at or before `revision`, which may be a deletion.
     pub(crate) fn change_at(&self, revision: i64) -> Option<&KeyValue> {
-        let is_seen = |version: &&KeyValue| version.mod_revision() <= revision;
+        let is_visible = |version: &&KeyValue| version.mod_revision() <= revision;
         let Self::Many(list) = self else {
-            return Some(self.newest()).filter(is_seen);
+            return Some(self.newest()).filter(is_visible);
         };
-        if let Some(found) = [Some(&list.newest), list.before.as_ref()]
+
+        if let Some(version) = [Some(&list.newest), list.previous.as_ref()]
             .into_iter()
             .flatten()
-            .find(is_seen)
+            .find(is_visible)
         {
-            return Some(found);
+            return Some(version);
         }
-        let later = list
+
+        let visible_count = list
             .older
             .partition_point(|version| version.mod_revision() <= revision);
-        list.older[..later].last()
+        list.older[..visible_count].last()
     }
 
     /// The versions that a compaction to `revision` keeps, oldest first.
     pub(crate) fn kept(&self, revision: i64) -> impl Iterator<Item = &KeyValue> {
-        let (one, list) = match self {
+        let (single_version, list) = match self {
             Self::One(only) => (Some(only), None),
             Self::Many(list) => (None, Some(list)),
         };
         let removable = self.removable(revision);
-        one.into_iter()
+        single_version
+            .into_iter()
             .chain(list.into_iter().flat_map(|list| list.iter()))
             .skip(removable)
     }
@@ -132,15 +137,16 @@ impl Versions {
     /// A deletion at exactly `revision` is kept for watches that start there.
     fn removable(&self, revision: i64) -> usize {
         let Self::Many(list) = self else { return 0 };
-        let later = list
+        let newer_count = list
             .iter()
             .rev()
             .take_while(|version| version.mod_revision() > revision)
             .count();
-        let seen = list.len() - later;
-        match list.iter().nth(seen.wrapping_sub(1)) {
-            Some(last) if last.is_deletion() && last.mod_revision() < revision => seen,
-            Some(_) => seen - 1,
+        let visible_count = list.len() - newer_count;
+
+        match list.iter().nth(visible_count.wrapping_sub(1)) {
+            Some(last) if last.is_deletion() && last.mod_revision() < revision => visible_count,
+            Some(_) => visible_count - 1,
             None => 0,
         }
     }
@@ -153,15 +159,18 @@ impl Versions {
         if removable == 0 {
             return true;
         }
+
         list.iter().take(removable).for_each(removed);
         if removable == list.len() {
             return false;
         }
+
         let list = Arc::make_mut(list);
         if removable > list.older.len() {
-            list.before = None;
+            list.previous = None;
         }
         list.older.drain(..removable.min(list.older.len()));
+
         if list.is_live && list.len() == 1 {
             *self = Self::One(list.newest.clone());
         } else {
@@ -193,12 +202,12 @@ impl Item for Versions {
 
 /// The shortest key that is above `before` and not above `from`.
 pub(crate) fn separator(before: &[u8], from: &[u8]) -> Arc<[u8]> {
-    let common = before
+    let common_len = before
         .iter()
         .zip(from)
-        .take_while(|(one, other)| one == other)
+        .take_while(|(left, right)| left == right)
         .count();
-    from[..from.len().min(common + 1)].into()
+    from[..from.len().min(common_len + 1)].into()
 }
 
 #[cfg(test)]

@@ -24,10 +24,10 @@ pub struct WatchFilter {
 
 impl WatchFilter {
     pub fn accepts(self, event: &Event) -> bool {
-        !if event.is_deletion() {
-            self.no_delete
+        if event.is_deletion() {
+            !self.no_delete
         } else {
-            self.no_put
+            !self.no_put
         }
     }
 }
@@ -45,7 +45,7 @@ pub struct Watcher {
 /// Result of one step of a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchStep {
-    /// There may be more events.
+    /// A batch of events for the watcher. The next step may return more events.
     Events(WatchBatch),
     /// The checked revisions had no events for this watcher, and more revisions are left.
     Behind,
@@ -60,7 +60,7 @@ pub enum WatchStep {
 /// The events of whole revisions, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
-    /// Each with the previous version of the key, if it was requested and is not compacted.
+    /// The events, each with the previous version of its key if requested and not compacted.
     pub events: Vec<(Event, Option<KeyValue>)>,
     /// All events up to and including this revision were delivered. The watch can resume after it.
     pub revision: i64,
@@ -90,12 +90,13 @@ impl Watcher {
         }
     }
 
-    /// All events before this revision were delivered.
+    /// Returns the first revision whose events have not been delivered yet.
     pub fn next_revision(&self) -> i64 {
         self.next_revision
     }
 
-    /// Declares that no event before `revision` is for this watcher. Never moves backwards.
+    /// Advances to `revision`, for a caller that knows that no earlier event matches this watcher.
+    /// The position never moves backwards.
     pub fn skip_to(&mut self, revision: i64) {
         self.next_revision = self.next_revision.max(revision);
     }
@@ -105,7 +106,7 @@ impl Watcher {
         self.prev_kv
     }
 
-    /// Makes a batch of events that the caller has found.
+    /// Builds a batch from events that the caller has already matched to this watcher.
     ///
     /// `events` must be all events for this watcher from its next revision up to and including `revision`, in
     /// order. This does not read the history, so compactions make no difference. `store` is only needed if
@@ -116,11 +117,10 @@ impl Watcher {
         revision: i64,
         store: Option<&Store>,
     ) -> WatchBatch {
-        let previous = |event: &Event| store.and_then(|store| self.previous(store, event));
         let events = events
             .into_iter()
             .map(|event| {
-                let previous = previous(&event);
+                let previous = store.and_then(|store| self.previous(store, &event));
                 (event, previous)
             })
             .collect();
@@ -136,15 +136,16 @@ impl Watcher {
         if self.next_revision > store.revision() + 1 {
             return WatchStep::Waiting;
         }
+
         let mut events = Vec::new();
-        let unseen = store
+        let unread_revisions = store
             .history
             .since(self.next_revision)
             .take(REVISIONS_PER_STEP);
-        let mut seen = 0;
+        let mut read_count = 0;
         let mut bytes = 0;
-        for changes in unseen {
-            seen += 1;
+        for changes in unread_revisions {
+            read_count += 1;
             for event in changes.iter().filter(|event| self.wants(event)) {
                 let previous = self.previous(store, event);
                 bytes += event.key_value().encoded().len();
@@ -155,7 +156,8 @@ impl Watcher {
                 break;
             }
         }
-        self.next_revision = self.next_revision.max(store.revisions().oldest) + seen;
+
+        self.next_revision = self.next_revision.max(store.revisions().oldest) + read_count;
         if events.is_empty() {
             let up_to_date = self.next_revision > store.revision();
             return if up_to_date {
@@ -175,15 +177,16 @@ impl Watcher {
     }
 
     fn previous(&self, store: &Store, event: &Event) -> Option<KeyValue> {
-        let before = event.revision() - 1;
+        let previous_revision = event.revision() - 1;
         // Versions before the compacted revision may still be in memory on one member, but not on another.
-        if !self.prev_kv || before < store.compacted_revision() {
+        if !self.prev_kv || previous_revision < store.compacted_revision() {
             return None;
         }
+
         store
             .keys
             .get(event.key())
-            .and_then(|versions| versions.at(before))
+            .and_then(|versions| versions.at(previous_revision))
             .cloned()
     }
 }

@@ -55,7 +55,7 @@ struct Span {
     end: End,
 }
 
-/// End of a range, exclusive. The variants are in this order.
+/// The exclusive end of a range. The variant order makes `Unbounded` sort after every other end.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
@@ -95,6 +95,7 @@ impl<T> WatchIndex<T> {
     pub fn register(&mut self, range: KeyRange, value: T) -> WatcherId {
         let id = WatcherId(self.next);
         self.next += 1;
+
         match &range {
             KeyRange::Single(key) => {
                 self.single
@@ -112,6 +113,7 @@ impl<T> WatchIndex<T> {
                 }
             }
         }
+
         self.watched.insert(id, range);
         id
     }
@@ -131,17 +133,17 @@ impl<T> WatchIndex<T> {
         }
     }
 
-    /// Calls `found` once for each watcher whose range contains `key`.
-    pub fn matching<'a>(&'a self, key: &[u8], mut found: impl FnMut(&'a T)) {
+    /// Calls `visit` once for each watcher whose range contains `key`.
+    pub fn matching<'a>(&'a self, key: &[u8], mut visit: impl FnMut(&'a T)) {
         if let Some(members) = self.single.get(key) {
-            members.values().for_each(&mut found);
+            members.values().for_each(&mut visit);
         }
-        stab(self.ranges.as_deref(), key, &mut found);
+        stab(self.ranges.as_deref(), key, &mut visit);
     }
 }
 
 impl Span {
-    /// The range must not be a single key.
+    /// Converts `range` to a span. The range must not be a single key.
     fn of(range: &KeyRange) -> Self {
         match range {
             KeyRange::Between(start, end) => Self {
@@ -158,7 +160,8 @@ impl Span {
 
 impl<T> Node<T> {
     fn new(span: Span, priority: u64, id: WatcherId, value: T) -> Box<Self> {
-        let (max_end, members) = (span.end.clone(), BTreeMap::from([(id, value)]));
+        let max_end = span.end.clone();
+        let members = BTreeMap::from([(id, value)]);
         Box::new(Self {
             span,
             members,
@@ -171,14 +174,14 @@ impl<T> Node<T> {
 
     /// Recalculates `max_end` after a subtree has changed.
     fn update(&mut self) {
-        let below = self
+        let child_ends = self
             .left
             .iter()
             .chain(&self.right)
             .map(|node| &node.max_end);
-        self.max_end = below
+        self.max_end = child_ends
             .max()
-            .map_or(&self.span.end, |below| below.max(&self.span.end))
+            .map_or(&self.span.end, |child_end| child_end.max(&self.span.end))
             .clone();
     }
 }
@@ -232,7 +235,7 @@ fn split<T>(link: Link<T>, span: &Span) -> (Link<T>, Link<T>) {
     }
 }
 
-/// Joins two trees. All nodes of the first must be before those of the second.
+/// Joins two trees. Every node in `before` must sort before every node in `after`.
 fn merge<T>(before: Link<T>, after: Link<T>) -> Link<T> {
     match (before, after) {
         (Some(mut before), Some(after)) if before.priority >= after.priority => {
@@ -267,17 +270,19 @@ fn remove<T>(link: &mut Link<T>, span: &Span, id: WatcherId) -> Option<T> {
     value
 }
 
-fn stab<'a, T>(link: Option<&'a Node<T>>, key: &[u8], found: &mut impl FnMut(&'a T)) {
+/// Calls `visit` for each watcher in the subtree whose range contains `key` (a stabbing query).
+fn stab<'a, T>(link: Option<&'a Node<T>>, key: &[u8], visit: &mut impl FnMut(&'a T)) {
     let Some(node) = link else { return };
     if !node.max_end.is_after(key) {
         return;
     }
-    stab(node.left.as_deref(), key, found);
+
+    stab(node.left.as_deref(), key, visit);
     if *node.span.start <= *key {
         if node.span.end.is_after(key) {
-            node.members.values().for_each(&mut *found);
+            node.members.values().for_each(&mut *visit);
         }
-        stab(node.right.as_deref(), key, found);
+        stab(node.right.as_deref(), key, visit);
     }
 }
 

@@ -11,10 +11,11 @@ use super::{
 impl AuthStore {
     /// Applies the command from log entry `index`, if its user has the permission.
     ///
-    /// Users and roles are copied only if they change. So a caller can compare pointers to detect a change.
+    /// The `Arc` is replaced only if something changes, so callers can detect a change by comparing
+    /// pointers.
     ///
     /// # Errors
-    /// [`AuthError`]; then nothing has changed.
+    /// [`AuthError`] if the command is refused. The store is then unchanged.
     pub fn apply(
         this: &mut Arc<Self>,
         command: &AuthCommand,
@@ -24,15 +25,16 @@ impl AuthStore {
             return this.authenticate(user, secret, index);
         }
         this.check_root(&command.by)?;
-        let mut next = Self::clone(this);
-        let outcome = next.change(&command.change, index)?;
-        if (next.revision, next.enabled) != (this.revision, this.enabled) {
-            *this = Arc::new(next);
+
+        let mut updated_store = Self::clone(this);
+        let outcome = updated_store.change(&command.change, index)?;
+        if updated_store.revision != this.revision || updated_store.enabled != this.enabled {
+            *this = Arc::new(updated_store);
         }
         Ok(outcome)
     }
 
-    /// Every change increases the revision or enables authentication.
+    /// Applies a change. Any change with an effect increases the revision or enables authentication.
     fn change(&mut self, change: &AuthChange, index: u64) -> Result<AuthOutcome, AuthError> {
         use AuthChange as Change;
         match change {
@@ -69,7 +71,7 @@ impl AuthStore {
         AuthOutcome::Done
     }
 
-    /// Does not increase the revision, unlike disabling, as in etcd.
+    /// Enables authentication. As in etcd, enabling does not increase the revision; disabling does.
     fn enable(&mut self) -> Result<AuthOutcome, AuthError> {
         if !self.enabled {
             let root = self.user(ROOT).ok_or(AuthError::RootUserMissing)?;
@@ -94,10 +96,11 @@ impl AuthStore {
         if !self.enabled {
             return Err(AuthError::NotEnabled);
         }
-        let known = self.user(user).ok_or(AuthError::AuthenticationFailed)?;
-        if known.no_password {
+        let account = self.user(user).ok_or(AuthError::AuthenticationFailed)?;
+        if account.no_password {
             return Err(AuthError::AuthenticationFailed);
         }
+
         Ok(AuthOutcome::Authenticated {
             user: user.to_owned(),
             token: format!("{secret}.{index}"),
@@ -116,6 +119,7 @@ impl AuthStore {
         if self.users.contains_key(name) {
             return Err(AuthError::UserExists);
         }
+
         let password_hash = if no_password {
             Bytes::new()
         } else {
@@ -160,9 +164,9 @@ impl AuthStore {
 
     /// The role `root` can be granted before it exists. Granting a role twice changes nothing.
     fn user_grant_role(&mut self, user: &str, role: &str) -> Result<AuthOutcome, AuthError> {
-        let is_role = role == ROOT || self.roles.contains_key(role);
+        let role_exists = role == ROOT || self.roles.contains_key(role);
         let user = self.users.get_mut(user).ok_or(AuthError::UserNotFound)?;
-        if !is_role {
+        if !role_exists {
             return Err(AuthError::RoleNotFound);
         }
         Ok(if user.roles.insert(role.to_owned()) {
@@ -215,22 +219,23 @@ impl AuthStore {
         if !permission.is_valid() {
             return Err(AuthError::InvalidManagement);
         }
+
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
-        let first = role
+        let first_index = role
             .permissions
-            .partition_point(|given| given.key < permission.key);
-        match role.permissions.get_mut(first) {
+            .partition_point(|existing| existing.key < permission.key);
+        match role.permissions.get_mut(first_index) {
             // Like etcd, compares only the first permission with this key. If the same range was granted
             // after another range with that key, both entries stay.
-            Some(given)
-                if given.key == permission.key && given.range_end == permission.range_end =>
+            Some(existing)
+                if existing.key == permission.key && existing.range_end == permission.range_end =>
             {
-                given.kind = permission.kind;
+                existing.kind = permission.kind;
             }
             _ => {
                 let end = role
                     .permissions
-                    .partition_point(|given| given.key <= permission.key);
+                    .partition_point(|existing| existing.key <= permission.key);
                 role.permissions.insert(end, permission.clone());
             }
         }
@@ -244,10 +249,10 @@ impl AuthStore {
         range_end: &Bytes,
     ) -> Result<AuthOutcome, AuthError> {
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
-        let before = role.permissions.len();
+        let old_len = role.permissions.len();
         role.permissions
-            .retain(|given| given.key != *key || given.range_end != *range_end);
-        if role.permissions.len() == before {
+            .retain(|existing| existing.key != *key || existing.range_end != *range_end);
+        if role.permissions.len() == old_len {
             return Err(AuthError::PermissionNotGranted);
         }
         Ok(self.changed())

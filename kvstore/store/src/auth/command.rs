@@ -37,7 +37,7 @@ pub enum AuthChange {
     },
     UserChangePassword {
         name: String,
-        /// `None` if the hash in the request is invalid.
+        /// The new password hash, or `None` if the hash in the request is invalid.
         password_hash: Option<Bytes>,
     },
     UserGrantRole {
@@ -58,14 +58,14 @@ pub enum AuthChange {
     /// Add a permission to a role, or change the kind of an existing one.
     RoleGrantPermission {
         role: String,
-        /// `None` if the request has none.
+        /// The permission to grant, or `None` if the request did not include it.
         permission: Option<Permission>,
     },
     RoleRevokePermission {
         role: String,
         /// The first key of the range.
         key: Bytes,
-        /// Must be exactly the granted one.
+        /// The end of the range, which must match the granted permission exactly.
         range_end: Bytes,
     },
 }
@@ -82,7 +82,7 @@ pub enum AuthOutcome {
     /// A user gets a token.
     Authenticated {
         user: String,
-        /// Like etcd's: the secret, and the index of the log entry.
+        /// The token in etcd's format: the secret, a dot, and the index of the log entry.
         token: String,
     },
 }

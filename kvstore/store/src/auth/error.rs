@@ -37,7 +37,8 @@ pub enum AuthError {
     PermissionNotGranted,
     #[error("etcdserver: authentication is not enabled")]
     NotEnabled,
-    /// It would remove the last user that can disable authentication, or a permission has an empty range.
+    /// The command would remove root access while authentication is enabled, or grants a permission
+    /// on an empty range.
     #[error("etcdserver: invalid auth management")]
     InvalidManagement,
 }

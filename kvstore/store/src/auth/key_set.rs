@@ -8,7 +8,7 @@ use crate::{KeyRange, LeaseId, Store};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySet(Vec<Interval>);
 
-/// From `start`, inclusive, to `end`, exclusive. `None` means no end. Never empty.
+/// A non-empty key interval from `start` (inclusive) to `end` (exclusive, unbounded if `None`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Interval {
     start: Bytes,
@@ -20,15 +20,15 @@ impl KeySet {
         self.0.is_empty()
     }
 
-    /// Whether the set contains every key that `range` can contain. For an empty range, whether it contains
-    /// its first key.
+    /// Whether the set contains every possible key in `range`. For an empty range, only the start key
+    /// is checked.
     pub fn contains_range(&self, range: &KeyRange) -> bool {
         let (KeyRange::Single(start) | KeyRange::Between(start, _) | KeyRange::From(start)) = range;
         let Some(interval) = self.interval_of(start) else {
             return false;
         };
         match (range, &interval.end) {
-            (KeyRange::Between(_, wanted), Some(end)) => wanted <= end,
+            (KeyRange::Between(_, range_end), Some(end)) => range_end <= end,
             (KeyRange::From(_), Some(_)) => false,
             (KeyRange::Single(_), _) | (_, None) => true,
         }
@@ -40,7 +40,7 @@ impl KeySet {
 
     /// Whether the set contains all keys of a lease.
     ///
-    /// Needs one lookup for each interval with keys of the lease, however many keys these are.
+    /// The cost is one lookup per interval that has keys of the lease, regardless of the key count.
     pub fn contains_lease(&self, store: &Store, lease: LeaseId) -> bool {
         let mut from: &[u8] = &[];
         while let Some(key) = store.lease_key_from(lease, from) {
@@ -63,8 +63,8 @@ impl KeySet {
 
     /// The interval that contains `key`.
     fn interval_of(&self, key: &[u8]) -> Option<&Interval> {
-        let before = self.0.partition_point(|interval| interval.start <= *key);
-        self.0[..before]
+        let candidate_count = self.0.partition_point(|interval| interval.start <= *key);
+        self.0[..candidate_count]
             .last()
             .filter(|interval| interval.end.as_ref().is_none_or(|end| *key < **end))
     }
@@ -72,14 +72,18 @@ impl KeySet {
 
 impl FromIterator<KeyRange> for KeySet {
     fn from_iter<I: IntoIterator<Item = KeyRange>>(ranges: I) -> Self {
-        let mut intervals: Vec<Interval> = ranges.into_iter().filter_map(Interval::of).collect();
+        let mut intervals: Vec<Interval> = ranges
+            .into_iter()
+            .filter_map(Interval::from_range)
+            .collect();
         intervals.sort();
+
         let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
         for next in intervals {
             match merged.last_mut() {
                 Some(last) if last.end.as_ref().is_none_or(|end| next.start <= *end) => {
                     last.end = match (last.end.take(), next.end) {
-                        (Some(one), Some(other)) => Some(one.max(other)),
+                        (Some(last_end), Some(next_end)) => Some(last_end.max(next_end)),
                         _ => None,
                     };
                 }
@@ -91,7 +95,7 @@ impl FromIterator<KeyRange> for KeySet {
 }
 
 impl Interval {
-    fn of(range: KeyRange) -> Option<Self> {
+    fn from_range(range: KeyRange) -> Option<Self> {
         if range.is_empty() {
             return None;
         }

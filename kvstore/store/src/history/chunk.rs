@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Changes, key_count_change};
 use crate::tree::{Bounds, Item};
 
-/// Revisions in a full chunk. Small enough to copy a chunk for a change after the history was cloned.
+/// Number of revisions in a full chunk. Chunks are small, so that copy-on-write is cheap.
 pub(super) const CHUNK_LEN: usize = 256;
 /// [`CHUNK_LEN`] as a difference between revisions.
 pub(super) const CHUNK_REVISIONS: i64 = 256;
@@ -16,16 +16,16 @@ pub(super) const CHUNK_REVISIONS: i64 = 256;
 pub(crate) struct Chunk {
     first: i64,
     changes: Vec<Changes>,
-    /// A bit for each revision that creates or deletes a key. Counting keys at an old revision visits only
-    /// these.
+    /// A bitmap of the revisions that create or delete a key. Counting keys at a past revision visits
+    /// only these revisions.
     count_changes: [u64; CHUNK_LEN / 64],
-    /// The same revisions, sorted by key. Only for a full chunk.
+    /// An index of the revisions in `count_changes`, sorted by key. Only full chunks have an index.
     by_key: Option<ByKey>,
 }
 
 /// The revisions of a chunk that create or delete a key, sorted by key.
 ///
-/// `growth[n]` is the change of the number of keys in the first `n` of them.
+/// `growth[n]` is the net change in the key count over the first `n` entries of `revisions`.
 #[derive(Clone, Debug)]
 struct ByKey {
     revisions: Vec<u8>,
@@ -43,60 +43,70 @@ impl Chunk {
     }
 
     pub(super) fn push(&mut self, changes: Changes) {
-        let at = self.changes.len();
+        let index = self.changes.len();
         if changes.iter().any(|event| key_count_change(event) != 0) {
-            self.count_changes[at / 64] |= 1 << (at % 64);
+            self.count_changes[index / 64] |= 1 << (index % 64);
         }
+
         self.changes.push(changes);
         if self.changes.len() == CHUNK_LEN {
             self.by_key = self.sorted_by_key();
         }
     }
 
-    /// `None` if one of the revisions has several changes. Then counting has to visit them all.
+    /// Whether the revision at `index` creates or deletes a key.
+    fn changes_key_count(&self, index: usize) -> bool {
+        self.count_changes[index / 64] >> (index % 64) & 1 == 1
+    }
+
+    /// Builds the key index. Returns `None` if a revision that creates or deletes a key has several
+    /// changes, in which case counting has to scan the chunk.
     fn sorted_by_key(&self) -> Option<ByKey> {
-        let count_changes = (0..=u8::MAX)
-            .filter(|at| self.count_changes[usize::from(*at) / 64] >> (at % 64) & 1 == 1);
+        let count_changes =
+            (0..=u8::MAX).filter(|index| self.changes_key_count(usize::from(*index)));
         let mut revisions: Vec<u8> = count_changes.collect();
         if revisions
             .iter()
-            .any(|at| self.changes[usize::from(*at)].len() != 1)
+            .any(|index| self.changes[usize::from(*index)].len() != 1)
         {
             return None;
         }
-        revisions.sort_by_key(|at| self.changes[usize::from(*at)][0].key());
+
+        revisions.sort_by_key(|index| self.changes[usize::from(*index)][0].key());
         let mut growth = vec![0];
-        for at in &revisions {
-            let sum =
-                i64::from(*growth.last()?) + key_count_change(&self.changes[usize::from(*at)][0]);
+        for index in &revisions {
+            let sum = i64::from(*growth.last()?)
+                + key_count_change(&self.changes[usize::from(*index)][0]);
             growth.push(i16::try_from(sum).ok()?);
         }
         Some(ByKey { revisions, growth })
     }
 
-    /// By how much the chunk increases the number of keys in a range. `None` if that needs a look at all
-    /// changes.
-    pub(super) fn growth(&self, (start, end): Bounds<'_, [u8]>) -> Option<i64> {
+    /// Returns the net change that the chunk makes to the number of keys within `bounds`, or `None`
+    /// if the chunk has no key index.
+    pub(super) fn growth(&self, bounds: Bounds<'_, [u8]>) -> Option<i64> {
+        let (start, end) = bounds;
         let by_key = self.by_key.as_ref()?;
-        let up_to = |is_before: &dyn Fn(&[u8]) -> bool| {
-            let is_before = |at: &u8| {
-                self.changes[usize::from(*at)]
+        let growth_while = |is_before: &dyn Fn(&[u8]) -> bool| {
+            let is_before = |index: &u8| {
+                self.changes[usize::from(*index)]
                     .first()
                     .is_some_and(|event| is_before(event.key()))
             };
             i64::from(by_key.growth[by_key.revisions.partition_point(is_before)])
         };
-        let before = match start {
-            Bound::Included(start) => up_to(&|key| key < start),
-            Bound::Excluded(start) => up_to(&|key| key <= start),
+
+        let growth_to_start = match start {
+            Bound::Included(start) => growth_while(&|key| key < start),
+            Bound::Excluded(start) => growth_while(&|key| key <= start),
             Bound::Unbounded => 0,
         };
-        let within = match end {
-            Bound::Included(end) => up_to(&|key| key <= end),
-            Bound::Excluded(end) => up_to(&|key| key < end),
-            Bound::Unbounded => up_to(&|_| true),
+        let growth_to_end = match end {
+            Bound::Included(end) => growth_while(&|key| key <= end),
+            Bound::Excluded(end) => growth_while(&|key| key < end),
+            Bound::Unbounded => growth_while(&|_| true),
         };
-        Some(within - before)
+        Some(growth_to_end - growth_to_start)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -107,7 +117,7 @@ impl Chunk {
         self.first
     }
 
-    /// The revision after the last one.
+    /// Returns the first revision after this chunk.
     pub(super) fn end(&self) -> i64 {
         self.first + i64::try_from(self.changes.len()).expect("a chunk is short")
     }
@@ -121,19 +131,19 @@ impl Chunk {
     pub(super) fn key_count_changes_since(&self, first: i64) -> impl Iterator<Item = &Changes> {
         let start = self.index(first);
         (start..self.changes.len())
-            .filter(|at| self.count_changes[at / 64] >> (at % 64) & 1 == 1)
-            .map(|at| &self.changes[at])
+            .filter(|index| self.changes_key_count(*index))
+            .map(|index| &self.changes[index])
     }
 
     /// Removes the changes of a revision.
     pub(super) fn remove(&mut self, revision: i64) {
-        let at = self.index(revision);
-        if let Some(changes) = self.changes.get_mut(at) {
+        let index = self.index(revision);
+        if let Some(changes) = self.changes.get_mut(index) {
             *changes = Changes::REMOVED;
         }
     }
 
-    /// Index of a revision. Revisions before the first one have index 0.
+    /// Returns the index of `revision` in `changes`, clamped to the bounds of the chunk.
     fn index(&self, revision: i64) -> usize {
         usize::try_from(revision - self.first)
             .unwrap_or(0)

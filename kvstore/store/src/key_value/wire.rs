@@ -4,7 +4,8 @@
 use super::{Fields, InvalidKeyValue};
 use crate::LeaseId;
 
-/// Field number, shifted left by three, and wire type: 2 for bytes, 0 for numbers.
+/// Protobuf field tags: the field number shifted left by three bits, plus the wire type (2 for
+/// bytes, 0 for numbers).
 mod tag {
     pub(super) const KEY: u8 = 0x0a;
     pub(super) const CREATE_REVISION: u8 = 0x10;
@@ -15,7 +16,7 @@ mod tag {
 }
 
 fn varint_len(number: u64) -> usize {
-    // Seven bits for each byte, and at least one byte.
+    // A varint holds seven bits per byte and takes at least one byte.
     (64 - (number | 1).leading_zeros() as usize).div_ceil(7)
 }
 
@@ -46,7 +47,7 @@ pub(super) fn encoded_len(fields: &Fields<'_>) -> usize {
 
 /// Encodes into `out`, which must have exactly [`encoded_len`] bytes.
 pub(super) fn encode(fields: &Fields<'_>, out: &mut [u8]) {
-    let mut writer = Writer { out, at: 0 };
+    let mut writer = Writer { out, offset: 0 };
     writer.bytes(tag::KEY, fields.key);
     writer.number(tag::CREATE_REVISION, fields.create_revision);
     writer.number(tag::MOD_REVISION, fields.mod_revision);
@@ -57,7 +58,7 @@ pub(super) fn encode(fields: &Fields<'_>, out: &mut [u8]) {
 
 struct Writer<'a> {
     out: &'a mut [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl Writer<'_> {
@@ -65,8 +66,8 @@ impl Writer<'_> {
         if !bytes.is_empty() {
             self.byte(tag);
             self.varint(bytes.len() as u64);
-            self.out[self.at..self.at + bytes.len()].copy_from_slice(bytes);
-            self.at += bytes.len();
+            self.out[self.offset..self.offset + bytes.len()].copy_from_slice(bytes);
+            self.offset += bytes.len();
         }
     }
 
@@ -89,8 +90,8 @@ impl Writer<'_> {
     }
 
     fn byte(&mut self, byte: u8) {
-        self.out[self.at] = byte;
-        self.at += 1;
+        self.out[self.offset] = byte;
+        self.offset += 1;
     }
 }
 
@@ -150,9 +151,9 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// The field `tag` if it comes next. Otherwise it is empty.
+    /// Reads the bytes field with `tag`. Returns an empty slice if that field does not come next.
     fn bytes(&mut self, tag: u8) -> Result<&'a [u8], InvalidKeyValue> {
-        if !self.begins(tag) {
+        if !self.consume_tag(tag) {
             return Ok(&[]);
         }
         let len = usize::try_from(self.varint()?).map_err(|_| InvalidKeyValue)?;
@@ -166,7 +167,7 @@ impl<'a> Reader<'a> {
     }
 
     fn number(&mut self, tag: u8) -> Result<i64, InvalidKeyValue> {
-        if !self.begins(tag) {
+        if !self.consume_tag(tag) {
             return Ok(0);
         }
         match self.varint()? {
@@ -175,7 +176,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn begins(&mut self, tag: u8) -> bool {
+    fn consume_tag(&mut self, tag: u8) -> bool {
         match self.0.split_first() {
             Some((first, rest)) if *first == tag => {
                 self.0 = rest;
@@ -193,9 +194,9 @@ impl<'a> Reader<'a> {
             let bits = u64::from(byte & 0x7f);
             number |= bits << shift;
             if byte & 0x80 == 0 {
-                // Neither bits beyond 64, nor a final byte without bits.
-                let fits = (bits << shift) >> shift == bits && (*byte != 0 || shift == 0);
-                return if fits {
+                // A canonical varint fits in 64 bits and has no trailing zero byte.
+                let is_canonical = (bits << shift) >> shift == bits && (*byte != 0 || shift == 0);
+                return if is_canonical {
                     Ok(number)
                 } else {
                     Err(InvalidKeyValue)

@@ -25,7 +25,7 @@ impl<T: Item> Tree<T> {
     }
 }
 
-/// Changes the items below a node whose keys are below `end`. Returns the new count of the node.
+/// Changes the items in a subtree for all `keys` less than `end`. Returns the subtree's new count.
 fn alter_node<'k, T: Item>(
     node: &mut Node<T>,
     keys: &mut Peekable<impl Iterator<Item = &'k T::Key>>,
@@ -55,23 +55,24 @@ fn alter_children<'k, T: Item>(
 ) where
     T::Key: 'k,
 {
-    let mut last = usize::MAX;
+    let mut last_index = usize::MAX;
     while let Some(key) = keys.peek().copied() {
         if end.is_some_and(|end| key >= end) {
             break;
         }
-        let at = inner.index_of(key);
-        let end = inner.separators.get(at).map(Borrow::borrow).or(end);
-        let child = &mut inner.children[at];
+        let index = inner.index_of(key);
+        let end = inner.separators.get(index).map(Borrow::borrow).or(end);
+        let child = &mut inner.children[index];
         child.count = alter_node(Arc::make_mut(&mut child.node), keys, end, change);
-        debug_assert_ne!(at, last, "each child is visited once");
-        last = at;
+        debug_assert_ne!(index, last_index, "each child is visited once");
+        last_index = index;
     }
-    // Only after all changes, because merging moves the children behind it.
-    let mut at = 0;
-    while at < inner.children.len() {
-        if !inner.merge_small(at) {
-            at += 1;
+
+    // Merge small children only after all changes, because merging shifts the later children.
+    let mut index = 0;
+    while index < inner.children.len() {
+        if !inner.merge_small(index) {
+            index += 1;
         }
     }
 }
@@ -84,19 +85,23 @@ fn alter_leaf<'k, T: Item>(
 ) where
     T::Key: 'k,
 {
-    let mut key = keys.next_if(|key| end.is_none_or(|end| *key < end));
+    let mut next_key = || keys.next_if(|key| end.is_none_or(|end| *key < end));
+    let mut key = next_key();
+
     // Keys and items are both sorted, so each item is compared with the first key that is not below it.
     items.retain_mut(|item| {
-        while key.is_some_and(|wanted| wanted < item.key()) {
-            key = keys.next_if(|key| end.is_none_or(|end| *key < end));
+        while key.is_some_and(|key| key < item.key()) {
+            key = next_key();
         }
         if key != Some(item.key()) {
             return true;
         }
-        key = keys.next_if(|key| end.is_none_or(|end| *key < end));
+        key = next_key();
         change(item)
     });
+
+    // Consume the remaining keys in this leaf's range. They have no matching item.
     while key.is_some() {
-        key = keys.next_if(|key| end.is_none_or(|end| *key < end));
+        key = next_key();
     }
 }

@@ -7,9 +7,9 @@ use super::{Count, Item, Tree};
 
 /// What to do with the item at a key.
 pub(crate) enum Change<T> {
-    /// Keep it, with the changes that were made in place.
+    /// Keep the item, including any changes that were made to it in place.
     Keep,
-    /// Insert or replace it.
+    /// Insert the given item, replacing any existing item.
     Put(T),
     Remove,
 }
@@ -28,11 +28,13 @@ impl<T: Item> Tree<T> {
         let mut edit = Edit {
             before: Count::default(),
             after: Count::default(),
-            at: 0,
+            inserted_index: 0,
         };
         let result = edit.alter(Arc::make_mut(root), key, change);
         self.count = self.count + edit.after - edit.before;
-        if let Some((separator, upper)) = Arc::make_mut(root).split(edit.at) {
+
+        // If the root has overflowed, split it and grow the tree by one level.
+        if let Some((separator, upper)) = Arc::make_mut(root).split(edit.inserted_index) {
             let lower = Child {
                 node: Arc::clone(root),
                 count: self.count - upper.count,
@@ -69,8 +71,8 @@ impl<T: Item> Tree<T> {
                 Node::Leaf(items) if items.is_empty() => self.root = None,
                 Node::Inner(inner) if inner.children.is_empty() => self.root = None,
                 Node::Inner(inner) if inner.children.len() == 1 => {
-                    let only = Arc::clone(&inner.children[0].node);
-                    *root = only;
+                    let only_child = Arc::clone(&inner.children[0].node);
+                    *root = only_child;
                 }
                 _ => return,
             }
@@ -85,7 +87,7 @@ struct Edit {
     /// Count of the item after the change.
     after: Count,
     /// Index of the item or child that was inserted into the previous node, if any.
-    at: usize,
+    inserted_index: usize,
 }
 
 impl Edit {
@@ -99,17 +101,19 @@ impl Edit {
             Node::Leaf(items) => return self.alter_leaf(items, key, change),
             Node::Inner(inner) => inner,
         };
-        let at = inner.index_of(key);
-        let child = &mut inner.children[at];
+
+        let index = inner.index_of(key);
+        let child = &mut inner.children[index];
         let node = Arc::make_mut(&mut child.node);
         let result = self.alter(node, key, change);
         child.count = child.count + self.after - self.before;
+
         if self.after.items < self.before.items {
-            inner.merge_small(at);
-        } else if let Some((separator, upper)) = node.split(self.at) {
+            inner.merge_small(index);
+        } else if let Some((separator, upper)) = node.split(self.inserted_index) {
             child.count = child.count - upper.count;
-            inner.add(at, separator, upper);
-            self.at = at + 1;
+            inner.add(index, separator, upper);
+            self.inserted_index = index + 1;
         }
         result
     }
@@ -121,24 +125,26 @@ impl Edit {
         change: impl FnOnce(Option<&mut T>) -> (Change<T>, R),
     ) -> R {
         let place = items.binary_search_by(|item| item.key().cmp(key));
-        let current = place.ok().and_then(|at| items.get_mut(at));
+        let current = place.ok().and_then(|index| items.get_mut(index));
         self.before = current
             .as_ref()
             .map_or_else(Count::default, |item| Count::of(&**item));
+
         let (change, result) = change(current);
         match (change, place) {
-            (Change::Put(item), Ok(at)) => items[at] = item,
-            (Change::Put(item), Err(at)) => {
-                items.insert(at, item);
-                self.at = at;
+            (Change::Put(item), Ok(index)) => items[index] = item,
+            (Change::Put(item), Err(index)) => {
+                items.insert(index, item);
+                self.inserted_index = index;
             }
-            (Change::Remove, Ok(at)) => drop(items.remove(at)),
+            (Change::Remove, Ok(index)) => drop(items.remove(index)),
             (Change::Keep, _) | (Change::Remove, Err(_)) => {}
         }
-        // The item was added, is still there, or was removed.
-        let (Ok(at) | Err(at)) = place;
-        let now = items.get(at).filter(|item| item.key() == key);
-        self.after = now.map_or_else(Count::default, Count::of);
+
+        // Look the item up again, because it may have been added, changed or removed.
+        let (Ok(index) | Err(index)) = place;
+        let new_item = items.get(index).filter(|item| item.key() == key);
+        self.after = new_item.map_or_else(Count::default, Count::of);
         result
     }
 }

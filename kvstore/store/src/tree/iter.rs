@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use super::node::{Inner, Node};
+use super::node::{Child, Inner, Node};
 use super::{Bounds, Item, Tree};
 
 /// The items of a range in order.
@@ -26,7 +26,7 @@ impl<'a, T: Item> Iter<'a, T> {
                 self.remaining -= run.len();
                 return Some(run);
             }
-            if !self.front.move_to_leaf(true, false) {
+            if !self.front.move_to_leaf(Direction::Forward, false) {
                 break;
             }
         }
@@ -34,7 +34,14 @@ impl<'a, T: Item> Iter<'a, T> {
     }
 }
 
-/// The inner nodes on the path, each with the index of the child, and the remaining items of the leaf.
+#[derive(Clone, Copy)]
+enum Direction {
+    Forward,
+    Backward,
+}
+
+/// A cursor in the tree: the inner nodes from the root to a leaf, each with the index of the child
+/// that was followed, and the unvisited items of that leaf.
 struct Path<'a, T: Item> {
     parents: Vec<(&'a Inner<T>, usize)>,
     items: &'a [T],
@@ -44,40 +51,17 @@ impl<'a, T: Item> Iter<'a, T> {
     pub(super) fn new(tree: &'a Tree<T>, bounds: Bounds<'_, T::Key>, live_only: bool) -> Self {
         let count = tree.count_range(bounds);
         let remaining = if live_only { count.live } else { count.items };
-        let none = || Path {
-            parents: Vec::new(),
-            items: &[],
-        };
-        let Some(root) = tree.root.as_deref().filter(|_| remaining > 0) else {
-            return Self {
-                front: none(),
-                back: none(),
-                remaining: 0,
-                live_only,
-            };
-        };
-        let mut front = none();
-        front.descend(root, |inner| match bounds.0 {
-            Bound::Included(key) | Bound::Excluded(key) => inner.index_of(key),
-            Bound::Unbounded => 0,
-        });
-        let skipped = front.items.partition_point(|item| match bounds.0 {
-            Bound::Included(key) => item.key() < key,
-            Bound::Excluded(key) => item.key() <= key,
-            Bound::Unbounded => false,
-        });
-        front.items = &front.items[skipped..];
-        let mut back = none();
-        back.descend(root, |inner| match bounds.1 {
-            Bound::Included(key) | Bound::Excluded(key) => inner.index_of(key),
-            Bound::Unbounded => inner.children.len() - 1,
-        });
-        let kept = back.items.partition_point(|item| match bounds.1 {
-            Bound::Included(key) => item.key() <= key,
-            Bound::Excluded(key) => item.key() < key,
-            Bound::Unbounded => true,
-        });
-        back.items = &back.items[..kept];
+
+        let mut front = Path::empty();
+        let mut back = Path::empty();
+        if remaining > 0
+            && let Some(root) = tree.root.as_deref()
+        {
+            let (start, end) = bounds;
+            front.seek_start(root, start);
+            back.seek_end(root, end);
+        }
+
         Self {
             front,
             back,
@@ -88,45 +72,79 @@ impl<'a, T: Item> Iter<'a, T> {
 }
 
 impl<'a, T: Item> Path<'a, T> {
+    fn empty() -> Self {
+        Self {
+            parents: Vec::new(),
+            items: &[],
+        }
+    }
+
+    /// Positions an empty path at the lower bound of a range.
+    fn seek_start(&mut self, root: &'a Node<T>, start: Bound<&T::Key>) {
+        self.descend(root, |inner| match start {
+            Bound::Included(key) | Bound::Excluded(key) => inner.index_of(key),
+            Bound::Unbounded => 0,
+        });
+
+        let start_index = self.items.partition_point(|item| match start {
+            Bound::Included(key) => item.key() < key,
+            Bound::Excluded(key) => item.key() <= key,
+            Bound::Unbounded => false,
+        });
+        self.items = &self.items[start_index..];
+    }
+
+    /// Positions an empty path at the upper bound of a range.
+    fn seek_end(&mut self, root: &'a Node<T>, end: Bound<&T::Key>) {
+        self.descend(root, |inner| match end {
+            Bound::Included(key) | Bound::Excluded(key) => inner.index_of(key),
+            Bound::Unbounded => inner.children.len() - 1,
+        });
+
+        let end_index = self.items.partition_point(|item| match end {
+            Bound::Included(key) => item.key() <= key,
+            Bound::Excluded(key) => item.key() < key,
+            Bound::Unbounded => true,
+        });
+        self.items = &self.items[..end_index];
+    }
+
     /// Descends to a leaf. `choose` selects the child of each inner node.
     fn descend(&mut self, mut node: &'a Node<T>, choose: impl Fn(&Inner<T>) -> usize) {
         loop {
             match node {
                 Node::Leaf(items) => return self.items = items,
                 Node::Inner(inner) => {
-                    let at = choose(inner);
-                    self.parents.push((inner, at));
-                    node = &inner.children[at].node;
+                    let index = choose(inner);
+                    self.parents.push((inner, index));
+                    node = &inner.children[index].node;
                 }
             }
         }
     }
 
-    /// Moves to the next or previous leaf with items. Returns whether there is one.
-    fn move_to_leaf(&mut self, forward: bool, live_only: bool) -> bool {
-        while let Some((inner, at)) = self.parents.pop() {
-            let has = |index: usize| {
-                inner
-                    .children
-                    .get(index)
-                    .is_some_and(|child| !live_only || child.count.live > 0)
+    /// Moves to the adjacent leaf in `direction`, skipping leaves without live items if `live_only`
+    /// is set. Returns `false` at the end of the tree.
+    fn move_to_leaf(&mut self, direction: Direction, live_only: bool) -> bool {
+        let has_items = |child: &Child<T>| !live_only || child.count.live > 0;
+
+        // Climb until a node has a suitable sibling, then descend to that sibling's nearest leaf.
+        while let Some((inner, index)) = self.parents.pop() {
+            let has_items_at = |index: &usize| inner.children.get(*index).is_some_and(has_items);
+            let sibling = match direction {
+                Direction::Forward => (index + 1..inner.children.len()).find(has_items_at),
+                Direction::Backward => (0..index).rfind(has_items_at),
             };
-            let next = if forward {
-                (at + 1..inner.children.len()).find(|at| has(*at))
-            } else {
-                (0..at).rfind(|at| has(*at))
-            };
-            let Some(next) = next else { continue };
-            self.parents.push((inner, next));
-            let has = |child: &super::node::Child<T>| !live_only || child.count.live > 0;
-            self.descend(&inner.children[next].node, |inner| {
+            let Some(sibling) = sibling else { continue };
+
+            self.parents.push((inner, sibling));
+            self.descend(&inner.children[sibling].node, |inner| {
                 let mut children = inner.children.iter();
-                let found = if forward {
-                    children.position(has)
-                } else {
-                    children.rposition(has)
+                let nearest_child = match direction {
+                    Direction::Forward => children.position(has_items),
+                    Direction::Backward => children.rposition(has_items),
                 };
-                found.unwrap_or(0)
+                nearest_child.unwrap_or(0)
             });
             return true;
         }
@@ -149,7 +167,7 @@ impl<'a, T: Item> Iterator for Iter<'a, T> {
                     return Some(item);
                 }
             }
-            if !self.front.move_to_leaf(true, self.live_only) {
+            if !self.front.move_to_leaf(Direction::Forward, self.live_only) {
                 return None;
             }
         }
@@ -173,7 +191,7 @@ impl<'a, T: Item> DoubleEndedIterator for Iter<'a, T> {
                     return Some(item);
                 }
             }
-            if !self.back.move_to_leaf(false, self.live_only) {
+            if !self.back.move_to_leaf(Direction::Backward, self.live_only) {
                 return None;
             }
         }

@@ -17,7 +17,7 @@ pub(super) enum Node<T: Item> {
 
 #[derive(Clone)]
 pub(super) struct Inner<T: Item> {
-    /// One less than children.
+    /// The keys between adjacent children. There is one separator fewer than there are children.
     pub(super) separators: Vec<T::Separator>,
     pub(super) children: Vec<Child<T>>,
 }
@@ -72,24 +72,29 @@ impl<T: Item> Node<T> {
 
     /// Splits off the upper part of a node that is too long.
     ///
-    /// `at` is the index of the last insertion. After an insertion at the end, the lower node stays full,
-    /// because ascending keys would leave half-full nodes otherwise.
-    pub(super) fn split(&mut self, at: usize) -> Option<(T::Separator, Child<T>)> {
+    /// `inserted_index` is the position of the last insertion. After an insertion at the end, the
+    /// lower node stays full, because ascending keys would otherwise leave all nodes half full.
+    pub(super) fn split(&mut self, inserted_index: usize) -> Option<(T::Separator, Child<T>)> {
         let len = self.len();
         if len <= NODE_LEN {
             return None;
         }
-        let cut = if at + 1 == len { len - 1 } else { len / 2 };
+
+        let split_index = if inserted_index + 1 == len {
+            len - 1
+        } else {
+            len / 2
+        };
         match self {
             Self::Leaf(items) => {
-                let separator = T::separator(&items[cut - 1], &items[cut]);
-                let upper = items.split_off(cut);
+                let separator = T::separator(&items[split_index - 1], &items[split_index]);
+                let upper = items.split_off(split_index);
                 items.shrink_to_fit();
                 Some((separator, Child::new(Self::Leaf(upper))))
             }
             Self::Inner(inner) => {
-                let children = inner.children.split_off(cut);
-                let separators = inner.separators.split_off(cut);
+                let children = inner.children.split_off(split_index);
+                let separators = inner.separators.split_off(split_index);
                 let separator = inner.separators.pop()?;
                 Some((
                     separator,
@@ -110,37 +115,39 @@ impl<T: Item> Inner<T> {
             .partition_point(|separator| separator.borrow() <= key)
     }
 
-    /// Count of the children before `at`.
-    pub(super) fn count_before(&self, at: usize) -> Count {
-        self.children[..at].iter().map(|child| child.count).sum()
+    /// Count of the children before `index`.
+    pub(super) fn count_before(&self, index: usize) -> Count {
+        self.children[..index].iter().map(|child| child.count).sum()
     }
 
     /// Adds the upper part of a child that was split.
-    pub(super) fn add(&mut self, at: usize, separator: T::Separator, child: Child<T>) {
-        self.separators.insert(at, separator);
-        self.children.insert(at + 1, child);
+    pub(super) fn add(&mut self, index: usize, separator: T::Separator, child: Child<T>) {
+        self.separators.insert(index, separator);
+        self.children.insert(index + 1, child);
     }
 
-    /// Removes the child at `at` if it is empty, or merges it with a neighbor if both are small. Returns
+    /// Removes the child at `index` if it is empty, or merges it with a neighbor if both are small. Returns
     /// whether the number of children has decreased.
-    pub(super) fn merge_small(&mut self, at: usize) -> bool {
+    pub(super) fn merge_small(&mut self, index: usize) -> bool {
         let len = |index: usize| {
             self.children
                 .get(index)
                 .map_or(NODE_LEN, |child| child.node.len())
         };
-        if len(at) == 0 {
-            self.children.remove(at);
+        if len(index) == 0 {
+            self.children.remove(index);
             if !self.separators.is_empty() {
-                self.separators.remove(at.saturating_sub(1));
+                self.separators.remove(index.saturating_sub(1));
             }
             return true;
         }
-        let left = match at {
-            _ if len(at) + len(at + 1) <= MERGE_LEN => at,
-            1.. if len(at - 1) + len(at) <= MERGE_LEN => at - 1,
+
+        let left = match index {
+            _ if len(index) + len(index + 1) <= MERGE_LEN => index,
+            1.. if len(index - 1) + len(index) <= MERGE_LEN => index - 1,
             _ => return false,
         };
+
         let upper = self.children.remove(left + 1);
         let separator = self.separators.remove(left);
         let lower = &mut self.children[left];
@@ -149,11 +156,11 @@ impl<T: Item> Inner<T> {
             Arc::make_mut(&mut lower.node),
             Arc::unwrap_or_clone(upper.node),
         ) {
-            (Node::Leaf(items), Node::Leaf(more)) => items.extend(more),
-            (Node::Inner(inner), Node::Inner(more)) => {
+            (Node::Leaf(items), Node::Leaf(upper_items)) => items.extend(upper_items),
+            (Node::Inner(inner), Node::Inner(upper_inner)) => {
                 inner.separators.push(separator);
-                inner.separators.extend(more.separators);
-                inner.children.extend(more.children);
+                inner.separators.extend(upper_inner.separators);
+                inner.children.extend(upper_inner.children);
             }
             _ => unreachable!("all leaves have the same depth"),
         }
