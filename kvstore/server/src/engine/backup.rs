@@ -41,15 +41,19 @@ use super::snapshot::{self, SnapshotError};
 use super::state_machine::State;
 use super::types::{LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use super::{ClusterOptions, Engine, EngineOptions, InitialMember, log_location};
-use crate::wal::disk::{Access, Disk, RealDisk, create_dirs};
+use crate::wal::disk::{Access, Disk, DiskFile, RealDisk, create_dirs};
 use crate::wal::{Preallocation, Wal, WalError, WalOptions};
 
-/// etcdctl requires that the length without the checksum is a multiple of this.
-const MULTIPLE: u64 = 512;
-/// Length of the checksum at the end.
+/// etcdctl requires the length of a backup, excluding the checksum, to be a multiple of this size.
+const ALIGNMENT_BYTES: u64 = 512;
+/// Length of the SHA-256 checksum at the end of a backup.
 pub const HASH_BYTES: u64 = 32;
-/// Term and index of the entry before the first one of a restored log.
-const FIRST: (u64, u64) = (1, 1);
+/// Size of the buffer through which a backup is read to verify its checksum.
+const READ_BUFFER_BYTES: usize = 1 << 18;
+/// The term of the snapshot that a restored member starts from.
+const RESTORED_TERM: u64 = 1;
+/// The log index of the snapshot that a restored member starts from.
+const RESTORED_INDEX: u64 = 1;
 
 /// Why a backup cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
@@ -109,7 +113,7 @@ pub struct Backup {
 }
 
 impl Engine {
-    /// Copies the current state of the store. Cheap, whatever its size.
+    /// Copies the current state of the store. The copy is cheap regardless of the store's size.
     pub fn backup(&self) -> Backup {
         let state = Arc::new(self.0.shared.state().clone());
         Backup {
@@ -174,6 +178,7 @@ impl Write for Crc32c {
     }
 }
 
+/// A writer that computes the SHA-256 of everything that it passes on to `out`.
 struct Hashed<'a> {
     out: &'a mut dyn Write,
     hasher: Sha256,
@@ -195,11 +200,11 @@ impl Write for Hashed<'_> {
 #[derive(Clone, Debug)]
 pub struct BackupFile {
     pub revision: i64,
-    /// 0: the history was never compacted.
+    /// The revision of the last compaction, or 0 if the history was never compacted.
     pub compacted_revision: i64,
     /// Number of keys at the revision.
     pub keys: u64,
-    /// The cluster that the backup was taken from. 0: a cluster of etcd.
+    /// The ID of the cluster that the backup was taken from, or 0 if etcd wrote the backup.
     pub cluster_id: u64,
     pub size_bytes: u64,
     /// SHA-256 at the end of the file.
@@ -210,18 +215,18 @@ pub struct BackupFile {
 impl BackupFile {
     fn new(state: State, cluster_id: u64, size_bytes: u64, hash: [u8; 32]) -> Self {
         let store = &state.store;
-        let all = RangeRequest {
+        let count_all_keys = RangeRequest {
             count_only: true,
             ..RangeRequest::new(KeyRange::From(Bytes::from_static(b"\0")))
         };
         // Reading the current revision cannot fail.
         let keys = store
-            .range(&all)
-            .map_or(0, |found| u64::try_from(found.count).unwrap_or(0));
-        let (revision, compacted_revision) = (store.revision(), store.compacted_revision());
+            .range(&count_all_keys)
+            .map_or(0, |response| u64::try_from(response.count).unwrap_or(0));
+
         Self {
-            revision,
-            compacted_revision,
+            revision: store.revision(),
+            compacted_revision: store.compacted_revision(),
             keys,
             cluster_id,
             size_bytes,
@@ -249,64 +254,85 @@ pub(super) fn read_backup_on(disk: &dyn Disk, path: &Path) -> Result<BackupFile,
         .open(path, Access::Read)
         .map_err(BackupError::io("open", path))?;
     let size_bytes = file.len().map_err(BackupError::io("look at", path))?;
-    let damaged = || BackupError::Checksum {
-        path: path.to_owned(),
-    };
-    if size_bytes % MULTIPLE != HASH_BYTES {
-        return Err(damaged());
-    }
-    let data = size_bytes - HASH_BYTES;
-    let (mut hasher, mut at, mut buffer) = (Sha256::new(), 0, vec![0; 1 << 18]);
-    while at < data {
-        let room = usize::try_from(data - at)
-            .unwrap_or(usize::MAX)
-            .min(buffer.len());
-        let read = file
-            .read_at(&mut buffer[..room], at)
-            .map_err(BackupError::io("read", path))?;
-        if read == 0 {
-            return Err(damaged());
-        }
-        hasher.update(&buffer[..read]);
-        at += read as u64;
-    }
-    let mut hash = [0; 32];
-    let read = file
-        .read_at(&mut hash, data)
-        .map_err(BackupError::io("read", path))?;
-    if read != hash.len() || <[u8; 32]>::from(hasher.finalize()) != hash {
-        return Err(damaged());
-    }
+    let hash = verify_checksum(&*file, path, size_bytes)?;
+
     let (cluster_id, state) = if snapshot::is_snapshot(&*file) {
-        let loaded = snapshot::read_padded(path, &*file, data, MULTIPLE)?;
+        let loaded = snapshot::read_padded(path, &*file, size_bytes - HASH_BYTES, ALIGNMENT_BYTES)?;
         (loaded.cluster_id, loaded.state)
     } else {
-        let read = Bolt::open(file)
-            .map_err(EtcdError::from)
-            .and_then(|bolt| etcd::read(&bolt));
-        let database = read.map_err(|source| BackupError::Etcd {
-            path: path.to_owned(),
-            source,
-        })?;
+        let database = read_etcd_database(file, path)?;
         (database.cluster_id, database.into())
     };
     Ok(BackupFile::new(state, cluster_id, size_bytes, hash))
 }
 
+/// Verifies the length of a backup and the SHA-256 checksum at its end, and returns the checksum.
+fn verify_checksum(
+    file: &dyn DiskFile,
+    path: &Path,
+    size_bytes: u64,
+) -> Result<[u8; 32], BackupError> {
+    let damaged = || BackupError::Checksum {
+        path: path.to_owned(),
+    };
+    if size_bytes % ALIGNMENT_BYTES != HASH_BYTES {
+        return Err(damaged());
+    }
+
+    let data_bytes = size_bytes - HASH_BYTES;
+    let mut hasher = Sha256::new();
+    let mut offset = 0;
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    while offset < data_bytes {
+        let chunk_bytes = usize::try_from(data_bytes - offset)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
+        let read_bytes = file
+            .read_at(&mut buffer[..chunk_bytes], offset)
+            .map_err(BackupError::io("read", path))?;
+        if read_bytes == 0 {
+            return Err(damaged());
+        }
+        hasher.update(&buffer[..read_bytes]);
+        offset += read_bytes as u64;
+    }
+
+    let mut hash = [0; 32];
+    let read_bytes = file
+        .read_at(&mut hash, data_bytes)
+        .map_err(BackupError::io("read", path))?;
+    if read_bytes != hash.len() || <[u8; 32]>::from(hasher.finalize()) != hash {
+        return Err(damaged());
+    }
+
+    Ok(hash)
+}
+
+/// Reads an etcd database from `file`. The `path` is used only in errors.
+fn read_etcd_database(file: Arc<dyn DiskFile>, path: &Path) -> Result<etcd::Database, BackupError> {
+    Bolt::open(file)
+        .map_err(EtcdError::from)
+        .and_then(|bolt| etcd::read(&bolt))
+        .map_err(|source| BackupError::Etcd {
+            path: path.to_owned(),
+            source,
+        })
+}
+
 /// The member that a backup is restored to.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// Must not exist, or be empty.
+    /// The data directory to create. It must be empty or not exist yet.
     pub data_dir: PathBuf,
-    /// Must not exist, or be empty. `None`: a directory in `data_dir`.
+    /// The log directory, which must be empty or not exist yet. Defaults to `wal` in `data_dir`.
     pub wal_dir: Option<PathBuf>,
     pub name: String,
-    /// The new cluster. Without initial members it is a cluster of one.
+    /// The options of the new cluster. Without initial members, the cluster has a single member.
     pub cluster: ClusterOptions,
     /// Peer URLs of the member.
     pub advertise: Vec<String>,
-    /// Is added to all revisions, so that clients never see a revision again that they know; etcd's
-    /// `--bump-revision`.
+    /// The amount by which the store's revision is increased, so that clients never see a revision
+    /// number reused. Corresponds to etcd's `--bump-revision`.
     pub bump_revision: u64,
     /// Compact the history, so that watchers have to list again; etcd's `--mark-compacted`.
     ///
@@ -327,52 +353,42 @@ impl RestoreOptions {
         let ClusterOptions { initial, token, .. } = &self.cluster;
         let mut members = BTreeMap::new();
         for InitialMember { name, peer_urls } in initial {
-            let (id, name, peer_urls) = (
-                member_id(token, peer_urls, 0),
-                name.clone(),
-                peer_urls.clone(),
-            );
-            members.insert(
-                id,
-                Member {
-                    name,
-                    peer_urls,
-                    is_learner: false,
-                },
-            );
+            let member = Member {
+                name: name.clone(),
+                peer_urls: peer_urls.clone(),
+                is_learner: false,
+            };
+            members.insert(member_id(token, peer_urls, 0), member);
         }
         if members.len() != initial.len() {
             return Err(invalid(
                 "two members of the new cluster have the same URLs".to_owned(),
             ));
         }
+
         if initial.is_empty() {
             let identity = Identity::alone(token, &self.advertise, fastrand::u64(..));
-            let (name, peer_urls) = (self.name.clone(), self.advertise.clone());
-            members.insert(
-                identity.member_id,
-                Member {
-                    name,
-                    peer_urls,
-                    is_learner: false,
-                },
-            );
+            let member = Member {
+                name: self.name.clone(),
+                peer_urls: self.advertise.clone(),
+                is_learner: false,
+            };
+            members.insert(identity.member_id, member);
             return Ok((identity, members));
         }
+
         let mut identity = Identity::of_cluster(token, initial, &self.advertise);
-        let own = members
-            .get(&identity.member_id)
-            .filter(|own| own.name == self.name);
-        own.ok_or_else(|| {
-            invalid(format!(
+        let local_member = members.get(&identity.member_id);
+        if local_member.is_none_or(|member| member.name != self.name) {
+            return Err(invalid(format!(
                 "the new cluster has no member {} that advertises {:?}",
                 self.name, self.advertise
-            ))
-        })?;
-        let [first, ..] = hash.as_chunks::<8>().0 else {
-            return Ok((identity, members));
-        };
-        identity.cluster_id = (identity.cluster_id ^ u64::from_be_bytes(*first)).max(1);
+            )));
+        }
+
+        if let Some(hash_prefix) = hash.first_chunk::<8>() {
+            identity.cluster_id = (identity.cluster_id ^ u64::from_be_bytes(*hash_prefix)).max(1);
+        }
         Ok((identity, members))
     }
 }
@@ -409,6 +425,7 @@ pub(super) fn restore_on(
         let reason = "bump_revision and mark_compacted require each other".to_owned();
         return Err(BackupError::Options { reason });
     }
+
     for dir in [Some(data_dir), wal_dir.as_ref()].into_iter().flatten() {
         if disk.is_dir(dir)
             && !disk
@@ -441,40 +458,43 @@ fn create_member(
     } else {
         backup.state.store.clone()
     };
+
     let (mut identity, nodes) = options.new_cluster(backup.hash)?;
     if *mark_compacted && backup.cluster_id != 0 {
         identity.cluster_id = backup.cluster_id;
     }
-    let last = LogId::new_term_index(FIRST.0, FIRST.1);
+
+    let last_log_id = LogId::new_term_index(RESTORED_TERM, RESTORED_INDEX);
     let voters = nodes.keys().copied().collect();
     let membership =
         Membership::new(vec![voters], nodes).map_err(|error| invalid(error.to_string()))?;
-    let membership = StoredMembership::new(Some(last), membership);
-    // Alarms belong to members of the old cluster.
-    let auth = Arc::clone(&backup.state.auth);
-    let (alarms, members) = (Alarms::default(), Members::default());
+    let membership = StoredMembership::new(Some(last_log_id), membership);
+
     let state = State {
         store,
-        auth,
-        alarms,
-        members,
-        last_applied: Some(last),
+        auth: Arc::clone(&backup.state.auth),
+        // Alarms are not restored, because they belong to members of the old cluster.
+        alarms: Alarms::default(),
+        members: Members::default(),
+        last_applied: Some(last_log_id),
         membership,
     };
 
-    let snapshots = data_dir.join("snap");
-    create_dirs(&*disk, &snapshots).map_err(BackupError::io("create", &snapshots))?;
+    let snapshot_dir = data_dir.join("snap");
+    create_dirs(&*disk, &snapshot_dir).map_err(BackupError::io("create", &snapshot_dir))?;
     let meta: SnapshotMeta = state.meta();
-    snapshot::write(&*disk, &snapshots, identity.cluster_id, &meta, &state)?;
-    // A member votes in a term before it applies an entry of it.
-    let vote = Some(Vote::new(FIRST.0, identity.member_id));
+    snapshot::write(&*disk, &snapshot_dir, identity.cluster_id, &meta, &state)?;
+
+    // A member must have voted in a term before it applies an entry from that term.
+    let vote = Some(Vote::new(RESTORED_TERM, identity.member_id));
     let durable = Durable {
         vote,
-        purged: Some(last),
-        committed: Some(last),
+        purged: Some(last_log_id),
+        committed: Some(last_log_id),
     };
     let prologue = encode_prologue(identity, &durable);
-    // Last, because a data directory without a log is refused. So an interrupted restore is detected.
+    // The log is created last. A data directory without a log is refused at startup, so an
+    // interrupted restore is detected.
     Wal::open_on(
         disk,
         &wal_dir,
@@ -486,7 +506,7 @@ fn create_member(
     Ok(())
 }
 
-/// Copies the data of an etcd member to the data directory of a member without a log, if there are any. Blocks.
+/// Imports the data of an etcd member, if there is any and this member has no log yet. Blocks.
 ///
 /// etcd's own files are in `<data_dir>/member` and stay as they are. The keys keep their revisions.
 ///
@@ -496,51 +516,53 @@ fn create_member(
 /// [`BackupError`]. Then a later start tries again.
 pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, BackupError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let member = options.data_dir.join("member");
-    let path = member.join("snap/db");
-    let snapshots = options.data_dir.join("snap");
-    let is_used = disk.list(&snapshots).is_ok_and(|files| !files.is_empty());
-    let is_new = !options.has_log() && !is_used && log_location::check(&*disk, options).is_ok();
-    if !is_new || !disk.is_dir(&member) {
+    let etcd_dir = options.data_dir.join("member");
+    let path = etcd_dir.join("snap/db");
+    let snapshot_dir = options.data_dir.join("snap");
+    let has_snapshot = disk
+        .list(&snapshot_dir)
+        .is_ok_and(|files| !files.is_empty());
+    let is_new =
+        !options.has_log() && !has_snapshot && log_location::check(&*disk, options).is_ok();
+    if !is_new || !disk.is_dir(&etcd_dir) {
         return Ok(None);
     }
+
     let size_bytes = disk
         .file_len(&path)
         .map_err(BackupError::io("read", &path))?;
-    // A running etcd has the same lock.
+    // A running etcd holds a lock on its database file.
     let _lock = match disk.lock(&path) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             return Err(BackupError::InUse { path });
         }
         lock => lock.map_err(BackupError::io("lock", &path))?,
     };
+
     let file = disk
         .open(&path, Access::Read)
         .map_err(BackupError::io("open", &path))?;
-    let database = Bolt::open(file)
-        .map_err(EtcdError::from)
-        .and_then(|bolt| etcd::read(&bolt));
-    let database = database.map_err(|source| BackupError::Etcd {
-        path: path.clone(),
-        source,
-    })?;
+    let database = read_etcd_database(file, &path)?;
     if database.members > 1 {
         return Err(BackupError::OneOfSeveral {
             path,
             members: database.members,
         });
     }
-    let mut last = None;
-    for dir in [Some(member.join("wal")), options.wal_dir.clone()]
+
+    let mut last_index = None;
+    for dir in [Some(etcd_dir.join("wal")), options.wal_dir.clone()]
         .into_iter()
         .flatten()
     {
-        let found = etcd_log::last_index(&*disk, &dir).map_err(BackupError::io("read", &dir))?;
-        last = last.max(found);
+        let last_index_in_dir =
+            etcd_log::last_index(&*disk, &dir).map_err(BackupError::io("read", &dir))?;
+        last_index = last_index.max(last_index_in_dir);
     }
-    if last.is_none_or(|last| last > database.index) {
+    if last_index.is_none_or(|last_index| last_index > database.index) {
         return Err(BackupError::Unapplied { path });
     }
+
     let backup = BackupFile::new(database.into(), 0, size_bytes, [0; 32]);
     let restore = RestoreOptions {
         data_dir: options.data_dir.clone(),
@@ -556,18 +578,21 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
         wal: options.wal,
     };
     create_member(disk, &backup, &restore).inspect_err(|_| {
-        // Otherwise the next start would take this for the snapshot of a member that lost its log.
-        let _ = std::fs::remove_dir_all(&snapshots);
+        // If the snapshot remained, the next start would conclude that the member has lost its log.
+        let _ = std::fs::remove_dir_all(&snapshot_dir);
     })?;
     Ok(Some(backup))
 }
 
-/// Adds `by` to the revision of a store, and discards its history.
-fn bumped(store: &Store, by: u64) -> Result<Store, BackupError> {
+/// Adds `increment` to the revision of a store, and discards its history.
+fn bumped(store: &Store, increment: u64) -> Result<Store, BackupError> {
     let too_large = || BackupError::Options {
-        reason: format!("revisions cannot be bumped by {by}"),
+        reason: format!("revisions cannot be bumped by {increment}"),
     };
-    let by = i64::try_from(by).map_err(|_| too_large())?;
-    let revision = store.revision().checked_add(by).ok_or_else(too_large)?;
+    let increment = i64::try_from(increment).map_err(|_| too_large())?;
+    let revision = store
+        .revision()
+        .checked_add(increment)
+        .ok_or_else(too_large)?;
     Ok(store.skip_to(revision)?)
 }

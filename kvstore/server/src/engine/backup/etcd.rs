@@ -27,7 +27,7 @@ use crate::engine::state_machine::State;
 const COMPACTED: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 const INDEX: &str = "consistent_index";
 const TERM: &str = "term";
-/// An entry that etcd ignores: a restore can keep the cluster ID.
+/// A `meta` entry that etcd ignores. It allows a restore to keep the cluster ID.
 const CLUSTER_ID: &str = "landbridge_cluster_id";
 
 /// Length of a key in the bucket `key`, without the mark of a deletion.
@@ -100,12 +100,22 @@ fn revision_key(revision: i64, number: u32, is_deletion: bool) -> Vec<u8> {
     key.extend(revision.to_be_bytes());
     key.push(b'_');
     key.extend(u64::from(number).to_be_bytes());
-    key.extend(is_deletion.then_some(DELETION));
+    if is_deletion {
+        key.push(DELETION);
+    }
     key
 }
 
-/// Revision, number of the change, and whether it is a deletion.
-fn parse_revision(key: &[u8]) -> Option<(i64, u32, bool)> {
+/// A decoded key of the bucket `key`.
+struct RevisionKey {
+    revision: i64,
+    /// The position of the change within its revision.
+    sub_revision: u32,
+    is_deletion: bool,
+}
+
+/// Decodes a key of the bucket `key`. Returns `None` if the key is malformed.
+fn parse_revision(key: &[u8]) -> Option<RevisionKey> {
     let (revision, rest) = key.split_first_chunk()?;
     let (number, rest) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let is_deletion = match rest {
@@ -114,26 +124,57 @@ fn parse_revision(key: &[u8]) -> Option<(i64, u32, bool)> {
         _ => return None,
     };
     let revision = Some(i64::from_be_bytes(*revision)).filter(|revision| *revision > 0)?;
-    Some((
+    let sub_revision = u32::try_from(u64::from_be_bytes(*number)).ok()?;
+    Some(RevisionKey {
         revision,
-        u32::try_from(u64::from_be_bytes(*number)).ok()?,
+        sub_revision,
         is_deletion,
-    ))
+    })
 }
 
 /// Returns the buckets of a database with the content of `state`.
 pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
-    let owned =
-        |key: Vec<u8>, value: Vec<u8>| -> Entry<'_> { (Cow::Owned(key), Cow::Owned(value)) };
-    let named = |name: &str, value: Vec<u8>| owned(name.as_bytes().to_vec(), value);
+    let auth = vec![
+        named_entry("authEnabled", vec![state.auth.is_enabled().into()]),
+        named_entry("authRevision", state.auth.revision().to_be_bytes().to_vec()),
+    ];
+    let mut buckets = vec![
+        ("alarm", Vec::new()),
+        ("auth", auth),
+        ("authRoles", role_entries(state)),
+        ("authUsers", user_entries(state)),
+        ("cluster", Vec::new()),
+        ("key", key_entries(state)),
+        ("lease", lease_entries(state)),
+        ("members", Vec::new()),
+        ("members_removed", Vec::new()),
+        ("meta", meta_entries(state, cluster_id)),
+    ];
+    buckets.sort_unstable_by_key(|(name, _)| *name);
+    buckets
+}
+
+fn owned_entry<'a>(key: Vec<u8>, value: Vec<u8>) -> Entry<'a> {
+    (Cow::Owned(key), Cow::Owned(value))
+}
+
+fn named_entry<'a>(name: &str, value: Vec<u8>) -> Entry<'a> {
+    owned_entry(name.as_bytes().to_vec(), value)
+}
+
+fn lease_entries(state: &State) -> Vec<Entry<'_>> {
     let mut leases = Vec::new();
     for id in state.store.leases() {
         let ttl = state.store.lease_ttl_seconds(id).unwrap_or_default();
         let record = LeaseRecord { id: id.get(), ttl }.encode_to_vec();
-        leases.push(owned(id.get().to_be_bytes().to_vec(), record));
+        leases.push(owned_entry(id.get().to_be_bytes().to_vec(), record));
     }
     // Negative IDs come last in etcd's order.
     leases.sort_unstable();
+    leases
+}
+
+fn key_entries(state: &State) -> Vec<Entry<'_>> {
     let mut keys: Vec<Entry<'_>> = state
         .store
         .versions()
@@ -146,75 +187,61 @@ pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
             (Cow::Owned(key), Cow::Borrowed(version.stored_by_etcd()))
         })
         .collect();
-    keys.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-    let users = state.auth.users().map(
-        |(
-            name,
-            User {
-                password_hash,
-                no_password,
-                roles,
-            },
-        )| {
-            let options = Some(UserOptions {
+    keys.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
+    keys
+}
+
+fn user_entries(state: &State) -> Vec<Entry<'_>> {
+    let users = state.auth.users().map(|(name, user)| {
+        let User {
+            password_hash,
+            no_password,
+            roles,
+        } = user;
+        let record = UserRecord {
+            name: name.into(),
+            password: password_hash.clone(),
+            roles: roles.iter().cloned().collect(),
+            options: Some(UserOptions {
                 no_password: *no_password,
-            });
-            let roles = roles.iter().cloned().collect();
-            let user = UserRecord {
-                name: name.into(),
-                password: password_hash.clone(),
-                roles,
-                options,
-            };
-            named(name, user.encode_to_vec())
-        },
-    );
+            }),
+        };
+        named_entry(name, record.encode_to_vec())
+    });
+    users.collect()
+}
+
+fn role_entries(state: &State) -> Vec<Entry<'_>> {
     let roles = state.auth.roles().map(|(name, role)| {
         let permissions = role.permissions.iter().map(|permission| PermissionRecord {
             kind: permission.kind.number(),
             key: permission.key.clone(),
             range_end: permission.range_end.clone(),
         });
-        named(
-            name,
-            RoleRecord {
-                name: name.into(),
-                permissions: permissions.collect(),
-            }
-            .encode_to_vec(),
-        )
+        let record = RoleRecord {
+            name: name.into(),
+            permissions: permissions.collect(),
+        };
+        named_entry(name, record.encode_to_vec())
     });
-    let auth = vec![
-        named("authEnabled", vec![state.auth.is_enabled().into()]),
-        named("authRevision", state.auth.revision().to_be_bytes().to_vec()),
-    ];
-    let mut meta = vec![named(CLUSTER_ID, cluster_id.to_be_bytes().to_vec())];
+    roles.collect()
+}
+
+fn meta_entries(state: &State, cluster_id: u64) -> Vec<Entry<'_>> {
+    let mut meta = vec![named_entry(CLUSTER_ID, cluster_id.to_be_bytes().to_vec())];
     if let Some(last) = state.last_applied {
-        meta.push(named(INDEX, last.index.to_be_bytes().to_vec()));
-        meta.push(named(
+        meta.push(named_entry(INDEX, last.index.to_be_bytes().to_vec()));
+        meta.push(named_entry(
             TERM,
             last.committed_leader_id().to_be_bytes().to_vec(),
         ));
     }
     let compacted = state.store.compacted_revision();
     if compacted > 0 {
-        meta.extend(COMPACTED.map(|name| named(name, revision_key(compacted, 0, false))));
+        meta.extend(COMPACTED.map(|name| named_entry(name, revision_key(compacted, 0, false))));
     }
     meta.sort_unstable();
-    let mut buckets = vec![
-        ("alarm", Vec::new()),
-        ("auth", auth),
-        ("authRoles", roles.collect()),
-        ("authUsers", users.collect()),
-        ("cluster", Vec::new()),
-        ("key", keys),
-        ("lease", leases),
-        ("members", Vec::new()),
-        ("members_removed", Vec::new()),
-        ("meta", meta),
-    ];
-    buckets.sort_unstable_by_key(|(name, _)| *name);
-    buckets
+    meta
 }
 
 /// The content of a database of etcd.
@@ -222,11 +249,11 @@ pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
 pub(super) struct Database {
     pub(super) store: Store,
     pub(super) auth: AuthStore,
-    /// 0 if etcd has written the database.
+    /// The cluster ID stored in the database, or 0 if etcd wrote the database.
     pub(super) cluster_id: u64,
     /// Index of the last log entry that the database contains.
     pub(super) index: u64,
-    /// Number of members of the cluster. 0 in a snapshot of this store.
+    /// The number of cluster members, or 0 if Landbridge wrote the database.
     pub(super) members: usize,
 }
 
@@ -243,12 +270,14 @@ pub(super) fn read(bolt: &Bolt) -> Result<Database, EtcdError> {
         meta.get(name.as_bytes())
             .and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?)))
     };
+
     // A compaction that has not finished may already have removed some versions.
     let compacted = COMPACTED
         .iter()
         .filter_map(|name| i64::try_from(number(name)?).ok())
         .max()
         .unwrap_or(-1);
+
     let mut members = 0;
     bolt.for_each("members", &mut |_, _| members += 1)?;
     Ok(Database {
@@ -260,7 +289,8 @@ pub(super) fn read(bolt: &Bolt) -> Result<Database, EtcdError> {
     })
 }
 
-fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
+/// Reads the TTL of every lease, in seconds.
+fn read_leases(bolt: &Bolt) -> Result<BTreeMap<LeaseId, i64>, EtcdError> {
     let mut leases: BTreeMap<LeaseId, i64> = BTreeMap::new();
     let mut is_valid = true;
     bolt.for_each("lease", &mut |_, value| {
@@ -273,32 +303,42 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
     if !is_valid {
         return Err(EtcdError::Entry { bucket: "lease" });
     }
+
+    Ok(leases)
+}
+
+fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
+    let leases = read_leases(bolt)?;
+
     let mut revision = 1;
     let mut versions: Vec<KeyValue> = Vec::new();
     let mut outcome = Ok(());
-    bolt.for_each("key", &mut |place, value| {
-        let Some((at, number, is_deletion)) = parse_revision(place) else {
+    bolt.for_each("key", &mut |key, value| {
+        let Some(key) = parse_revision(key) else {
             outcome = Err(EtcdError::Entry { bucket: "key" });
             return;
         };
-        revision = revision.max(at);
+        revision = revision.max(key.revision);
         // `etcdutl snapshot restore --bump-revision` adds a revision without a key.
         if value.is_empty() {
             return;
         }
-        match KeyValue::from_stored_by_etcd(value, at, number, is_deletion) {
+        match KeyValue::from_stored_by_etcd(value, key.revision, key.sub_revision, key.is_deletion)
+        {
             Ok(version) => versions.push(version),
             Err(error) => outcome = Err(error.into()),
         }
     })?;
     outcome?;
+
     // The revision of a compacted deletion, or of a snapshot with bumped revisions, has no entry.
     revision = revision.max(compacted);
     if revision == i64::MAX {
         return Err(EtcdError::Entry { bucket: "key" });
     }
-    // Stable, so that the versions of a key stay in the order of their revisions.
-    versions.sort_by(|one, other| one.key().cmp(other.key()));
+
+    // The sort is stable, so the versions of each key stay in revision order.
+    versions.sort_by(|left, right| left.key().cmp(right.key()));
     let mut builder = StoreBuilder::new();
     builder.add(StorePart::Header {
         compacted,
@@ -307,8 +347,8 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
     for (id, ttl_seconds) in leases {
         builder.add(StorePart::Lease { id, ttl_seconds })?;
     }
-    for versions in versions.chunk_by(|one, other| one.key() == other.key()) {
-        for version in kept(versions, compacted) {
+    for versions in versions.chunk_by(|left, right| left.key() == right.key()) {
+        for version in retained_versions(versions, compacted) {
             builder.add(StorePart::Version(Event::new(version.clone())))?;
         }
     }
@@ -316,17 +356,25 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
 }
 
 /// The versions of a key that a compaction keeps: the last one up to the compacted revision, and all later ones.
-fn kept(versions: &[KeyValue], compacted: i64) -> &[KeyValue] {
-    let later = versions.partition_point(|version| version.mod_revision() <= compacted);
-    let Some(last) = later.checked_sub(1).and_then(|last| versions.get(last)) else {
+fn retained_versions(versions: &[KeyValue], compacted: i64) -> &[KeyValue] {
+    let first_uncompacted = versions.partition_point(|version| version.mod_revision() <= compacted);
+    let Some(last) = first_uncompacted
+        .checked_sub(1)
+        .and_then(|last| versions.get(last))
+    else {
         return versions;
     };
     let is_gone = last.is_deletion() && last.mod_revision() < compacted;
-    &versions[if is_gone { later } else { later - 1 }..]
+    if is_gone {
+        &versions[first_uncompacted..]
+    } else {
+        &versions[first_uncompacted - 1..]
+    }
 }
 
 fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
-    let (mut is_enabled, mut revision) = (false, 1);
+    let mut is_enabled = false;
+    let mut revision = 1;
     bolt.for_each("auth", &mut |name, value| match name {
         b"authEnabled" => is_enabled = value == [1],
         b"authRevision" => {
@@ -336,52 +384,46 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
         }
         _ => {}
     })?;
-    let (mut users, mut roles) = (BTreeMap::new(), BTreeMap::new());
-    let mut invalid = None;
-    bolt.for_each(
-        "authUsers",
-        &mut |name, value| match String::from_utf8(name.to_vec())
-            .ok()
-            .zip(UserRecord::decode(value).ok())
+
+    let mut invalid_bucket = None;
+    let mut users = BTreeMap::new();
+    bolt.for_each("authUsers", &mut |name, value| {
+        if let Ok(name) = String::from_utf8(name.to_vec())
+            && let Ok(record) = UserRecord::decode(value)
         {
-            Some((name, user)) => {
-                let no_password = user.options.is_some_and(|options| options.no_password);
-                let roles = user.roles.into_iter().collect();
-                users.insert(
-                    name,
-                    User {
-                        password_hash: user.password,
-                        no_password,
-                        roles,
-                    },
-                );
-            }
-            None => invalid = Some("authUsers"),
-        },
-    )?;
-    bolt.for_each(
-        "authRoles",
-        &mut |name, value| match String::from_utf8(name.to_vec())
-            .ok()
-            .zip(RoleRecord::decode(value).ok())
+            let user = User {
+                password_hash: record.password,
+                no_password: record.options.is_some_and(|options| options.no_password),
+                roles: record.roles.into_iter().collect(),
+            };
+            users.insert(name, user);
+        } else {
+            invalid_bucket = Some("authUsers");
+        }
+    })?;
+
+    let mut roles = BTreeMap::new();
+    bolt.for_each("authRoles", &mut |name, value| {
+        if let Ok(name) = String::from_utf8(name.to_vec())
+            && let Ok(role) = RoleRecord::decode(value)
         {
-            Some((name, role)) => {
-                let permissions = role.permissions.into_iter().map(|permission| Permission {
-                    kind: PermissionKind::from_number(permission.kind),
-                    key: permission.key,
-                    range_end: permission.range_end,
-                });
-                roles.insert(
-                    name,
-                    Role {
-                        permissions: permissions.collect(),
-                    },
-                );
-            }
-            None => invalid = Some("authRoles"),
-        },
-    )?;
-    match invalid {
+            let permissions = role.permissions.into_iter().map(|permission| Permission {
+                kind: PermissionKind::from_number(permission.kind),
+                key: permission.key,
+                range_end: permission.range_end,
+            });
+            roles.insert(
+                name,
+                Role {
+                    permissions: permissions.collect(),
+                },
+            );
+        } else {
+            invalid_bucket = Some("authRoles");
+        }
+    })?;
+
+    match invalid_bucket {
         Some(bucket) => Err(EtcdError::Entry { bucket }),
         None => Ok(AuthStore::from_parts(
             is_enabled,

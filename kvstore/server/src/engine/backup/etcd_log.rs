@@ -35,8 +35,10 @@ struct Entry {
 /// Stands for an unknown last entry: the end of the log is damaged, or its last write was interrupted.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Index of the last entry of the log in `dir`. 0: it has no entry. [`UNKNOWN`]: it may have more than what is
-/// readable. `None`: there is no log.
+/// Returns the index of the last entry of the etcd log in `dir`, or `None` if there is no log.
+///
+/// The index is 0 if the log has no entries, and [`UNKNOWN`] if the log may contain entries beyond
+/// the readable part.
 ///
 /// # Errors
 /// I/O errors.
@@ -44,6 +46,7 @@ pub(super) fn last_index(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>>
     if !disk.is_dir(dir) {
         return Ok(None);
     }
+
     // Names are `<number>-<first entry>.wal`, in hexadecimal.
     let is_segment = |path: &&std::path::PathBuf| {
         path.extension().is_some_and(|kind| kind == "wal")
@@ -51,23 +54,27 @@ pub(super) fn last_index(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>>
                 .file_stem()
                 .is_some_and(|name| name.to_string_lossy().contains('-'))
     };
+
     let files = disk.list(dir)?;
-    let mut last = None;
+    let mut newest_index = None;
     for path in files.iter().filter(is_segment).rev() {
         let bytes = read_all(&*disk.open(path, Access::Read)?)?;
-        last = Some(last_entry(&bytes).unwrap_or(0));
-        if last > Some(0) {
+        newest_index = Some(last_entry(&bytes).unwrap_or(0));
+        if newest_index > Some(0) {
             break;
         }
     }
-    Ok(last)
+    Ok(newest_index)
 }
 
-/// Index of the last entry of a file. Only zeros may follow it.
+/// Returns the index of the last entry in a segment, or [`UNKNOWN`] if anything other than zeros
+/// follows the readable records.
 fn last_entry(mut bytes: &[u8]) -> Option<u64> {
-    let mut last = None;
+    let mut newest_index = None;
     while let Some((field, rest)) = bytes.split_first_chunk() {
         let field = u64::from_le_bytes(*field);
+        // The low 56 bits are the record length. If the top bit is set, bits 56 to 58 are the
+        // number of padding bytes.
         let padding = if field >> 63 == 0 {
             0
         } else {
@@ -79,12 +86,14 @@ fn last_entry(mut bytes: &[u8]) -> Option<u64> {
         let Some((record, rest)) = len.and_then(|len| rest.split_at_checked(len)) else {
             break;
         };
+
         let Ok(record) = Record::decode(record) else {
             return Some(UNKNOWN);
         };
         if record.kind == ENTRY {
-            last = Some(Entry::decode(&*record.data).map_or(UNKNOWN, |entry| entry.index));
+            newest_index = Some(Entry::decode(&*record.data).map_or(UNKNOWN, |entry| entry.index));
         }
+
         let Some(rest) = usize::try_from(padding)
             .ok()
             .and_then(|padding| rest.get(padding..))
@@ -93,9 +102,10 @@ fn last_entry(mut bytes: &[u8]) -> Option<u64> {
         };
         bytes = rest;
     }
+
     if bytes.iter().any(|byte| *byte != 0) {
         Some(UNKNOWN)
     } else {
-        last
+        newest_index
     }
 }

@@ -1,4 +1,4 @@
-//! Users and roles.
+//! Converts users, roles and auth commands to and from protocol buffers.
 
 use landbridge_kvstore_store::auth::{
     AuthChange, AuthCommand, AuthStore, Permission, PermissionKind, Role, User,
@@ -169,7 +169,8 @@ pub(super) fn auth_to_proto(auth: &AuthStore) -> proto::Auth {
     }
 }
 
-/// Users and roles of a snapshot. `None`: an older version without users wrote the snapshot.
+/// Decodes the users and roles of a snapshot. `auth` is `None` if the snapshot was written by an
+/// older version that did not support users.
 pub(super) fn auth_from_proto(auth: Option<proto::Auth>) -> AuthStore {
     let Some(auth) = auth else {
         return AuthStore::default();

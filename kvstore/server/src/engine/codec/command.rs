@@ -1,4 +1,4 @@
-//! Commands of the store.
+//! Converts store commands to and from protocol buffers.
 
 use landbridge_kvstore_store::auth::KeySet;
 use landbridge_kvstore_store::{
@@ -264,6 +264,7 @@ fn range_to_proto(range: &RangeRequest) -> proto::Range {
             after_limit: order == SortOrder::AscendingAfterLimit,
         }
     });
+
     proto::Range {
         range: Some(key_range_to_proto(&range.range)),
         revision: range.revision,
@@ -299,6 +300,7 @@ fn range_from_proto(range: proto::Range) -> Result<RangeRequest, DecodeError> {
         };
         Ok((target, order))
     });
+
     Ok(RangeRequest {
         range: key_range_from_proto(range.range)?,
         revision: range.revision,
@@ -327,6 +329,7 @@ fn compare_to_proto(compare: &Compare) -> proto::Compare {
         CompareTarget::Value(value) => compare::Target::Value(value.clone()),
         CompareTarget::Lease(lease) => compare::Target::Lease(*lease),
     };
+
     let range = Some(key_range_to_proto(&compare.range));
     proto::Compare {
         range,
@@ -354,6 +357,7 @@ fn compare_from_proto(compare: proto::Compare) -> Result<Compare, DecodeError> {
         compare::Target::Value(value) => CompareTarget::Value(value),
         compare::Target::Lease(lease) => CompareTarget::Lease(lease),
     };
+
     Ok(Compare {
         range: key_range_from_proto(compare.range)?,
         operator,

@@ -1,4 +1,4 @@
-//! Records of the log.
+//! Encodes and decodes the records of the write-ahead log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::engine::types::{Entry, LogId, Member, Membership, Payload, Proposal, 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(in crate::engine) struct Durable {
     pub(in crate::engine) vote: Option<Vote>,
-    /// Entries up to here were purged, because a snapshot has them.
+    /// The last entry that was purged from the log because a snapshot covers it.
     pub(in crate::engine) purged: Option<LogId>,
     pub(in crate::engine) committed: Option<LogId>,
 }
@@ -60,6 +60,7 @@ pub(in crate::engine) fn decode_prologue(bytes: &[u8]) -> Result<(Identity, Dura
             what: "the ID of the cluster or the member",
         });
     }
+
     let durable = Durable {
         vote: prologue.vote.map(vote_from_proto),
         purged: prologue.purged.map(log_id_from_proto),

@@ -1,4 +1,4 @@
-//! Messages between members.
+//! Converts the Raft messages that members exchange to and from protocol buffers.
 
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
@@ -33,8 +33,9 @@ pub(in crate::engine) fn append_from_proto(
         .into_iter()
         .map(entry_from_proto)
         .collect::<Result<_, _>>()?;
-    let first = prev_log_id.map_or(0, |previous| previous.index.saturating_add(1));
-    let gap = (first..)
+
+    let first_index = prev_log_id.map_or(0, |previous| previous.index.saturating_add(1));
+    let gap = (first_index..)
         .zip(&entries)
         .find(|(index, entry)| entry.log_id.index != *index);
     if let Some((_, Entry { log_id, .. })) = gap {
@@ -42,6 +43,7 @@ pub(in crate::engine) fn append_from_proto(
             index: log_id.index,
         });
     }
+
     Ok(AppendEntriesRequest {
         vote: vote_from_proto(required(request.vote, "the vote of a leader")?),
         prev_log_id,

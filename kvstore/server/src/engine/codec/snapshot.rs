@@ -1,4 +1,4 @@
-//! Blocks of a snapshot.
+//! Encodes and decodes the blocks of a snapshot.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::engine::types::{LogId, Membership, StoredMembership};
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::engine) struct Head {
     pub(in crate::engine) cluster_id: u64,
-    /// `None`: no entry was applied.
+    /// The last applied log entry, or `None` if no entry has been applied.
     pub(in crate::engine) last_applied: Option<LogId>,
     pub(in crate::engine) membership: StoredMembership,
     pub(in crate::engine) auth: Arc<AuthStore>,
@@ -33,7 +33,7 @@ pub(in crate::engine) struct Head {
 pub(in crate::engine) enum Block {
     Head(Head),
     Parts(Vec<StorePart>),
-    /// Number of blocks before this one.
+    /// The final block, which holds the number of blocks before it.
     End(u64),
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{BRANCH_PAGE, HEADER, IS_BUCKET, LEAF_PAGE, MAGIC, META, VERSION, fnv1a};
 use crate::wal::disk::{DiskFile, read_exact_at};
 
-/// Page sizes of all machines: 1 to 64 KiB. The second meta page is at one of these offsets.
+/// The supported page sizes, 1 to 64 KiB. The second meta page starts at one of these offsets.
 const PAGE_SIZES: [u64; 7] = [
     1 << 10,
     1 << 11,
@@ -17,7 +17,7 @@ const PAGE_SIZES: [u64; 7] = [
     1 << 16,
 ];
 
-/// Levels of a tree. The largest file has fewer.
+/// The maximum depth of a tree. Even the largest valid file has fewer levels.
 const MAX_LEVELS: usize = 64;
 
 /// Why a file cannot be read.
@@ -41,6 +41,41 @@ pub(in crate::engine::backup) struct Bolt {
     pages: u64,
 }
 
+/// The fields of a meta page that are needed to read the file.
+struct Meta {
+    /// The ID of the transaction that wrote the meta page.
+    transaction: u64,
+    page_size: u64,
+    root: u64,
+    /// The number of pages in the file.
+    pages: u64,
+}
+
+impl Meta {
+    /// Reads the meta page at `offset`. Returns `None` if there is no valid meta page at that
+    /// offset.
+    fn read(file: &dyn DiskFile, offset: u64) -> Option<Self> {
+        let mut bytes = [0; HEADER + META + 8];
+        read_exact_at(file, &mut bytes, offset).ok()?;
+        let meta = bytes.get(HEADER..)?;
+
+        let is_valid = u32_at(meta, 0)? == MAGIC
+            && u32_at(meta, 4)? == VERSION
+            && u64_at(meta, META)? == fnv1a(meta.get(..META)?);
+        let page_size = u64::from(u32_at(meta, 8)?);
+        if !is_valid || !PAGE_SIZES.contains(&page_size) || ![0, page_size].contains(&offset) {
+            return None;
+        }
+
+        Some(Self {
+            transaction: u64_at(meta, 48)?,
+            page_size,
+            root: u64_at(meta, 16)?,
+            pages: u64_at(meta, 40)?,
+        })
+    }
+}
+
 /// A page with its overflow pages.
 struct Page {
     id: u64,
@@ -57,62 +92,43 @@ struct Element<'a> {
 
 enum Content<'a> {
     Value(&'a [u8]),
-    /// The root page of the bucket. If it is 0, the page itself follows.
+    /// The ID of a bucket's root page, and the inline page that is used instead if the ID is 0.
     Bucket(u64, &'a [u8]),
     Child(u64),
 }
 
 type Visit<'a> = dyn FnMut(Element<'_>) -> Result<(), BoltError> + 'a;
 
-fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at.checked_add(N)?)?.try_into().ok()
+fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..offset.checked_add(N)?)?.try_into().ok()
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes_at(bytes, at).map(u16::from_le_bytes)
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    bytes_at(bytes, offset).map(u16::from_le_bytes)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes_at(bytes, at).map(u32::from_le_bytes)
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    bytes_at(bytes, offset).map(u32::from_le_bytes)
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes_at(bytes, at).map(u64::from_le_bytes)
+fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    bytes_at(bytes, offset).map(u64::from_le_bytes)
 }
 
 impl Bolt {
     /// Reads the meta data of the last transaction.
     pub(in crate::engine::backup) fn open(file: Arc<dyn DiskFile>) -> Result<Self, BoltError> {
-        let meta = |at: u64| {
-            let mut bytes = [0; HEADER + META + 8];
-            read_exact_at(&*file, &mut bytes, at).ok()?;
-            let meta = bytes.get(HEADER..)?;
-            let is_valid = u32_at(meta, 0)? == MAGIC
-                && u32_at(meta, 4)? == VERSION
-                && u64_at(meta, META)? == fnv1a(meta.get(..META)?);
-            let page_size = u64::from(u32_at(meta, 8)?);
-            (is_valid && PAGE_SIZES.contains(&page_size) && [0, page_size].contains(&at)).then_some(
-                (
-                    u64_at(meta, 48)?,
-                    page_size,
-                    u64_at(meta, 16)?,
-                    u64_at(meta, 40)?,
-                ),
-            )
-        };
-        let newest = [0]
+        let newest_meta = [0]
             .into_iter()
             .chain(PAGE_SIZES)
-            .filter_map(meta)
-            .max_by_key(|(transaction, ..)| *transaction);
-        let Some((_, page_size, root, pages)) = newest else {
-            return Err(BoltError::NoDatabase);
-        };
+            .filter_map(|offset| Meta::read(&*file, offset))
+            .max_by_key(|meta| meta.transaction)
+            .ok_or(BoltError::NoDatabase)?;
         Ok(Self {
             file,
-            page_size,
-            root,
-            pages,
+            page_size: newest_meta.page_size,
+            root: newest_meta.root,
+            pages: newest_meta.pages,
         })
     }
 
@@ -122,12 +138,12 @@ impl Bolt {
         bucket: &str,
         visit: &mut dyn FnMut(&[u8], &[u8]),
     ) -> Result<(), BoltError> {
-        let mut found = None;
+        let mut bucket_root = None;
         self.walk(&self.page(self.root)?, 0, &mut 0, &mut |element| {
             if element.key == bucket.as_bytes()
                 && let Content::Bucket(root, inline) = element.content
             {
-                found = Some(if root == 0 {
+                bucket_root = Some(if root == 0 {
                     Page::parse(0, inline.to_vec())?
                 } else {
                     self.page(root)?
@@ -135,7 +151,10 @@ impl Bolt {
             }
             Ok(())
         })?;
-        let Some(root) = found else { return Ok(()) };
+
+        let Some(root) = bucket_root else {
+            return Ok(());
+        };
         self.walk(&root, 0, &mut 0, &mut |element| {
             if let Content::Value(value) = element.content {
                 visit(element.key, value);
@@ -154,10 +173,11 @@ impl Bolt {
     ) -> Result<(), BoltError> {
         let damaged = || BoltError::Damaged { page: page.id };
         *visited += 1;
-        // A page has one parent, so more visits mean a cycle.
+        // Each page has a single parent, so more visits than pages mean that the tree has a cycle.
         if *visited > self.pages || level > MAX_LEVELS {
             return Err(damaged());
         }
+
         for index in 0..page.count {
             let element = page.element(index).ok_or_else(damaged)?;
             match element.content {
@@ -172,26 +192,29 @@ impl Bolt {
 
     fn page(&self, id: u64) -> Result<Page, BoltError> {
         let damaged = || BoltError::Damaged { page: id };
+        if id >= self.pages {
+            return Err(damaged());
+        }
+
         let mut header = [0; HEADER];
-        let at = id
-            .checked_mul(self.page_size)
-            .filter(|_| id < self.pages)
-            .ok_or_else(damaged)?;
-        read_exact_at(&*self.file, &mut header, at)?;
+        let offset = id.checked_mul(self.page_size).ok_or_else(damaged)?;
+        read_exact_at(&*self.file, &mut header, offset)?;
         let overflow = u64::from(u32_at(&header, 12).ok_or_else(damaged)?);
         if u64_at(&header, 0) != Some(id) || overflow >= self.pages - id {
             return Err(damaged());
         }
+
         let len = (1 + overflow) * self.page_size;
         // Check the length before allocating memory for it.
-        if at
+        if offset
             .checked_add(len)
             .is_none_or(|end| self.file.len().is_ok_and(|file| end > file))
         {
             return Err(damaged());
         }
+
         let mut bytes = vec![0; usize::try_from(len).map_err(|_| damaged())?];
-        read_exact_at(&*self.file, &mut bytes, at)?;
+        read_exact_at(&*self.file, &mut bytes, offset)?;
         Page::parse(id, bytes)
     }
 }
@@ -211,7 +234,7 @@ impl Page {
 
     fn element(&self, index: usize) -> Option<Element<'_>> {
         let element = self.bytes.get(HEADER * (1 + index)..)?;
-        let size = |at| usize::try_from(u32_at(element, at)?).ok();
+        let size = |offset| usize::try_from(u32_at(element, offset)?).ok();
         match self.kind {
             LEAF_PAGE => {
                 let (key, rest) = element.get(size(4)?..)?.split_at_checked(size(8)?)?;

@@ -7,7 +7,7 @@ use super::{
     BRANCH_PAGE, FREE_PAGES, HEADER, IS_BUCKET, LEAF_PAGE, MAGIC, META, META_PAGE, VERSION, fnv1a,
 };
 
-/// bbolt reads files with any page size. This is the one of most machines.
+/// The page size of most machines. bbolt can read files with any page size.
 const PAGE_SIZE: usize = 4096;
 /// The first page after meta data and free pages.
 const FIRST_PAGE: u64 = 3;
@@ -28,7 +28,7 @@ pub(in crate::engine::backup) struct Layout<'a> {
 /// The pages of a bucket.
 struct Tree<'a> {
     entries: &'a [Entry<'a>],
-    /// Leaves first, then branches, and the root alone at the end. Empty without entries.
+    /// The pages by level, from the leaves up to the root. Empty if the bucket has no entries.
     levels: Vec<Vec<Page>>,
 }
 
@@ -43,16 +43,17 @@ struct Page {
 impl<'a> Layout<'a> {
     /// Arranges buckets in pages. Names and keys must be sorted and unique.
     pub(in crate::engine::backup) fn new(buckets: &'a [Bucket<'a>]) -> Self {
-        let mut next = FIRST_PAGE;
+        let mut next_page_id = FIRST_PAGE;
         let mut trees = Vec::new();
         let mut names = Vec::new();
         for (name, entries) in buckets {
-            let tree = Tree::new(entries, &mut next);
+            let tree = Tree::new(entries, &mut next_page_id);
             let root = tree
                 .levels
                 .last()
                 .and_then(|level| level.first())
                 .map_or(0, |page| page.id);
+
             // The root page, and a sequence number that etcd does not use.
             let mut value = [root.to_le_bytes(), [0; 8]].concat();
             if root == 0 {
@@ -62,10 +63,11 @@ impl<'a> Layout<'a> {
             names.push((Cow::Borrowed(name.as_bytes()), Cow::Owned(value)));
             trees.push(tree);
         }
+
         Self {
             trees,
             buckets: names,
-            root: next,
+            root: next_page_id,
         }
     }
 
@@ -89,7 +91,7 @@ impl<'a> Layout<'a> {
         for tree in &self.trees {
             tree.write(out)?;
         }
-        write_leaf(out, (self.root, 0), IS_BUCKET, &self.buckets)
+        write_leaf(out, self.root, 0, IS_BUCKET, &self.buckets)
     }
 
     fn meta(&self, transaction: u64) -> Vec<u8> {
@@ -109,7 +111,7 @@ impl<'a> Layout<'a> {
 }
 
 impl<'a> Tree<'a> {
-    fn new(entries: &'a [Entry<'a>], next: &mut u64) -> Self {
+    fn new(entries: &'a [Entry<'a>], next_page_id: &mut u64) -> Self {
         let mut tree = Self {
             entries,
             levels: Vec::new(),
@@ -117,14 +119,19 @@ impl<'a> Tree<'a> {
         if entries.is_empty() {
             return tree;
         }
+
         tree.levels.push(arrange(
             entries.iter().map(|(key, value)| key.len() + value.len()),
-            next,
+            next_page_id,
         ));
-        while let Some(below) = tree.levels.last().filter(|below| below.len() > 1) {
-            let keys =
-                (0..below.len()).map(|page| tree.first_key(tree.levels.len() - 1, page).len());
-            let level = arrange(keys, next);
+        while let Some(child_level) = tree
+            .levels
+            .last()
+            .filter(|child_level| child_level.len() > 1)
+        {
+            let keys = (0..child_level.len())
+                .map(|page| tree.first_key(tree.levels.len() - 1, page).len());
+            let level = arrange(keys, next_page_id);
             tree.levels.push(level);
         }
         tree
@@ -147,13 +154,18 @@ impl<'a> Tree<'a> {
                 overflow,
             } in level
             {
-                let page = (*id, *overflow);
-                let Some(below) = number.checked_sub(1) else {
-                    write_leaf(out, page, 0, &self.entries[*first..*end])?;
+                let Some(child_level) = number.checked_sub(1) else {
+                    write_leaf(out, *id, *overflow, 0, &self.entries[*first..*end])?;
                     continue;
                 };
-                let child = |index| (self.first_key(below, index), self.levels[below][index].id);
-                write_branch(out, page, &(*first..*end).map(child).collect::<Vec<_>>())?;
+                let child = |index| {
+                    (
+                        self.first_key(child_level, index),
+                        self.levels[child_level][index].id,
+                    )
+                };
+                let children: Vec<_> = (*first..*end).map(child).collect();
+                write_branch(out, *id, *overflow, &children)?;
             }
         }
         Ok(())
@@ -161,24 +173,25 @@ impl<'a> Tree<'a> {
 }
 
 /// Distributes elements of these lengths to pages. An element that is larger than a page gets overflow pages.
-fn arrange(lengths: impl Iterator<Item = usize>, next: &mut u64) -> Vec<Page> {
+fn arrange(lengths: impl Iterator<Item = usize>, next_page_id: &mut u64) -> Vec<Page> {
     let mut pages: Vec<Page> = Vec::new();
-    let mut used = PAGE_SIZE;
+    let mut used_bytes = PAGE_SIZE;
     for (index, length) in lengths.enumerate() {
-        if used + HEADER + length > PAGE_SIZE {
+        if used_bytes + HEADER + length > PAGE_SIZE {
             pages.push(Page {
-                id: *next,
+                id: *next_page_id,
                 first: index,
                 end: index,
                 overflow: 0,
             });
-            used = HEADER;
+            used_bytes = HEADER;
         }
-        used += HEADER + length;
+
+        used_bytes += HEADER + length;
         if let Some(page) = pages.last_mut() {
             page.end = index + 1;
-            page.overflow = u32::try_from(used.div_ceil(PAGE_SIZE) - 1).unwrap_or(u32::MAX);
-            *next = page.id + 1 + u64::from(page.overflow);
+            page.overflow = u32::try_from(used_bytes.div_ceil(PAGE_SIZE) - 1).unwrap_or(u32::MAX);
+            *next_page_id = page.id + 1 + u64::from(page.overflow);
         }
     }
     pages
@@ -195,21 +208,24 @@ fn page_header(id: u64, kind: u16, count: u16, overflow: u32) -> [u8; HEADER] {
 
 fn write_leaf(
     out: &mut dyn Write,
-    (id, overflow): (u64, u32),
+    id: u64,
+    overflow: u32,
     flags: u32,
     entries: &[Entry<'_>],
 ) -> io::Result<()> {
-    let (mut elements, mut data) = (Vec::new(), Vec::new());
+    let mut elements = Vec::new();
+    let mut data = Vec::new();
     for (index, (key, value)) in entries.iter().enumerate() {
-        // The position counts from the element.
+        // The position of a key is relative to the start of its element.
         let position = (entries.len() - index) * HEADER + data.len();
         elements.extend(flags.to_le_bytes());
         for number in [position, key.len(), value.len()] {
-            elements.extend(small(number)?.to_le_bytes());
+            elements.extend(to_u32(number)?.to_le_bytes());
         }
         data.extend_from_slice(key);
         data.extend_from_slice(value);
     }
+
     let count = u16::try_from(entries.len()).map_err(io::Error::other)?;
     write_page(
         out,
@@ -223,18 +239,21 @@ fn write_leaf(
 
 fn write_branch(
     out: &mut dyn Write,
-    (id, overflow): (u64, u32),
+    id: u64,
+    overflow: u32,
     children: &[(&[u8], u64)],
 ) -> io::Result<()> {
-    let (mut elements, mut data) = (Vec::new(), Vec::new());
+    let mut elements = Vec::new();
+    let mut data = Vec::new();
     for (index, (key, child)) in children.iter().enumerate() {
         let position = (children.len() - index) * HEADER + data.len();
         for number in [position, key.len()] {
-            elements.extend(small(number)?.to_le_bytes());
+            elements.extend(to_u32(number)?.to_le_bytes());
         }
         elements.extend(child.to_le_bytes());
         data.extend_from_slice(key);
     }
+
     let count = u16::try_from(children.len()).map_err(io::Error::other)?;
     write_page(
         out,
@@ -246,11 +265,11 @@ fn write_branch(
     )
 }
 
-fn small(number: usize) -> io::Result<u32> {
+fn to_u32(number: usize) -> io::Result<u32> {
     u32::try_from(number).map_err(io::Error::other)
 }
 
-/// Writes the parts of a page, and zeros up to the next one.
+/// Writes the parts of a page, and pads them with zeros up to the next page boundary.
 fn write_page(out: &mut dyn Write, parts: &[&[u8]]) -> io::Result<()> {
     let mut written = 0;
     for part in parts {
