@@ -18,7 +18,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use landbridge_kvstore_store::{Changes, Event, Store};
 
 const MAX_REVISIONS: usize = 16 << 10;
-/// Keys and values.
+/// The maximum total size of the queued keys and values.
 const MAX_BYTES: usize = 64 << 20;
 
 /// Queue of newly applied revisions.
@@ -41,7 +41,8 @@ struct Queue {
 pub(crate) enum NextChanges {
     /// The next revisions without a gap. Empty if there are none.
     Changes(Vec<Changes>),
-    /// Revisions were dropped. Everything up to this revision has to be read from the history.
+    /// Revisions were dropped from the queue. Everything up to and including the given revision has
+    /// to be read from the store's history.
     Lost(i64),
 }
 
@@ -63,7 +64,8 @@ impl ChangeFeed {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts queueing, and returns the last revision before. There is only one subscriber.
+    /// Starts queueing, and returns the last revision that was not queued. There is only one
+    /// subscriber.
     pub(crate) fn subscribe(&self) -> i64 {
         let mut queue = self.queue();
         queue.has_subscriber = true;
@@ -75,17 +77,18 @@ impl ChangeFeed {
     pub(crate) fn record(&self, store: &Store) {
         let mut queue = self.queue();
         let newest = store.revision();
-        let expected = queue.newest + 1;
-        if newest < expected {
+        let expected_revision = queue.newest + 1;
+        if newest < expected_revision {
             return;
         }
+
         queue.newest = newest;
         if !queue.has_subscriber || queue.is_lost {
             return;
         }
-        match store.changes_at(newest).filter(|_| newest == expected) {
-            Some(changes) => queue.push(changes),
-            None => queue.drop_all(),
+        match store.changes_at(newest) {
+            Some(changes) if newest == expected_revision => queue.push(changes),
+            _ => queue.drop_all(),
         }
     }
 
@@ -102,6 +105,7 @@ impl ChangeFeed {
         if std::mem::take(&mut queue.is_lost) {
             return NextChanges::Lost(queue.newest);
         }
+
         let count = queue.revisions.len().min(limit);
         let changes: Vec<_> = queue.revisions.drain(..count).collect();
         queue.bytes -= changes.iter().map(|changes| bytes(changes)).sum::<usize>();

@@ -1,9 +1,11 @@
 //! Frees the memory of compacted history in small steps, so that neither reads nor writes wait for it.
 //!
-//! Before that, it computes the checksum at the compacted revision, which etcd returns until it restarts. Members that
-//! compare it do not have to compute it at the same moment.
+//! Before freeing the history, the task computes the checksum at the compacted revision. As in
+//! etcd, that checksum is served until the member restarts, so members that compare their checksums
+//! do not have to compute them at the same moment.
 //!
-//! Other answers of the store do not depend on the progress, so each member does this by itself.
+//! No other response of the store depends on how much history has been freed, so each member frees
+//! its history independently.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,15 +22,23 @@ const STEP_KEYS: usize = 128;
 /// Number of compactions whose checksum is kept, as in etcd.
 const KEPT_HASHES: usize = 10;
 
+/// A compaction whose checksum has not been computed yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PendingCompaction {
+    /// The compacted revision before this compaction.
+    previous_revision: i64,
+    revision: i64,
+}
+
 /// The last compactions, and their checksums.
 #[derive(Debug)]
 pub(super) struct Compactions {
     /// The newest compacted revision.
     newest: i64,
-    /// Compactions without a checksum: the compacted revision before, and the new one.
-    waiting: VecDeque<(i64, i64)>,
+    waiting: VecDeque<PendingCompaction>,
     hashes: VecDeque<HashKv>,
-    /// Compactions come faster than their checksums. They get none until all history is freed.
+    /// Whether compactions arrive faster than their checksums are computed. While this is true,
+    /// checksums are skipped until all compacted history has been freed.
     is_behind: bool,
 }
 
@@ -44,22 +54,26 @@ impl Compactions {
     }
 
     pub(super) fn add(&mut self, revision: i64) {
-        let before = std::mem::replace(&mut self.newest, revision);
+        let previous_revision = std::mem::replace(&mut self.newest, revision);
         self.is_behind |= self.waiting.len() >= KEPT_HASHES;
         if self.is_behind {
             self.waiting.clear();
         } else {
-            self.waiting.push_back((before, revision));
+            self.waiting.push_back(PendingCompaction {
+                previous_revision,
+                revision,
+            });
         }
     }
 
-    /// All compacted history is freed.
+    /// Records that all compacted history has been freed, so that new compactions get checksums
+    /// again.
     pub(super) fn caught_up(&mut self) {
         self.is_behind = false;
     }
 
     /// The next compaction that needs a checksum.
-    pub(super) fn next(&self) -> Option<(i64, i64)> {
+    pub(super) fn next(&self) -> Option<PendingCompaction> {
         self.waiting.front().copied()
     }
 
@@ -67,7 +81,7 @@ impl Compactions {
     fn finish(&mut self, hash: HashKv) {
         if self
             .next()
-            .is_some_and(|(_, revision)| revision == hash.hash_revision)
+            .is_some_and(|pending| pending.revision == hash.hash_revision)
         {
             self.waiting.pop_front();
             self.hashes.push_back(hash);
@@ -77,7 +91,7 @@ impl Compactions {
         }
     }
 
-    /// The checksum at a revision that was compacted since the start.
+    /// Returns the stored checksum of a recent compaction at `revision`, if there is one.
     pub(super) fn hash(&self, revision: i64) -> Option<HashKv> {
         self.hashes
             .iter()
@@ -86,11 +100,11 @@ impl Compactions {
     }
 }
 
-/// Frees compacted history, until `stop`.
+/// Frees compacted history until `stop` is cancelled.
 pub(super) async fn run(shared: Arc<Shared>, platform: Platform, stop: CancellationToken) {
     let compacting = async {
         loop {
-            // Start with what was left at the last stop.
+            // The first pass frees any history that was left over when the member last stopped.
             while shared.compact_step(STEP_KEYS) {
                 hash_compactions(&shared, &platform).await;
                 yield_now().await;
@@ -98,6 +112,7 @@ pub(super) async fn run(shared: Arc<Shared>, platform: Platform, stop: Cancellat
             shared.compacted.notified().await;
         }
     };
+
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
@@ -107,17 +122,22 @@ pub(super) async fn run(shared: Arc<Shared>, platform: Platform, stop: Cancellat
 
 async fn hash_compactions(shared: &Shared, platform: &Platform) {
     loop {
-        let (store, next) = {
+        let (store, pending) = {
             let state = shared.state();
-            let Some(next) = shared.compactions().next() else {
+            let Some(pending) = shared.compactions().next() else {
                 return;
             };
-            (state.store.clone(), next)
+            (state.store.clone(), pending)
         };
-        let (before, revision) = next;
-        // Reads all keys. The computation is cancelled only if the program exits.
+        let PendingCompaction {
+            previous_revision,
+            revision,
+        } = pending;
+
+        // Hashing reads all keys, so it runs on a blocking thread. It is cancelled only if the
+        // program exits.
         let Ok(hash) = platform
-            .blocking(move || store.hash_compaction(before, revision))
+            .blocking(move || store.hash_compaction(previous_revision, revision))
             .await
         else {
             return;
@@ -139,6 +159,12 @@ mod tests {
         assert_eq!(compactions.next(), None, "history can be freed");
         compactions.caught_up();
         compactions.add(100);
-        assert_eq!(compactions.next(), Some((99, 100)));
+        assert_eq!(
+            compactions.next(),
+            Some(PendingCompaction {
+                previous_revision: 99,
+                revision: 100
+            })
+        );
     }
 }

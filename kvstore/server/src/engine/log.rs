@@ -9,8 +9,8 @@
 //! Invariants:
 //! - Writes reach the disk in their order: a vote is durable before the entries of its term.
 //! - An entry can be read as soon as it is appended, before it is durable.
-//! - The commit index is written with the next frame, never by a write of its own. After a crash, the next
-//!   leader finds it out again.
+//! - The commit index is written with the next frame, never on its own. After a crash, the next
+//!   leader establishes the commit index again.
 
 mod memory;
 mod replay;
@@ -35,13 +35,13 @@ use super::counters::Counters;
 use super::types::{Entry, Flushed, LogId, LogState, Membership, Payload, TypeConfig, Vote};
 use memory::{EntryRef, Frame, Size};
 
-/// Writes that may wait for the disk. When the queue is full, openraft waits.
+/// The maximum number of writes that wait for the disk. When the queue is full, openraft waits.
 const QUEUE_LEN: usize = 1024;
 
 /// A message to another member takes no more entries once it has this many bytes.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// Why the engine has failed, once it has.
+/// The reason why the engine failed. It is unset as long as the engine has not failed.
 pub(super) type Failure = Arc<OnceLock<String>>;
 
 /// Handles that the writer of the log shares with the rest of the engine.
@@ -59,7 +59,7 @@ pub(super) enum Write {
     Entries(Vec<Entry>, Callback),
     TruncateAfter(Option<LogId>, Done),
     Purge(LogId),
-    /// The frame that did not fit on the disk before.
+    /// Retries the frame that was deferred because the disk was full.
     Deferred,
 }
 
@@ -74,7 +74,7 @@ impl Debug for Callback {
     }
 }
 
-/// The log as openraft writes it.
+/// The handle through which openraft writes the log.
 #[derive(Debug)]
 pub(super) struct LogStore {
     log: SharedLog,
@@ -87,18 +87,20 @@ pub(super) struct LogStore {
 struct InlineWrites {
     writer: Arc<SharedWriter>,
     member_id: u64,
-    /// Whether the log knows no other member.
+    /// Whether this member is the only member in the log's latest membership.
     is_only_member: bool,
 }
 
 impl InlineWrites {
-    /// With more requests, openraft should accept further ones while the disk is busy.
+    /// The maximum number of requests in an inline write. Under higher load, openraft should keep
+    /// accepting requests while the disk is busy.
     const MAX_REQUESTS: u64 = 8;
-    /// The disk takes about as long for this many bytes as for one.
+    /// The maximum size of an inline write. Writing this much takes about as long as writing one
+    /// byte.
     const MAX_BYTES: usize = 64 << 10;
 
-    /// Whether the caller may wait for the disk. A leader of other members has to send them the entries
-    /// meanwhile.
+    /// Returns whether the caller of `append` may block on the disk. A leader with followers must
+    /// not block, because it has to replicate the entries while they are being written.
     fn allows(&self, entries: &[Entry], leader: Option<u64>) -> bool {
         let sizes = || entries.iter().map(|entry| Size::of(&entry.payload));
         (self.is_only_member || leader != Some(self.member_id))
@@ -119,7 +121,7 @@ fn is_only_member(membership: &Membership, member_id: u64) -> bool {
     membership.nodes().all(|(id, _)| *id == member_id)
 }
 
-/// The log as openraft reads it.
+/// The handle through which openraft reads the log.
 #[derive(Clone, Debug)]
 pub(super) struct SharedLog(Arc<Mutex<MemoryLog>>);
 
@@ -133,14 +135,14 @@ impl SharedLog {
     /// Reading from disk blocks only briefly: the entries are recent, so the page cache usually has them, and
     /// a leader reads one message at a time.
     fn read(&self, find: impl Fn(&MemoryLog) -> Vec<EntryRef>) -> io::Result<Vec<Entry>> {
-        let found = find(&self.lock());
+        let entry_refs = find(&self.lock());
         let mut frame = Frame::default();
-        let mut entries = Vec::with_capacity(found.len());
-        for found in found {
-            let index = found.index();
-            match found.read(&mut frame) {
+        let mut entries = Vec::with_capacity(entry_refs.len());
+        for entry_ref in entry_refs {
+            let index = entry_ref.index();
+            match entry_ref.read(&mut frame) {
                 Ok(entry) => entries.push(entry),
-                // The entry was purged meanwhile. openraft handles that it is missing.
+                // The entry was purged in the meantime. openraft tolerates the missing entry.
                 Err(_) if index < self.lock().first_index() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -216,17 +218,19 @@ impl RaftLogReader<TypeConfig> for SharedLog {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read(|log| {
-            let mut room = MESSAGE_BYTES;
+            let mut remaining_bytes = MESSAGE_BYTES;
             let fits = |(_, size): &(LogId, Size)| {
-                let before = room;
-                room = room.saturating_sub(size.bytes);
-                before > 0
+                let has_room = remaining_bytes > 0;
+                remaining_bytes = remaining_bytes.saturating_sub(size.bytes);
+                has_room
             };
             let count = log.sizes(start..end).take_while(fits).count();
             log.find(start..end).take(count).collect()
         })?;
-        // If the first entries are purged, openraft would send the others with a gap. It sends a message without
-        // entries instead, and the module `network` then ends the stream.
+
+        // If the first entries were purged, openraft would send the remaining entries with a gap.
+        // Return no entries instead, so that openraft sends an empty message and `network` ends the
+        // stream.
         let has_gap = entries
             .first()
             .is_some_and(|first| first.log_id.index != start);
@@ -279,6 +283,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             entries.iter().cloned().for_each(|entry| log.append(entry));
             log.vote.map(|vote| vote.leader_id.voted_for)
         };
+
         let mut write = Write::Entries(entries, Callback(callback));
         if let (Some(inline), Write::Entries(entries, _)) = (&mut self.inline_writes, &write) {
             inline.update_membership(entries);

@@ -1,4 +1,5 @@
-//! Remembers where the log of a member is. Without it, a member with another `--wal-dir` would start with an empty store.
+//! Records the location of a member's log. Without this record, a member that is restarted with a
+//! different `--wal-dir` would start with an empty store.
 //!
 //! `<data directory>/log-location` has the path, unless the log is in `<data directory>/wal`.
 
@@ -10,21 +11,21 @@ use crate::wal::disk::{Access, Disk, read_all};
 
 const FILE: &str = "log-location";
 
-/// Looks for a log in other directories. Only for a member without one in `options.log_dir()`.
+/// Checks that no other directory holds the log. Call this only if `options.log_dir()` has no log.
 ///
 /// # Errors
-/// [`OpenError::LogElsewhere`] if there is one.
+/// [`OpenError::LogElsewhere`] if another directory holds the log.
 pub(super) fn check(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenError> {
     let searched = options.log_dir();
-    let known = [
-        saved(disk, &options.data_dir),
+    let known_dirs = [
+        saved_location(disk, &options.data_dir),
         Some(options.data_dir.join("wal")),
     ];
-    let mut others = known
+    let mut other_dirs = known_dirs
         .into_iter()
         .flatten()
-        .filter(|known| *known != searched);
-    match others.find(|known| Wal::exists(disk, known)) {
+        .filter(|dir| *dir != searched);
+    match other_dirs.find(|dir| Wal::exists(disk, dir)) {
         Some(path) => Err(OpenError::LogElsewhere { path, searched }),
         None => Ok(()),
     }
@@ -38,9 +39,10 @@ pub(super) fn save(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenE
     let Some(log_dir) = &options.wal_dir else {
         return Ok(());
     };
-    if saved(disk, &options.data_dir).as_ref() == Some(log_dir) {
+    if saved_location(disk, &options.data_dir).as_ref() == Some(log_dir) {
         return Ok(());
     }
+
     let path = options.data_dir.join(FILE);
     let write = || {
         let file = disk.open(&path, Access::Create)?;
@@ -51,7 +53,7 @@ pub(super) fn save(disk: &dyn Disk, options: &EngineOptions) -> Result<(), OpenE
     write().map_err(OpenError::io("write", &path))
 }
 
-fn saved(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
+fn saved_location(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     let file = disk.open(&data_dir.join(FILE), Access::Read).ok()?;
     String::from_utf8(read_all(&*file).ok()?)
         .ok()

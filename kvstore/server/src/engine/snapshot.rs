@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Invariants:
-//! - A file gets its name when it is complete and durable. The name is the index of the last applied entry.
+//! - A file gets its final name only when it is complete and durable. The name is the index of the
+//!   last applied entry.
 //! - The last block has the number of blocks, so that a truncated file is reported as damaged.
 
 use std::ffi::OsStr;
@@ -32,6 +33,8 @@ use crate::wal::disk::{Access, Disk, DiskFile, Reader, is_full, read_exact_at};
 const MAGIC: [u8; 8] = *b"LBRGSNP\0";
 const FORMAT: u32 = 2;
 pub(super) const HEADER_LEN: usize = 16;
+/// The size of the length and the checksum that precede each block.
+const BLOCK_HEADER_BYTES: u64 = 8;
 /// A block takes no more parts once it has this many bytes.
 const BLOCK_BYTES: usize = 256 << 10;
 
@@ -114,10 +117,10 @@ pub(super) struct Loaded {
 
 /// Paths of all snapshots in `dir`, newest first.
 pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
-    let mut found = files(disk, dir)?;
-    found.retain(|path| path.extension() == Some(OsStr::new("snap")));
-    found.sort_unstable_by(|one, other| other.cmp(one));
-    Ok(found)
+    let mut paths = files(disk, dir)?;
+    paths.retain(|path| path.extension() == Some(OsStr::new("snap")));
+    paths.sort_unstable_by(|left, right| right.cmp(left));
+    Ok(paths)
 }
 
 /// Removes incomplete files that a crash has left.
@@ -135,7 +138,7 @@ fn files(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
     disk.list(dir).map_err(SnapshotError::io("read", dir))
 }
 
-/// Path of the snapshot that ends with an entry.
+/// Returns the path of the snapshot whose last entry is `last_applied`.
 pub(super) fn path(dir: &Path, last_applied: Option<LogId>) -> PathBuf {
     let index = last_applied.map_or(0, |last| last.index);
     dir.join(format!("{index:016x}.snap"))
@@ -165,6 +168,7 @@ pub(super) fn write(
     // Free the space of an incomplete file.
     let written = written.inspect_err(|_| drop(disk.remove(&draft)));
     written.map_err(SnapshotError::io("write", &draft))?;
+
     finish(disk, dir, &draft, &path)?;
     Ok(path)
 }
@@ -199,6 +203,7 @@ pub(super) fn finish(
     if !planted(PlantedBug::RenameNotSynced) {
         disk.sync_dir(dir).map_err(SnapshotError::io("sync", dir))?;
     }
+
     for older in list(disk, dir)?.into_iter().filter(|older| **older < *path) {
         disk.remove(&older)
             .map_err(SnapshotError::io("remove", &older))?;
@@ -240,7 +245,9 @@ impl BlockWriter<'_> {
     fn write_all(&mut self, head: &Head, state: &State) -> io::Result<()> {
         self.out.write_all(&header())?;
         self.write(&encode_head(head))?;
-        let (mut parts, mut bytes) = (Vec::new(), 0);
+
+        let mut parts = Vec::new();
+        let mut bytes = 0;
         for part in state.store.parts() {
             let part = part_to_proto(part);
             bytes += part.encoded_len();
@@ -312,9 +319,10 @@ pub(super) fn read_padded(
     let Block::Head(head) = reader.next()? else {
         return Err(reader.damaged(Damage::Order));
     };
+
     let mut store = StoreBuilder::new();
     loop {
-        let before = reader.count;
+        let blocks_read = reader.count;
         match reader.next()? {
             Block::Head(_) => return Err(reader.damaged(Damage::Order)),
             Block::Parts(parts) => {
@@ -324,7 +332,9 @@ pub(super) fn read_padded(
                         .map_err(|error| reader.damaged(error.into()))?;
                 }
             }
-            Block::End(blocks) if blocks != before => return Err(reader.damaged(Damage::Order)),
+            Block::End(blocks) if blocks != blocks_read => {
+                return Err(reader.damaged(Damage::Order));
+            }
             Block::End(_) if reader.offset.next_multiple_of(multiple) != len => {
                 return Err(reader.damaged(Damage::Length));
             }
@@ -334,6 +344,7 @@ pub(super) fn read_padded(
     let store = store
         .finish()
         .map_err(|error| reader.damaged(error.into()))?;
+
     let Head {
         cluster_id,
         last_applied,
@@ -360,7 +371,8 @@ struct BlockReader<'a> {
     /// Offset of the next block.
     offset: u64,
     count: u64,
-    /// Reused for all blocks: allocating memory for each would double the time. Decoding copies the data.
+    /// A buffer that is reused for all blocks, because allocating one per block would double the
+    /// read time. Decoding copies the data out of the buffer.
     buffer: BytesMut,
 }
 
@@ -375,20 +387,20 @@ impl BlockReader<'_> {
 
     fn header(&mut self) -> Result<(), SnapshotError> {
         let bytes: [u8; HEADER_LEN] = self.array()?;
-        let number = |at: usize| {
+        let u32_at = |offset: usize| {
             bytes
-                .get(at..)
+                .get(offset..)
                 .and_then(|bytes| bytes.first_chunk())
                 .map_or(0, |bytes| u32::from_le_bytes(*bytes))
         };
-        if !bytes.starts_with(&MAGIC) || number(12) != crc32c::crc32c(&bytes[..12]) {
+
+        if !bytes.starts_with(&MAGIC) || u32_at(12) != crc32c::crc32c(&bytes[..12]) {
             return Err(self.damaged(Damage::Header));
         }
-        if number(8) != FORMAT {
-            let (path, format) = (self.path.to_owned(), number(8));
+        if u32_at(8) != FORMAT {
             return Err(SnapshotError::UnknownFormat {
-                path,
-                format,
+                path: self.path.to_owned(),
+                format: u32_at(8),
                 known: FORMAT,
             });
         }
@@ -398,21 +410,23 @@ impl BlockReader<'_> {
 
     fn next(&mut self) -> Result<Block, SnapshotError> {
         let len = u32::from_le_bytes(self.array()?);
-        let expected = u32::from_le_bytes(self.array()?);
+        let expected_checksum = u32::from_le_bytes(self.array()?);
         // Check the length before allocating memory for it.
-        if self.offset + 8 + u64::from(len) > self.len {
+        if self.offset + BLOCK_HEADER_BYTES + u64::from(len) > self.len {
             return Err(self.damaged(Damage::Length));
         }
+
         let mut bytes = mem::take(&mut self.buffer);
         bytes.resize(len as usize, 0);
         self.fill(&mut bytes)?;
-        if checksum(self.count, &bytes) != expected {
+        if checksum(self.count, &bytes) != expected_checksum {
             return Err(self.damaged(Damage::Checksum));
         }
+
         let bytes = bytes.freeze();
         let block = decode_block(bytes.clone()).map_err(|error| self.damaged(error.into()))?;
         self.buffer = bytes.try_into_mut().unwrap_or_default();
-        self.offset += 8 + u64::from(len);
+        self.offset += BLOCK_HEADER_BYTES + u64::from(len);
         self.count += 1;
         Ok(block)
     }

@@ -27,12 +27,13 @@ use super::state_machine::Snapshots;
 use super::types::Raft;
 use crate::wal::DiskSpace;
 
-/// A snapshot is due after this many bytes of log, even if these are few requests.
+/// A snapshot is due after this many bytes of log, even if they hold only a few requests.
 const LOG_BYTES: u64 = 64 << 20;
-/// The log has to reach the size of the last snapshot divided by this.
+/// A snapshot is due only after the log has grown by the last snapshot's size divided by this
+/// number.
 const SNAPSHOT_FRACTION: u64 = 4;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Bytes of log to keep behind a snapshot, for members that are slightly behind.
+/// How many bytes of log to keep before the end of a snapshot, for members that lag slightly.
 const KEPT_BYTES: usize = 4 << 20;
 /// Size of the log at which the leader no longer keeps entries for members that are behind, unless the snapshot is
 /// larger.
@@ -55,9 +56,10 @@ impl Progress {
         }
     }
 
-    /// Whether the log since `last` is long enough for a snapshot.
-    fn is_due(self, last: Self, snapshot_requests: u64, snapshot_bytes: u64) -> bool {
-        let (requests, bytes) = (self.requests - last.requests, self.bytes - last.bytes);
+    /// Whether the log since `at_last_snapshot` is long enough for a snapshot.
+    fn is_due(self, at_last_snapshot: Self, snapshot_requests: u64, snapshot_bytes: u64) -> bool {
+        let requests = self.requests - at_last_snapshot.requests;
+        let bytes = self.bytes - at_last_snapshot.bytes;
         let is_long = requests >= snapshot_requests || bytes >= LOG_BYTES;
         is_long && bytes.saturating_mul(SNAPSHOT_FRACTION) >= snapshot_bytes
     }
@@ -69,9 +71,9 @@ struct Followers(BTreeMap<u64, Follower>);
 
 #[derive(Clone, Copy, Debug)]
 struct Follower {
-    /// Its last entry that is known to be on disk.
+    /// The index of the last entry that is known to be on the follower's disk.
     index: Option<u64>,
-    /// When it made progress.
+    /// When the follower last made progress.
     since: Instant,
 }
 
@@ -97,13 +99,14 @@ impl Followers {
         self.0 = updated.collect();
     }
 
-    /// Whether a member still writes entries up to `upto`.
+    /// Returns whether any follower lacks entries up to `upto` and has made progress within
+    /// `patience`.
     fn need(&self, upto: u64, now: Instant, patience: Duration) -> bool {
-        let mut behind = self
+        let mut lagging_followers = self
             .0
             .values()
             .filter(|follower| follower.index < Some(upto));
-        behind.any(|follower| now.duration_since(follower.since) < patience)
+        lagging_followers.any(|follower| now.duration_since(follower.since) < patience)
     }
 }
 
@@ -122,44 +125,55 @@ pub(super) struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
-    /// Runs until `stop`, or until openraft has ended.
+    /// Takes snapshots and purges the log until `stop` is cancelled or openraft has stopped.
     pub(super) async fn run(self, mut applied: watch::Receiver<u64>, stop: CancellationToken) {
         // The log that exists at the start counts, because every start has to replay it.
-        let mut last = Progress::default();
+        let mut at_last_snapshot = Progress::default();
         let mut followers = Followers::default();
-        // A purge keeps its target until it is done, so that followers can reach it. A newer snapshot waits for that.
-        let (mut purge, mut has_newer_snapshot) = (None, false);
+        // The purge target stays fixed until the purge is done, so that followers can reach it.
+        // Only then does a newer snapshot set a new target.
+        let mut purge_target = None;
+        let mut has_newer_snapshot = false;
+
         let taking = async {
             loop {
-                let now = Progress::now(&self.snapshots.counters);
-                if now.is_due(last, self.snapshot_requests, self.snapshots.bytes()) {
+                let progress = Progress::now(&self.snapshots.counters);
+                if progress.is_due(
+                    at_last_snapshot,
+                    self.snapshot_requests,
+                    self.snapshots.bytes(),
+                ) {
                     let index = *applied.borrow_and_update();
                     self.take_snapshot(index).await?;
-                    last = now;
+                    at_last_snapshot = progress;
                     has_newer_snapshot = true;
                 }
-                purge = purge.filter(|upto| *upto >= self.log.lock().first_index());
-                if purge.is_none() && mem::take(&mut has_newer_snapshot) {
-                    purge = self.purgeable();
+
+                purge_target = purge_target.filter(|upto| *upto >= self.log.lock().first_index());
+                if purge_target.is_none() && mem::take(&mut has_newer_snapshot) {
+                    purge_target = self.purgeable();
                 }
-                if let Some(upto) = purge
+                if let Some(upto) = purge_target
                     && !self.is_needed(upto, &mut followers)
                 {
                     self.purge(upto).await?;
                 }
-                // Check seldom: a wake-up for every applied entry would slow down writes.
+
+                // Limit how often this loop runs, because waking up for every applied entry would
+                // slow down writes.
                 sleep(CHECK_INTERVAL).await;
                 tokio::select! {
-                    changed = applied.changed(), if purge.is_none() => changed.ok()?,
+                    changed = applied.changed(), if purge_target.is_none() => changed.ok()?,
                     () = self.damaged.notified() => self.take_snapshot(0).await?,
-                    () = std::future::ready(()), if purge.is_some() => {}
+                    () = std::future::ready(()), if purge_target.is_some() => {}
                 }
             }
         };
         let _: Option<Option<()>> = stop.run_until_cancelled(taking).await;
     }
 
-    /// Takes a snapshot, and waits until there is one with the entry `index`. `None`: openraft has ended.
+    /// Takes a snapshot, and waits until a snapshot covers `index`. Returns `None` if openraft has
+    /// stopped.
     async fn take_snapshot(&self, index: u64) -> Option<()> {
         self.raft.trigger().snapshot().await.ok()?;
         self.snapshots
@@ -171,27 +185,32 @@ impl SnapshotSchedule {
         Some(())
     }
 
-    /// The last entry to purge after the newest snapshot.
+    /// Returns the index up to which the log can be purged, given the newest snapshot.
     fn purgeable(&self) -> Option<u64> {
-        let (snapshot, log) = (*self.snapshots.newest.borrow(), self.log.lock());
-        let (mut bytes, mut requests) = (0, 0);
-        let mut entries = log.sizes(..=snapshot).rev();
-        let last = entries.find(|(_, size)| {
+        let snapshot_index = *self.snapshots.newest.borrow();
+        let log = self.log.lock();
+
+        // Walk backwards from the snapshot until enough entries are kept for lagging members.
+        let mut bytes = 0;
+        let mut requests = 0;
+        let mut entries = log.sizes(..=snapshot_index).rev();
+        let last_purged_entry = entries.find(|(_, size)| {
             bytes += size.bytes;
             requests += size.requests;
             bytes > KEPT_BYTES || requests > self.snapshot_requests / 10
         });
-        last.map(|(log_id, _)| log_id.index)
+        last_purged_entry.map(|(log_id, _)| log_id.index)
     }
 
     /// Whether another member needs entries up to `upto`, and there is space for them.
     fn is_needed(&self, upto: u64, followers: &mut Followers) -> bool {
-        let (now, timeout) = (Instant::now(), self.peers.election_timeout());
+        let now = Instant::now();
+        let timeout = self.peers.election_timeout();
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let heard = metrics.heartbeat.unwrap_or_default();
+        let heartbeats = metrics.heartbeat.unwrap_or_default();
         let indices = metrics.replication.unwrap_or_default().into_iter();
         let connected = indices.filter(|(member, _)| {
-            heard
+            heartbeats
                 .get(member)
                 .copied()
                 .flatten()
@@ -199,22 +218,25 @@ impl SnapshotSchedule {
         });
         followers.update(
             now,
-            connected.map(|(member, last)| {
+            connected.map(|(member, last_log_id)| {
                 (
                     member,
-                    last.map(|log_id| log_id.index),
+                    last_log_id.map(|log_id| log_id.index),
                     self.peers.transfer(member),
                 )
             }),
         );
+
         self.log_bytes.load(Ordering::Relaxed) < MAX_LOG_BYTES.max(self.snapshots.bytes())
             && !self.disk_space.is_low()
             && followers.need(upto, now, timeout * PATIENCE)
     }
 
-    /// Purges entries up to `upto`, also if another member has not written them. `None`: openraft has ended.
+    /// Purges entries up to `upto`, even if another member has not written them yet. Returns `None`
+    /// if openraft has stopped.
     async fn purge(&self, upto: u64) -> Option<()> {
         self.raft.trigger().purge_log(upto).await.ok()?;
+
         let replication = self
             .raft
             .metrics()
@@ -222,9 +244,10 @@ impl SnapshotSchedule {
             .replication
             .clone()
             .unwrap_or_default();
-        for (member, last) in replication {
-            // openraft keeps the entries as long as it sends them.
-            if last.is_none_or(|last| last.index < upto) && self.peers.interrupt_replication(member)
+        for (member, last_log_id) in replication {
+            // openraft does not purge entries while it is still replicating them.
+            if last_log_id.is_none_or(|last_log_id| last_log_id.index < upto)
+                && self.peers.interrupt_replication(member)
             {
                 let member = format!("{member:016x}");
                 info!(

@@ -52,7 +52,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut batch = ApplyBatch::default();
         while let Some(entry) = entries.next().await {
-            batch.push(entry?);
+            let (entry, responder) = entry?;
+            batch.push(entry, responder);
             if batch.is_full() {
                 self.shared.apply(&mut batch);
             }
@@ -62,7 +63,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        // Cheap: the copy shares keys and values. Reads continue meanwhile.
+        // Cloning the state is cheap because the copy shares keys and values. Reads are not
+        // blocked.
         let state = Arc::new(self.shared.state().clone());
         SnapshotBuilder {
             state,
@@ -75,12 +77,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         received: SnapshotFile,
     ) -> io::Result<()> {
-        let (disk, dir) = (
-            Arc::clone(&self.snapshots.platform.disk),
-            self.snapshots.dir.clone(),
-        );
-        let named = snapshot::path(&dir, meta.last_log_id);
-        let (path, file) = (named.clone(), Arc::clone(&received.file));
+        let disk = Arc::clone(&self.snapshots.platform.disk);
+        let dir = self.snapshots.dir.clone();
+        let final_path = snapshot::path(&dir, meta.last_log_id);
+        let path = final_path.clone();
+        let file = Arc::clone(&received.file);
+
         let loaded = self.snapshots.blocking(move || {
             let state = match received.state {
                 Some(state) => *state,
@@ -92,9 +94,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Ok(state)
         });
         let state = loaded.await?;
+
         self.snapshots.replace(Current {
             meta: meta.clone(),
-            path: named,
+            path: final_path,
             file,
         });
         self.shared.install(state);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! wal/   identity │ vote │ entries ──┐
-//! snap/  state up to an entry ───────┴─► State: the snapshot, then the committed entries behind it
+//! snap/  state up to an entry ───────┴─► State: the snapshot, then the committed entries after it
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -64,14 +64,16 @@ pub(super) async fn open_storage(
 ) -> Result<Storage, OpenError> {
     let context = LogContext::default();
     let recovered = {
-        let (options, platform_in, context) = (options.clone(), platform.clone(), context.clone());
+        let options = options.clone();
+        let thread_platform = platform.clone();
+        let context = context.clone();
         platform
             .blocking(move || {
                 let Platform {
                     disk,
                     preallocation,
                     ..
-                } = &platform_in;
+                } = &thread_platform;
                 recover(&options, new_identity, disk, *preallocation, &context)
             })
             .await
@@ -100,25 +102,27 @@ pub(super) async fn open_storage(
         counters: Arc::clone(&context.counters),
         stop: context.stop.clone(),
     };
+
     let needed_log_bytes = writer.needed_bytes();
     let tasks = Tasks::default();
     if let Some(writer) = spawn_writer(&tasks, platform, writer, queue, snapshots.dir_lock.clone())
     {
         log.enable_inline_writes(writer, identity.member_id, state.membership.membership());
     }
+
     if options.cluster.force_new && new_identity.is_none() {
         // If this fails, `log` is dropped, and its writer ends.
-        let (membership, last_applied) = (&state.membership, state.last_applied);
         force_new_cluster(
             &mut log,
             &shared_log,
-            membership,
-            last_applied,
+            &state.membership,
+            state.last_applied,
             options,
             identity,
         )
         .await?;
     }
+
     let shared = Shared::new(
         state,
         identity.member_id,
@@ -141,8 +145,8 @@ pub(super) async fn open_storage(
     })
 }
 
-/// Runs the writer of the log in a thread of its own. Returns it for those who write small entries
-/// themselves.
+/// Runs the log writer on its own thread. Returns the shared writer, through which callers of
+/// `append` write small entries inline, or `None` in a simulation.
 #[cfg_attr(
     not(test),
     expect(clippy::unnecessary_wraps, reason = "simulated members have no thread")
@@ -165,6 +169,7 @@ fn spawn_writer(
         return None;
     }
     let _ = platform;
+
     let writer = Arc::new(SharedWriter::new(writer));
     let background = Arc::clone(&writer);
     tasks.spawn_blocking(NAME, move || close(background.run(queue)));
@@ -183,11 +188,13 @@ pub(super) fn recover(
     preallocation: Preallocation,
     context: &LogContext,
 ) -> Result<Recovered, OpenError> {
-    let (wal_dir, snapshot_dir) = (options.log_dir(), snapshot_dir(&options.data_dir));
+    let wal_dir = options.log_dir();
+    let snapshot_dir = snapshot_dir(&options.data_dir);
     for dir in [&wal_dir, &snapshot_dir] {
         create_dirs(&**disk, dir).map_err(OpenError::io("create", dir))?;
     }
-    // An existing log has a prologue of its own.
+
+    // Only a new log needs a prologue, because an existing log already has one.
     let new_prologue = new_identity.map(|identity| encode_prologue(identity, &Durable::default()));
     let new_prologue = new_prologue.unwrap_or_default();
     let mut replay = Replay::default();
@@ -203,6 +210,7 @@ pub(super) fn recover(
         &mut visit,
     )?;
     log_location::save(&**disk, options)?;
+
     let replayed = replay.finish(opened.prologue.as_deref().unwrap_or(&new_prologue));
     let replayed = replayed.map_err(|error| OpenError::Log {
         path: wal_dir.clone(),
@@ -213,25 +221,17 @@ pub(super) fn recover(
 
     let (mut state, snapshot) = read_snapshot(&**disk, &snapshot_dir, identity, &log)?;
     check_fit(&log, &state, &wal_dir, &snapshot_dir)?;
-    let from = state
-        .last_applied
-        .map_or(0, |last| last.index.saturating_add(1));
-    let upto = log
-        .committed
-        .map_or(0, |committed| committed.index.saturating_add(1));
-    let unreadable = |error: ReadError| OpenError::Log {
+    apply_committed_entries(&log, &mut state).map_err(|error| OpenError::Log {
         path: wal_dir.clone(),
         source: error.into(),
-    };
-    for entry in log.read(from..upto) {
-        state.apply(&entry.map_err(unreadable)?, |_, _, _| {});
-    }
+    })?;
     info!(
         frames = opened.frames,
         torn_bytes = opened.torn_bytes,
         revision = state.store.revision(),
         "recovered the store from the data directory"
     );
+
     let (log, shared_log, queue) = LogStore::new(log);
     let disk_space = wal.disk_space();
     let writer = writer.writer(wal, shared_log.clone(), context.clone());
@@ -247,6 +247,20 @@ pub(super) fn recover(
     })
 }
 
+/// Applies the committed entries of `log` that `state` does not include yet. Blocks.
+fn apply_committed_entries(log: &MemoryLog, state: &mut State) -> Result<(), ReadError> {
+    let start_index = state
+        .last_applied
+        .map_or(0, |last| last.index.saturating_add(1));
+    let end_index = log
+        .committed
+        .map_or(0, |committed| committed.index.saturating_add(1));
+    for entry in log.read(start_index..end_index) {
+        state.apply(&entry?, |_, _, _| {});
+    }
+    Ok(())
+}
+
 /// Reads the newest snapshot, if there is one.
 fn read_snapshot(
     disk: &dyn Disk,
@@ -258,15 +272,21 @@ fn read_snapshot(
     let Some(path) = snapshot::list(disk, dir)?.into_iter().next() else {
         return Ok((State::default(), None));
     };
+
     let file = disk
         .open(&path, Access::Read)
         .map_err(OpenError::io("open", &path))?;
     let loaded = snapshot::read(&path, &*file)?;
-    // A log without a vote is new, so the old one is gone. `check_fit` reports that.
+    // A log without a vote was newly created, which means that the original log was lost.
+    // `check_fit` reports that case.
     if loaded.cluster_id != identity.cluster_id && log.vote.is_some() {
-        let (ours, theirs) = (identity.cluster_id, loaded.cluster_id);
-        return Err(OpenError::ForeignSnapshot { path, theirs, ours });
+        return Err(OpenError::ForeignSnapshot {
+            path,
+            theirs: loaded.cluster_id,
+            ours: identity.cluster_id,
+        });
     }
+
     let meta = SnapshotMeta {
         last_log_id: loaded.state.last_applied,
         last_membership: loaded.state.membership.clone(),
@@ -283,7 +303,8 @@ pub(super) fn dir_bytes(disk: &dyn Disk, dir: &Path) -> u64 {
         .sum()
 }
 
-/// Checks that the log continues where the snapshot ends, or begins before.
+/// Checks that there is no gap between the snapshot and the log, and that the log is not older than
+/// the snapshot.
 fn check_fit(
     log: &MemoryLog,
     state: &State,
@@ -297,11 +318,12 @@ fn check_fit(
             index,
         });
     }
-    // A member votes in a term before it applies an entry of it.
-    let voted = log.vote.map(|vote| vote.leader_id().term);
+
+    // A member must have voted in a term before it applies an entry from that term.
+    let voted_term = log.vote.map(|vote| vote.leader_id().term);
     if state
         .last_applied
-        .is_some_and(|last| Some(**last.committed_leader_id()) > voted)
+        .is_some_and(|last| Some(**last.committed_leader_id()) > voted_term)
     {
         return Err(OpenError::LogLost {
             path: wal_dir.to_owned(),

@@ -24,7 +24,7 @@ use crate::wal::{FrameLocation, WalError};
 
 /// Bytes of durable and committed entries that stay in memory, for members that are slightly behind.
 ///
-/// Fewer in tests, so that these also read from disk.
+/// The cache is smaller in tests, so that tests also read entries from disk.
 const CACHE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
 
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ pub(in crate::engine) struct MemoryLog {
 pub(super) struct Slot {
     log_id: LogId,
     size: Size,
-    /// Its frame, once that is on disk.
+    /// The location of the entry's frame, or `None` until the frame is on disk.
     location: Option<FrameLocation>,
 }
 
@@ -144,7 +144,8 @@ pub(super) struct Frame {
 
 impl Frame {
     fn entry(&mut self, log_id: LogId, location: &FrameLocation) -> Result<Entry, ReadError> {
-        let (index, number) = (log_id.index, location.number());
+        let index = log_id.index;
+        let number = location.number();
         if self.number != number {
             let payload = location
                 .read()
@@ -164,13 +165,15 @@ impl Frame {
                 entries: entries.collect(),
             };
         }
-        let found = self.entries.iter().find(|entry| entry.log_id == log_id);
-        found.cloned().ok_or(ReadError::Missing { index, number })
+
+        let entry = self.entries.iter().find(|entry| entry.log_id == log_id);
+        entry.cloned().ok_or(ReadError::Missing { index, number })
     }
 }
 
 impl MemoryLog {
-    /// Creates a log of consecutive entries. The last ones may have payloads, all others need a location.
+    /// Creates a log from consecutive entries. Only the newest entries may have payloads, and every
+    /// entry without a payload needs a location.
     pub(super) fn new(
         purged: Option<LogId>,
         entries: impl IntoIterator<Item = (Slot, Option<Payload>)>,
@@ -197,7 +200,7 @@ impl MemoryLog {
         self.slots.back().map(|slot| slot.log_id).or(self.purged)
     }
 
-    /// Positions of the existing entries of a range.
+    /// Converts a range of log indexes to positions in `slots`, clamped to the existing entries.
     fn positions(&self, range: impl RangeBounds<u64>) -> std::ops::Range<usize> {
         let position = |index: u64| {
             let skipped = index.saturating_sub(self.first_index());
@@ -205,6 +208,7 @@ impl MemoryLog {
                 .unwrap_or(usize::MAX)
                 .min(self.slots.len())
         };
+
         let start = match range.start_bound() {
             Bound::Included(index) => position(*index),
             Bound::Excluded(index) => position(index.saturating_add(1)),
@@ -238,23 +242,20 @@ impl MemoryLog {
         let skipped = positions.start.saturating_sub(first_in_memory);
         let mut payloads = self.payloads.range(skipped..);
         let slots = self.slots.range(positions.clone());
-        positions.zip(slots).filter_map(
-            move |(
-                position,
-                Slot {
-                    log_id, location, ..
-                },
-            )| {
-                if position >= first_in_memory {
-                    let payload = payloads.next()?.clone();
-                    return Some(EntryRef::InMemory(Entry {
-                        log_id: *log_id,
-                        payload,
-                    }));
-                }
-                Some(EntryRef::OnDisk(*log_id, location.clone()?))
-            },
-        )
+
+        positions.zip(slots).filter_map(move |(position, slot)| {
+            let Slot {
+                log_id, location, ..
+            } = slot;
+            if position >= first_in_memory {
+                let payload = payloads.next()?.clone();
+                return Some(EntryRef::InMemory(Entry {
+                    log_id: *log_id,
+                    payload,
+                }));
+            }
+            Some(EntryRef::OnDisk(*log_id, location.clone()?))
+        })
     }
 
     /// Reads the existing entries of a range, one frame at a time. Blocks.
@@ -263,7 +264,8 @@ impl MemoryLog {
         range: impl RangeBounds<u64>,
     ) -> impl Iterator<Item = Result<Entry, ReadError>> {
         let mut frame = Frame::default();
-        self.find(range).map(move |found| found.read(&mut frame))
+        self.find(range)
+            .map(move |entry_ref| entry_ref.read(&mut frame))
     }
 
     pub(super) fn append(&mut self, entry: Entry) {
@@ -307,15 +309,16 @@ impl MemoryLog {
     }
 
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) {
-        let kept = last.map_or(0, |last| {
+        let kept_count = last.map_or(0, |last| {
             last.index
                 .saturating_add(1)
                 .saturating_sub(self.first_index())
         });
-        let kept = usize::try_from(kept)
+        let kept_count = usize::try_from(kept_count)
             .unwrap_or(usize::MAX)
             .min(self.slots.len());
-        for slot in self.slots.drain(kept..).rev() {
+
+        for slot in self.slots.drain(kept_count..).rev() {
             if self.payloads.pop_back().is_some() {
                 self.payload_bytes -= slot.size.bytes;
             }
@@ -323,13 +326,13 @@ impl MemoryLog {
     }
 
     pub(super) fn purge(&mut self, upto: LogId) {
-        let purged = self.positions(..=upto.index).end;
+        let purged_count = self.positions(..=upto.index).end;
         let first_in_memory = self.slots.len() - self.payloads.len();
         self.payloads
-            .drain(..purged.saturating_sub(first_in_memory));
+            .drain(..purged_count.saturating_sub(first_in_memory));
         self.payload_bytes -= self
             .slots
-            .drain(..purged)
+            .drain(..purged_count)
             .skip(first_in_memory)
             .map(|slot| slot.size.bytes)
             .sum::<usize>();

@@ -39,7 +39,7 @@ pub(in crate::engine) struct Replay {
     durable: Durable,
     entries: BTreeMap<u64, (Slot, Option<Payload>)>,
     frames: VecDeque<Frame>,
-    /// The first error.
+    /// The first replay error. Later frames are ignored once it is set.
     error: Option<ReplayError>,
 }
 
@@ -61,6 +61,7 @@ impl Replay {
                 return;
             }
         };
+
         let mut last_index = None;
         for record in records {
             match record {
@@ -82,6 +83,7 @@ impl Replay {
                 Record::Committed(committed) => self.durable.committed = Some(committed),
             }
         }
+
         self.frames.push_back(Frame {
             number,
             last_index,
@@ -91,34 +93,38 @@ impl Replay {
 
     /// Returns the log, given the prologue of its oldest segment.
     pub(in crate::engine) fn finish(self, prologue: &[u8]) -> Result<Replayed, ReplayError> {
-        let (identity, before) = decode_prologue(prologue).map_err(ReplayError::Prologue)?;
+        let (identity, prologue_state) =
+            decode_prologue(prologue).map_err(ReplayError::Prologue)?;
         let Self {
-            durable: later,
-            entries,
+            durable: frame_state,
+            mut entries,
             frames,
             error,
         } = self;
         if let Some(error) = error {
             return Err(error);
         }
+
         let durable = Durable {
-            vote: later.vote.or(before.vote),
-            purged: later.purged.or(before.purged),
-            committed: later.committed.or(before.committed),
+            vote: frame_state.vote.or(prologue_state.vote),
+            purged: frame_state.purged.or(prologue_state.purged),
+            committed: frame_state.committed.or(prologue_state.committed),
         };
-        let mut entries = entries;
-        let first = durable
+
+        let first_index = durable
             .purged
             .map_or(0, |purged| purged.index.saturating_add(1));
-        let entries = entries.split_off(&first);
-        if let Some((index, _)) = (first..)
+        let entries = entries.split_off(&first_index);
+        if let Some((index, _)) = (first_index..)
             .zip(entries.keys())
             .find(|(expected, found)| expected != *found)
         {
             return Err(ReplayError::Gap { index });
         }
+
         let mut log = MemoryLog::new(durable.purged, entries.into_values());
-        (log.vote, log.committed) = (durable.vote, durable.committed);
+        log.vote = durable.vote;
+        log.committed = durable.committed;
         Ok(Replayed {
             identity,
             log,

@@ -5,9 +5,9 @@
 //!       └─► otherwise: queue ─► thread ─► one frame of all waiting writes
 //! ```
 //!
-//! To pass a request to another thread and to wake up afterwards takes about as long as the disk does. With
-//! many concurrent requests that time is used to accept the next ones. A single client would wait for it with
-//! each request.
+//! Handing a write to another thread and being woken afterwards takes about as long as the disk
+//! write itself. With many concurrent requests, that time is spent accepting further requests. A
+//! single client, however, would pay this delay on every request.
 //!
 //! Invariants:
 //! - Writes keep their order, in whichever thread they are written.
@@ -24,12 +24,12 @@ use super::Write;
 use super::writer::{Writer, Written};
 use crate::wal::Wal;
 
-/// Callers of `append` do not wait for a disk that takes longer for a sync.
+/// Callers of `append` write inline only if the last sync took at most this long.
 const FAST_SYNC: Duration = Duration::from_micros(500);
 
 #[derive(Debug)]
 pub(in crate::engine) struct SharedWriter {
-    /// `None` once the log is closed.
+    /// The writer, or `None` once the log is closed.
     writer: Mutex<Option<Writer>>,
     /// Number of writes in the queue, plus one until the thread has started.
     pending: AtomicUsize,
@@ -51,6 +51,7 @@ impl SharedWriter {
             let written = self.with_writer(|writer| writer.write_all(write, &mut queue));
             self.pending.fetch_sub(written, Ordering::Release);
         }
+
         let writer = self.writer.lock().expect(NO_PANIC).take();
         writer.expect("the log is closed only here").close()
     }
@@ -76,6 +77,7 @@ impl SharedWriter {
         if self.pending.load(Ordering::Acquire) > 0 {
             return Some(write);
         }
+
         let mut writer = match self.writer.try_lock() {
             Ok(writer) => writer,
             Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => return Some(write),

@@ -20,7 +20,7 @@ use crate::error_chain::chain;
 #[cfg(test)]
 use crate::platform::SimulatedHost;
 use crate::wal::disk::is_full;
-use crate::wal::{Wal, WalError};
+use crate::wal::{FrameLocation, Wal, WalError};
 
 /// A frame takes no more records once it has this many bytes. Without a limit it could be as large as all
 /// waiting writes.
@@ -29,14 +29,14 @@ const FRAME_BYTES: usize = 4 << 20;
 /// A sync that takes this long is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// Time between two attempts on a full disk.
+/// The time between two write attempts while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A frame on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) number: u64,
-    /// The highest index of its entries, if it has any.
+    /// The highest index among the frame's entries, or `None` if the frame has no entries.
     pub(super) last_index: Option<u64>,
     pub(super) bytes: u64,
 }
@@ -45,7 +45,7 @@ pub(super) struct Frame {
 pub(in crate::engine) struct Writer {
     pub(super) wal: Wal,
     pub(super) identity: Identity,
-    /// Vote, purge and commit index of all frames on disk.
+    /// The vote, purge position and commit index according to the frames on disk.
     pub(super) written: Durable,
     /// The index of the last entry on disk.
     pub(super) last_index: Option<u64>,
@@ -63,11 +63,14 @@ pub(in crate::engine) struct Writer {
 #[derive(Debug, Default)]
 pub(super) struct NextFrame {
     buffer: Vec<u8>,
-    /// Vote, purge and commit index of all frames, this one included.
+    /// The vote, purge position and commit index once this frame is written.
     durable: Durable,
+    /// The index of the log's last entry once this frame is written.
     last_index: Option<u64>,
+    /// The highest index among this frame's entries, including entries that were truncated later.
     highest_index: Option<u64>,
     log_ids: Vec<LogId>,
+    /// Whether this frame contains a purge record.
     purges: bool,
     waiters: Vec<Waiter>,
 }
@@ -77,14 +80,14 @@ pub(super) struct NextFrame {
 enum OnFullDisk {
     /// Wait until there is space.
     Wait,
-    /// Keep it for the next call.
+    /// Keep the frame, and write it during the next call.
     Defer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Written {
     All,
-    /// The disk is full, so one frame is left.
+    /// The disk is full, so one frame remains unwritten.
     Deferred,
 }
 
@@ -227,13 +230,13 @@ impl Writer {
         self.next.waiters.extend(waiter);
     }
 
-    /// Adds the commit index to the next frame if it has changed, and if that entry is on disk with this
-    /// frame.
+    /// Adds the commit index to the next frame if the index has advanced and the committed entry
+    /// will be on disk once that frame is written. Returns whether the commit index was added.
     fn add_committed(&mut self) -> bool {
         let committed = self.log.lock().committed;
         let is_new = committed > self.next.durable.committed
             && committed.map(|committed| committed.index) <= self.next.last_index;
-        if let Some(committed) = committed.filter(|_| is_new) {
+        if is_new && let Some(committed) = committed {
             encode_record(&Record::Committed(committed), &mut self.next.buffer);
             self.next.durable.committed = Some(committed);
         }
@@ -243,7 +246,8 @@ impl Writer {
     /// Writes the next frame and notifies all waiters.
     fn write_frame(&mut self, on_full_disk: OnFullDisk) -> Written {
         let outcome = match self.context.failure.get() {
-            // Even with an empty buffer: the entries may have been in the frame that failed.
+            // Report the failure even if the buffer is empty, because the waiters' entries may have
+            // been in the frame that failed.
             Some(reason) => {
                 self.next.buffer.clear();
                 Err(reason.clone())
@@ -254,6 +258,7 @@ impl Writer {
                 None => return Written::Deferred,
             },
         };
+
         for waiter in mem::take(&mut self.next.waiters) {
             waiter.complete(&outcome);
         }
@@ -263,11 +268,14 @@ impl Writer {
         Written::All
     }
 
-    /// Appends the next frame to the log. `None`: it is deferred.
+    /// Appends the next frame to the log. Returns `None` if the frame was deferred because the disk
+    /// is full.
     fn append(&mut self, on_full_disk: OnFullDisk) -> Option<Result<(), String>> {
         self.add_committed();
         let payload = mem::take(&mut self.next.buffer);
-        let (identity, written) = (self.identity, self.written);
+        let identity = self.identity;
+        let written = self.written;
+
         let mut is_reported = false;
         let appended = loop {
             match self
@@ -291,27 +299,16 @@ impl Writer {
                 outcome => break outcome,
             }
         };
+
         let took = self.wal.sync_duration();
         self.context.counters.count_frame(took, payload.len());
         if took >= SLOW_SYNC {
             warn!(?took, expected = ?SLOW_SYNC, "the disk is slow: a write to the log took long");
         }
+
         Some(match appended {
             Ok(location) => {
-                let number = location.number();
-                let bytes = payload.len() as u64;
-                self.frames.push_back(Frame {
-                    number,
-                    last_index: self.next.highest_index.take(),
-                    bytes,
-                });
-                self.needed_bytes.fetch_add(bytes, Ordering::Relaxed);
-                self.written = self.next.durable;
-                self.last_index = self.next.last_index;
-                self.next.buffer = payload;
-                self.next.buffer.clear();
-                self.log.lock().set_location(&self.next.log_ids, &location);
-                self.next.log_ids.clear();
+                self.record_appended_frame(&location, payload);
                 Ok(())
             }
             Err(error) => {
@@ -321,6 +318,28 @@ impl Writer {
                 Err(self.context.failure.get_or_init(|| reason).clone())
             }
         })
+    }
+
+    /// Updates the writer and the in-memory log after the next frame has reached the disk at
+    /// `location`.
+    fn record_appended_frame(&mut self, location: &FrameLocation, payload: Vec<u8>) {
+        let number = location.number();
+        let bytes = payload.len() as u64;
+        self.frames.push_back(Frame {
+            number,
+            last_index: self.next.highest_index.take(),
+            bytes,
+        });
+        self.needed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.written = self.next.durable;
+        self.last_index = self.next.last_index;
+
+        // Reuse the allocation for the following frame.
+        self.next.buffer = payload;
+        self.next.buffer.clear();
+
+        self.log.lock().set_location(&self.next.log_ids, location);
+        self.next.log_ids.clear();
     }
 
     /// Releases segments whose entries are all purged.
@@ -334,12 +353,13 @@ impl Writer {
             self.needed_bytes.fetch_sub(frame.bytes, Ordering::Relaxed);
             self.frames.pop_front();
         }
-        let needed = self
+
+        let first_needed_frame = self
             .frames
             .front()
             .map_or_else(|| self.wal.next_number(), |frame| frame.number);
-        if let Err(error) = self.wal.release_before(needed) {
-            // That costs only disk space. The next purge tries again.
+        if let Err(error) = self.wal.release_before(first_needed_frame) {
+            // A failed release only wastes disk space, and the next purge retries it.
             warn!(
                 error = chain(&error),
                 "cannot release unused segments of the log"

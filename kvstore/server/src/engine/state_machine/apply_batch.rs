@@ -5,18 +5,19 @@ use openraft::storage::ApplyResponder;
 use crate::engine::batch::weight;
 use crate::engine::types::{Entry, Payload, Proposal, TypeConfig};
 
-/// No more entries are added once there are this many requests. Readers wait for the lock as long as these
-/// take.
+/// A batch is full once it has this many requests. The limit bounds how long readers wait for the
+/// state lock.
 const MAX_REQUESTS: usize = 512;
 
 /// Entries that are applied under one lock.
 #[derive(Default)]
 pub(super) struct ApplyBatch {
     pub(super) entries: Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>,
-    /// An entry without requests counts as one, so that the number of entries is bounded, too.
+    /// The number of requests. An entry without requests counts as one request, so that the number
+    /// of entries is bounded too.
     pub(super) requests: usize,
     pub(super) bytes: u64,
-    /// Entries that have requests.
+    /// The number of entries that carry a batch of requests.
     pub(super) batches: u64,
 }
 
@@ -25,7 +26,7 @@ impl ApplyBatch {
         self.requests >= MAX_REQUESTS
     }
 
-    pub(super) fn push(&mut self, (entry, responder): (Entry, Option<ApplyResponder<TypeConfig>>)) {
+    pub(super) fn push(&mut self, entry: Entry, responder: Option<ApplyResponder<TypeConfig>>) {
         if let Payload::Normal(Proposal(batch)) = &entry.payload {
             let bytes: usize = batch
                 .requests

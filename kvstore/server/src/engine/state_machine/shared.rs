@@ -31,7 +31,7 @@ pub(in crate::engine) struct Shared {
     state: RwLock<State>,
     /// New revisions for watchers.
     pub(in crate::engine) feed: Arc<ChangeFeed>,
-    /// Deadlines of leases. `None`: this member does not lead.
+    /// The deadlines of all leases, or `None` if this member is not the leader.
     clock: Mutex<Option<LeaseClock>>,
     lease_time: LeaseTime,
     /// Notified when a new lease may have the earliest deadline.
@@ -54,12 +54,13 @@ pub(in crate::engine) struct Shared {
     /// Size of the store in bytes after the last applied entry.
     size: AtomicU64,
     pub(in crate::engine) waiters: Arc<Waiters>,
-    /// The term in which this member leads and has applied all earlier entries. Otherwise 0.
+    /// The term in which this member leads and has applied all earlier entries, or 0 if there is
+    /// none.
     leading_term: AtomicU64,
 }
 
 impl Shared {
-    /// `session` identifies this run of the member.
+    /// Wraps the recovered `state`. `session` identifies this run of the member.
     pub(in crate::engine) fn new(
         state: State,
         member: u64,
@@ -108,8 +109,11 @@ impl Shared {
     pub(super) fn apply(&self, batch: &mut ApplyBatch) {
         let mut answers = Vec::with_capacity(batch.requests);
         let mut responders = Vec::with_capacity(batch.entries.len());
-        let began = Instant::now();
-        let (revision, index, auth);
+        let start_time = Instant::now();
+
+        let revision;
+        let index;
+        let auth;
         {
             let mut state = self
                 .state
@@ -133,25 +137,24 @@ impl Shared {
                         self.update_clock(outcome, command);
                         self.update_tokens(outcome);
                     }
-                    answers.extend(waiters.next().map(|answer| (answer, applied)));
+                    if let Some(answer) = waiters.next() {
+                        answers.push((answer, applied));
+                    }
                 });
                 responders.extend(responder);
             }
+
             revision = state.store.revision();
             index = state.last_applied.map_or(0, |last| last.index);
             auth = Arc::clone(&state.auth);
             self.size.store(state.store.size_bytes(), Ordering::Relaxed);
         }
-        self.counters.requests_applied.add(batch.requests as u64);
-        self.counters.bytes_applied.add(batch.bytes);
-        self.counters.batches_applied.add(batch.batches);
-        let took = began.elapsed();
-        self.counters.applies.observe(took);
-        if took >= self.slow_apply {
-            let requests = batch.requests;
-            warn!(requests, ?took, expected = ?self.slow_apply, "applying requests took long");
-        }
-        (batch.requests, batch.bytes, batch.batches) = (0, 0, 0);
+
+        self.record_metrics(batch, start_time);
+        batch.requests = 0;
+        batch.bytes = 0;
+        batch.batches = 0;
+
         self.publish(revision, index, auth);
         for (answer, applied) in answers {
             // The receiver may be gone.
@@ -162,12 +165,24 @@ impl Shared {
         }
     }
 
-    /// Replaces the state by that of a snapshot.
+    /// Counts an applied batch, and logs a warning if applying it was slow.
+    fn record_metrics(&self, batch: &ApplyBatch, start_time: Instant) {
+        self.counters.requests_applied.add(batch.requests as u64);
+        self.counters.bytes_applied.add(batch.bytes);
+        self.counters.batches_applied.add(batch.batches);
+
+        let took = start_time.elapsed();
+        self.counters.applies.observe(took);
+        if took >= self.slow_apply {
+            let requests = batch.requests;
+            warn!(requests, ?took, expected = ?self.slow_apply, "applying requests took long");
+        }
+    }
+
+    /// Replaces the applied state with the state from a snapshot.
     pub(super) fn install(&self, state: State) {
-        let (revision, index) = (
-            state.store.revision(),
-            state.last_applied.map_or(0, |last| last.index),
-        );
+        let revision = state.store.revision();
+        let index = state.last_applied.map_or(0, |last| last.index);
         let auth = Arc::clone(&state.auth);
         {
             let mut current = self
@@ -179,13 +194,15 @@ impl Shared {
             *self.compactions() = Compactions::new(state.store.compacted_revision());
             *current = state;
         }
-        // The snapshot does not say which passwords were changed, so end all tokens.
+
+        // The snapshot does not say which passwords were changed, so invalidate all tokens.
         self.tokens().clear();
         self.publish(revision, index, auth);
         self.waiters.abandon();
     }
 
-    /// Announces users and roles first, so that a reader never sees a change with older permissions.
+    /// Announces the applied state. Users and roles are announced first, so that a reader never
+    /// sees a change together with outdated permissions.
     fn publish(&self, revision: i64, index: u64, auth: Arc<AuthStore>) {
         self.auth.send_if_modified(|current| {
             let is_new = !Arc::ptr_eq(current, &auth);
@@ -228,7 +245,7 @@ impl Shared {
         }
     }
 
-    /// The term in which this member leads and has applied all earlier entries. Otherwise 0.
+    /// Returns the term in which this member leads and has applied all earlier entries, or else 0.
     pub(in crate::engine) fn leading_term(&self) -> u64 {
         self.leading_term.load(Ordering::Acquire)
     }
@@ -257,7 +274,8 @@ impl Shared {
         self.applied.send_modify(|_| {});
     }
 
-    /// Calls `f` with the lease clock and its time. `None`: this member does not lead.
+    /// Calls `f` with the lease clock and the current lease time. Returns `None` if this member is
+    /// not the leader.
     pub(in crate::engine) fn with_clock<R>(
         &self,
         f: impl FnOnce(&mut LeaseClock, Instant) -> R,
@@ -284,19 +302,21 @@ impl Shared {
         if self.compactions().next().is_some() {
             return true;
         }
-        let more = state.store.compact_step(max_keys);
+
+        let has_more_history = state.store.compact_step(max_keys);
         self.size.store(state.store.size_bytes(), Ordering::Relaxed);
-        if !more {
+        if !has_more_history {
             self.compactions().caught_up();
-            // Under the lock, so that a compaction that follows is not reported as finished.
+            // Send this while holding the state lock, so that a later compaction is not reported as
+            // finished.
             self.has_compacted_history.send_replace(false);
         }
-        more
+        has_more_history
     }
 
     /// Waits until no compacted history is in memory.
     pub(in crate::engine) async fn compaction_finished(&self) {
-        // The sender lives as long as this.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = self
             .has_compacted_history
             .subscribe()

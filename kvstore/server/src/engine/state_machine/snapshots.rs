@@ -18,7 +18,7 @@ use crate::engine::types::{Snapshot, SnapshotMeta, TypeConfig};
 use crate::platform::Platform;
 use crate::wal::disk::{Access, DiskFile};
 
-/// Time between two attempts on a full disk.
+/// The time between two attempts to write a snapshot while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A complete snapshot and its open file.
@@ -48,7 +48,8 @@ pub(in crate::engine) struct Snapshots {
     pub(in crate::engine) platform: Platform,
     pub(in crate::engine) dir: PathBuf,
     pub(in crate::engine) cluster_id: u64,
-    /// Its file is open, because a newer snapshot may remove it at any time.
+    /// The current snapshot. Its file is kept open, because a newer snapshot may unlink it at any
+    /// time.
     pub(in crate::engine) current: Arc<Mutex<Option<Current>>>,
     pub(in crate::engine) dir_lock: DirLock,
     /// Index of the last entry in the newest snapshot.
@@ -73,7 +74,7 @@ impl DirLock {
         release();
     }
 
-    /// Changes the directory, unless the permission has ended. One change at a time.
+    /// Runs `change` on the directory, unless the permission has ended. Changes run one at a time.
     fn change<T>(&self, change: impl FnOnce() -> Result<T, SnapshotError>) -> io::Result<T> {
         let released = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if released.0 {
@@ -97,14 +98,15 @@ impl Snapshots {
         file.and_then(|file| file.len().ok()).unwrap_or(0)
     }
 
-    pub(super) fn replace(&self, new: Current) {
+    /// Makes `snapshot` the current snapshot, unless the current snapshot is newer.
+    pub(super) fn replace(&self, snapshot: Current) {
         let mut current = self.current();
         if current
             .as_ref()
-            .is_none_or(|older| older.meta.last_log_id <= new.meta.last_log_id)
+            .is_none_or(|older| older.meta.last_log_id <= snapshot.meta.last_log_id)
         {
-            let index = new.meta.last_log_id.map_or(0, |last| last.index);
-            *current = Some(new);
+            let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+            *current = Some(snapshot);
             self.newest.send_replace(index);
         }
     }
@@ -139,9 +141,9 @@ impl SnapshotBuilder {
         } = self.snapshots.clone();
         let state = Arc::clone(&self.state);
         let write = move || {
-            let began = Instant::now();
+            let start_time = Instant::now();
             let path = snapshot::write(&*platform.disk, &dir, cluster_id, &meta, &state)?;
-            counters.snapshots.observe(began.elapsed());
+            counters.snapshots.observe(start_time.elapsed());
             let file = platform
                 .disk
                 .open(&path, Access::Read)
@@ -180,6 +182,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 outcome => break outcome?,
             }
         };
+
         self.snapshots.replace(written.clone());
         Ok(written.into())
     }

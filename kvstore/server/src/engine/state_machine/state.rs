@@ -23,8 +23,8 @@ pub(in crate::engine) struct State {
 }
 
 impl State {
-    /// Applies the next entry. Calls `report` with the result of each request, in order, and the store after
-    /// it.
+    /// Applies the next entry. After each request, calls `report` with the updated store, the
+    /// command and its result.
     pub(in crate::engine) fn apply(
         &mut self,
         entry: &Entry,
@@ -51,15 +51,12 @@ impl State {
                     } else {
                         command.apply(self, index)
                     };
-                    report(
-                        &self.store,
-                        command,
-                        Applied {
-                            outcome,
-                            revision: self.store.revision(),
-                            term,
-                        },
-                    );
+                    let applied = Applied {
+                        outcome,
+                        revision: self.store.revision(),
+                        term,
+                    };
+                    report(&self.store, command, applied);
                 }
             }
         }
