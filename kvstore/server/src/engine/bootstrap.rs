@@ -13,11 +13,11 @@
 //! - A member that has run does not start again with an empty data directory. It has forgotten its votes and
 //!   the writes that it acknowledged, so a majority with its vote could elect a leader that lacks
 //!   acknowledged writes.
-//! - Any member can prove that another one has run. Only the leader, confirmed by a quorum, can prove the
-//!   opposite: others may be behind.
-//! - An initial member may find no one to ask, for in a new cluster all start at once. Until it is certain
-//!   that it starts for the first time, it votes only for members that have no log either, and accepts no
-//!   entries.
+//! - Any member can prove that another member has run. Only a leader that a quorum has confirmed
+//!   can prove the opposite, because the other members may be behind.
+//! - An initial member may find no member to ask, because all members of a new cluster start at
+//!   once. Until it is certain that this is its first start, the member accepts no entries and
+//!   votes only for members that have no log either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,12 +40,12 @@ use super::{ClusterOptions, ClusterState, Engine, EngineOptions, InitialMember, 
 use crate::planted::{PlantedBug, planted};
 use crate::platform::Platform;
 
-/// How long a member that joins waits until the leader knows it.
+/// How long a joining member waits for the leader to list it as a member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a start waits for the answer of a member. In a new cluster no member answers yet.
+/// Timeout of a request to another member during startup. In a new cluster, no member answers yet.
 pub(super) const START_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a leader may take to confirm that it leads. Then it answers without, before the other member
-/// gives up.
+/// How long a leader may take to confirm its leadership. After this time it sends an unconfirmed
+/// answer, so that the answer arrives before the requesting member times out.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -56,8 +56,8 @@ fn invalid(reason: String) -> OpenError {
 /// Returns the identity of a member with an empty data directory.
 ///
 /// # Errors
-/// [`OpenError::Options`] if its options contradict each other or the cluster that they name.
-/// [`OpenError::DataLost`] if it has run before.
+/// [`OpenError::Options`] if the options contradict each other or the cluster that they name.
+/// [`OpenError::DataLost`] if the member has run before.
 pub(super) async fn identify(
     options: &EngineOptions,
     platform: &Platform,
@@ -103,7 +103,8 @@ pub(super) fn initial_members(
         is_learner: false,
     };
     match (cluster.initial.is_empty(), cluster.state) {
-        // It joined, and started again without the options of its first start before it received an entry.
+        // The member joined a cluster, but was restarted without its original options before it
+        // received any log entry.
         (true, ClusterState::New) if !identity.alone => BTreeMap::new(),
         (true, ClusterState::New) => [(
             identity.member_id,
@@ -123,7 +124,7 @@ pub(super) fn initial_members(
     }
 }
 
-/// Checks that the initial members are distinct, and that this one is among them.
+/// Checks that the initial members have distinct URLs and include the local member.
 fn check_initial(options: &EngineOptions) -> Result<(), OpenError> {
     let name = &options.name;
     let mut urls = BTreeSet::new();
@@ -138,28 +139,29 @@ fn check_initial(options: &EngineOptions) -> Result<(), OpenError> {
             return Err(invalid(format!("the initial cluster has {url} twice")));
         }
     }
-    let own = options
+
+    let local_member = options
         .cluster
         .initial
         .iter()
         .find(|member| member.name == *name);
-    let own = own.ok_or_else(|| {
+    let local_member = local_member.ok_or_else(|| {
         invalid(format!(
             "couldn't find local name {name:?} in the initial cluster configuration"
         ))
     })?;
-    if !has_same_urls(&own.peer_urls, &options.peers.advertise) {
+    if !has_same_urls(&local_member.peer_urls, &options.peers.advertise) {
         return Err(invalid(format!(
             "the initial cluster has {:?} for {name}, and it advertises {:?} to other members",
-            own.peer_urls, options.peers.advertise
+            local_member.peer_urls, options.peers.advertise
         )));
     }
     Ok(())
 }
 
 /// Compares URLs regardless of their order.
-pub(super) fn has_same_urls(one: &[String], other: &[String]) -> bool {
-    one.iter().collect::<BTreeSet<_>>() == other.iter().collect::<BTreeSet<_>>()
+pub(super) fn has_same_urls(left: &[String], right: &[String]) -> bool {
+    left.iter().collect::<BTreeSet<_>>() == right.iter().collect::<BTreeSet<_>>()
 }
 
 pub(super) fn initial_urls(options: &EngineOptions) -> Vec<Vec<String>> {
@@ -171,23 +173,24 @@ pub(super) fn initial_urls(options: &EngineOptions) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Asks the members at `next`, and the members that they name, until the leader has answered or all have been
-/// asked.
+/// Requests the member list from the members at `pending_urls`, and then from the members that they
+/// name, until the leader has answered or every member has been asked.
 pub(super) async fn ask_cluster(
-    mut next: Vec<Vec<String>>,
+    mut pending_urls: Vec<Vec<String>>,
     options: &EngineOptions,
     platform: &Platform,
     request_timeout: Duration,
 ) -> Vec<MembersResponse> {
     let tls = options.peers.tls.as_ref();
-    let mut asked = vec![options.peers.advertise.clone()];
+    let mut asked_urls = vec![options.peers.advertise.clone()];
     let mut answers: Vec<MembersResponse> = Vec::new();
     loop {
-        next.retain(|urls| !asked.iter().any(|asked| has_same_urls(asked, urls)));
-        if next.is_empty() {
+        pending_urls.retain(|urls| !asked_urls.iter().any(|asked| has_same_urls(asked, urls)));
+        if pending_urls.is_empty() {
             return answers;
         }
-        let requests = next.iter().map(|urls| async move {
+
+        let requests = pending_urls.iter().map(|urls| async move {
             (
                 urls,
                 ask_members(urls, tls, platform, request_timeout).await,
@@ -207,14 +210,15 @@ pub(super) async fn ask_cluster(
             }
         }
         drop(results);
-        asked.append(&mut next);
-        next = answers
+
+        asked_urls.append(&mut pending_urls);
+        pending_urls = answers
             .iter()
             .flat_map(|answer| &answer.members)
             .map(|member| member.peer_urls.clone())
             .collect();
-        next.sort_unstable();
-        next.dedup();
+        pending_urls.sort_unstable();
+        pending_urls.dedup();
     }
 }
 
@@ -224,14 +228,14 @@ async fn refuse_second_start(
     platform: &Platform,
     identity: Identity,
 ) -> Result<(), OpenError> {
-    for answer in ask_cluster(
+    let answers = ask_cluster(
         initial_urls(options),
         options,
         platform,
         START_REQUEST_TIMEOUT,
     )
-    .await
-    {
+    .await;
+    for answer in answers {
         if answer.cluster_id != identity.cluster_id {
             // As in etcd: the old cluster may be replaced member by member at the same URLs.
             warn!(
@@ -250,12 +254,12 @@ async fn refuse_second_start(
 
 /// Whether an initial member has run, or was removed.
 fn has_run(answer: &MembersResponse, identity: Identity) -> bool {
-    let own = answer
+    let local_member = answer
         .members
         .iter()
         .find(|member| member.id == identity.member_id);
-    // All initial members are in the first log entry, so one that is missing was removed.
-    own.is_none_or(|own| own.has_started) && !planted(PlantedBug::RejoinsWithoutData)
+    // The first log entry lists all initial members, so a missing member must have been removed.
+    local_member.is_none_or(|member| member.has_started) && !planted(PlantedBug::RejoinsWithoutData)
 }
 
 /// Asks the leader for the ID that this member was added with.
@@ -271,22 +275,22 @@ async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, 
         )
         .await;
         let trusts_all = planted(PlantedBug::RejoinsWithoutData);
-        let current = answers
+        let leader_answer = answers
             .iter()
             .find(|answer| answer.is_linearizable || trusts_all);
-        if let Some(current) = current {
-            let own = current
+        if let Some(leader_answer) = leader_answer {
+            let local_member = leader_answer
                 .members
                 .iter()
                 .find(|member| has_same_urls(&member.peer_urls, own_urls));
-            match own {
-                Some(own) if own.has_started && !trusts_all => {
-                    return Err(data_lost(options, own.id));
+            match local_member {
+                Some(local_member) if local_member.has_started && !trusts_all => {
+                    return Err(data_lost(options, local_member.id));
                 }
-                Some(own) => {
+                Some(local_member) => {
                     return Ok(Identity {
-                        cluster_id: current.cluster_id,
-                        member_id: own.id,
+                        cluster_id: leader_answer.cluster_id,
+                        member_id: local_member.id,
                         alone: false,
                     });
                 }
@@ -297,8 +301,9 @@ async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, 
         } else {
             warn!(answers = answers.len(), "no leader of the cluster answers");
         }
+
         if Instant::now() >= deadline {
-            return Err(match current {
+            return Err(match leader_answer {
                 Some(_) => invalid(format!(
                     "the cluster has no member with the peer URLs {own_urls:?}: add it first with `etcdctl member add`"
                 )),
@@ -322,8 +327,8 @@ fn data_lost(options: &EngineOptions, member_id: u64) -> OpenError {
 impl Engine {
     /// Whether this member may have lost its data without knowing it.
     ///
-    /// An initial member is certain that it has not once it has voted for another member or stored an entry
-    /// of a leader.
+    /// Data loss is ruled out once an initial member has voted for another member or has stored an
+    /// entry from a leader.
     pub(super) fn may_have_lost_data(&self) -> bool {
         let Inner {
             log,
@@ -334,6 +339,7 @@ impl Engine {
         if is_start_confirmed.load(Ordering::Relaxed) || planted(PlantedBug::RejoinsWithoutData) {
             return false;
         }
+
         let log = log.lock();
         let has_initial_entry_only = log.last_log_id().is_some_and(|last| last.index == 0);
         let has_own_votes_only = log
@@ -354,6 +360,7 @@ impl Engine {
         if !self.may_have_lost_data() {
             return Ok(());
         }
+
         let Inner {
             identity,
             options,
@@ -369,9 +376,11 @@ impl Engine {
             ask_cluster(members, options, peers.platform(), self.request_timeout()).await;
         answers.retain(|answer| answer.cluster_id == identity.cluster_id);
         if !self.may_have_lost_data() {
-            // Meanwhile it took part in the first election, and the answers may be about this run.
+            // This member has since taken part in the first election, so the answers may refer to
+            // the current run.
             return Ok(());
         }
+
         if answers.iter().any(|answer| has_run(answer, *identity)) {
             return Err(data_lost(options, identity.member_id));
         }
@@ -381,8 +390,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Proves that this member leads. Unlike a read index it does not depend on heartbeats, which fail if the
-    /// round trip takes longer than their interval.
+    /// Proves that this member is the leader by committing an empty entry. Unlike a read index,
+    /// this does not depend on heartbeats, which fail if a round trip takes longer than the
+    /// heartbeat interval.
     async fn commit_empty_entry(&self) -> bool {
         self.0
             .raft
@@ -399,25 +409,29 @@ impl Engine {
                 timeout(CONFIRM_TIMEOUT, self.commit_empty_entry()).await,
                 Ok(true)
             );
+
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched().clone();
         let is_linearizable =
             is_linearizable && metrics.state.is_leader() && metrics.current_term == term;
+
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let replication = metrics.replication.unwrap_or_default();
         let has_started = |id: u64| {
             let is_published = self.0.shared.state().members.attributes.contains_key(&id);
-            // The first entry has the initial members. It is no sign of a start, for each of them writes it
-            // itself.
+            // Having the first entry does not prove an earlier start, because every initial member
+            // writes that entry itself.
             let matching = replication.get(&id).and_then(Option::as_ref);
             let has_entries = matching.is_some_and(|log_id| log_id.index() > 0);
-            // A member that was added gets its vote when it has caught up. Only initial members have a name
-            // before.
+            // An added member becomes a voter only after it has caught up. Added members are
+            // recognized by their empty name: only initial members have a name in the Raft
+            // membership.
             let node = metrics.membership_config.get_node(&id);
             let has_caught_up =
                 voters.contains(&id) && node.is_some_and(|node| node.name.is_empty());
             is_published || has_entries || has_caught_up
         };
+
         let members = self.members().into_iter().map(|member| MemberFacts {
             has_started: has_started(member.id),
             id: member.id,

@@ -1,7 +1,7 @@
-//! Logs when a member loses contact with others, and when it finds them again: once each.
+//! Logs once when contact with another member is lost, and once when contact is restored.
 //!
-//! The leader reports members that do not answer. Without a leader, each member reports those to which its last call
-//! failed.
+//! The leader reports members that do not answer. While there is no leader, each member reports the
+//! members to which its last call failed.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -13,10 +13,10 @@ use tracing::{info, warn};
 
 use super::{Engine, Inner};
 
-/// Election timeouts without contact after which a member counts as lost.
+/// The number of election timeouts without contact after which a member is reported as lost.
 const LOST_AFTER: u32 = 2;
 
-/// The members without contact, and since when.
+/// The members that are currently silent, by member ID.
 #[derive(Debug, Default)]
 struct Contacts(BTreeMap<u64, Silence>);
 
@@ -29,7 +29,7 @@ struct Silence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Lost,
-    /// After this time.
+    /// Contact was restored after a silence of the given duration.
     Found(Duration),
 }
 
@@ -40,7 +40,7 @@ impl Contacts {
         member: u64,
         has_contact: bool,
         now: Instant,
-        patience: Duration,
+        max_silence: Duration,
     ) -> Option<Change> {
         if has_contact {
             let silence = self
@@ -49,11 +49,12 @@ impl Contacts {
                 .filter(|silence| silence.is_reported)?;
             return Some(Change::Found(now.duration_since(silence.since)));
         }
+
         let silence = self.0.entry(member).or_insert(Silence {
             since: now,
             is_reported: false,
         });
-        if silence.is_reported || now.duration_since(silence.since) < patience {
+        if silence.is_reported || now.duration_since(silence.since) < max_silence {
             return None;
         }
         silence.is_reported = true;
@@ -61,7 +62,7 @@ impl Contacts {
     }
 }
 
-/// Looks at the contacts at each tick, until `stop`.
+/// Checks the contact with every member at each tick, until `stop` is cancelled.
 pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut contacts = Contacts::default();
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -72,31 +73,32 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
             contacts = Contacts::default();
             continue;
         }
+
         let has_contact = |member: u64| {
             let calls_succeed = || engine.0.peers.traffic(member).last_error().is_empty();
             engine.has_contact(member) || !engine.leads() && calls_succeed()
         };
-        let (now, patience) = (
-            Instant::now(),
-            engine.0.options.election_timeout * LOST_AFTER,
-        );
+        let now = Instant::now();
+        let max_silence = engine.0.options.election_timeout * LOST_AFTER;
+
         let members = engine.members();
         contacts
             .0
             .retain(|id, _| members.iter().any(|member| member.id == *id));
         for member in members {
-            let (name, id) = (member.name, format!("{:016x}", member.id));
-            match contacts.update(member.id, has_contact(member.id), now, patience) {
+            let name = member.name;
+            let id = format!("{:016x}", member.id);
+            match contacts.update(member.id, has_contact(member.id), now, max_silence) {
                 Some(Change::Lost) => {
                     let urls = member.peer_urls.join(",");
                     let error = engine.0.peers.traffic(member.id).last_error();
                     warn!(member = id, name, urls, error, "no contact with a member");
                 }
-                Some(Change::Found(after)) => {
+                Some(Change::Found(silence)) => {
                     info!(
                         member = id,
                         name,
-                        seconds = after.as_secs(),
+                        seconds = silence.as_secs(),
                         "in contact with a member again"
                     );
                 }

@@ -1,7 +1,9 @@
 //! Starts the first election after the leader has fallen silent.
 //!
-//! openraft would start it after 1.25 to 1.5 election timeouts. Shorter settings of openraft also shorten the time
-//! for votes, which distant members need. So this task starts it after 1 to 1.25. If it fails, openraft tries again.
+//! openraft would start the election after 1.25 to 1.5 election timeouts. Lowering openraft's
+//! timeouts would also shorten the time allowed for votes, which distant members need. This task
+//! therefore starts the election after 1 to 1.25 election timeouts. If that election fails,
+//! openraft retries.
 //!
 //! The election begins with pre-votes, so it does not depose a leader that the other members still hear.
 
@@ -13,30 +15,35 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Engine, Inner};
 
-/// Stands for election once for each silence of the leader, until `stop`.
+/// Starts one election each time the leader falls silent, until `stop` is cancelled.
 pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: CancellationToken) {
-    // Random, so that members seldom stand at the same time.
-    let random_patience = || election_timeout.mul_f64(1.0 + fastrand::f64() / 4.0);
-    let (mut patience, mut pause) = (random_patience(), election_timeout);
-    let mut handled = None;
+    // The timeout is randomized so that members rarely start elections at the same time.
+    let random_timeout = || election_timeout.mul_f64(1.0 + fastrand::f64() / 4.0);
+    let mut silence_timeout = random_timeout();
+    let mut pause = election_timeout;
+    let mut handled_contact = None;
+
     while stop.run_until_cancelled(sleep(pause)).await.is_some() {
         let Some(engine) = engine.upgrade().map(Engine) else {
             return;
         };
         let Inner { peers, raft, .. } = &*engine.0;
+
         pause = election_timeout;
         let Some(contact) = peers
             .last_leader_contact()
-            .filter(|contact| Some(*contact) != handled)
+            .filter(|contact| Some(*contact) != handled_contact)
         else {
             continue;
         };
-        let left = (contact + patience).saturating_sub(peers.uptime());
-        if !left.is_zero() {
-            pause = left;
+        let time_left = (contact + silence_timeout).saturating_sub(peers.uptime());
+        if !time_left.is_zero() {
+            pause = time_left;
             continue;
         }
-        (handled, patience) = (Some(contact), random_patience());
+
+        handled_contact = Some(contact);
+        silence_timeout = random_timeout();
         // Without a known leader, an election is in progress already.
         if engine.leader().is_some() && !engine.leads() && !engine.is_disk_full() {
             // This fails only if openraft has ended. It does nothing on a member without a vote.

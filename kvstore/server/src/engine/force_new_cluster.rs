@@ -1,8 +1,9 @@
-//! etcd's `--force-new-cluster`: removes all other members after the majority was lost for good.
+//! etcd's `--force-new-cluster`: removes all other members after quorum was permanently lost.
 //!
 //! Invariants:
-//! - All entries of the log count as committed. This member may not know of each acknowledged entry that it
-//!   was committed. So entries that were never acknowledged can be applied, too.
+//! - Every entry in the log is treated as committed, because this member may not know that an
+//!   acknowledged entry was committed. Entries that were never acknowledged may therefore be
+//!   applied too.
 //! - The log continues in a new term with an entry that makes this member the only one.
 //! - Nothing changes if this is the only member already, so that the flag does no harm at the next start.
 
@@ -31,56 +32,65 @@ pub(super) async fn force_new_cluster(
     let failed = |error: &dyn std::error::Error| OpenError::Failed {
         reason: error.to_string(),
     };
-    let own = identity.member_id;
-    let (known, vote, last) = {
+    let local_id = identity.member_id;
+
+    let (latest_membership, vote, last_log_id) = {
         let memory = memory.lock();
-        let mut known = applied.membership().clone();
+        let mut latest_membership = applied.membership().clone();
         for entry in memory.read(..) {
-            if let Payload::Membership(in_log) = entry.map_err(|error| failed(&error))?.payload {
-                known = in_log;
+            if let Payload::Membership(membership) = entry.map_err(|error| failed(&error))?.payload
+            {
+                latest_membership = membership;
             }
         }
-        (known, memory.vote, memory.last_log_id())
+        (latest_membership, memory.vote, memory.last_log_id())
     };
-    let others: BTreeSet<u64> = known
+    let removed_ids: BTreeSet<u64> = latest_membership
         .nodes()
         .map(|(id, _)| *id)
-        .filter(|id| *id != own)
+        .filter(|id| *id != local_id)
         .collect();
-    if others.is_empty() {
+    if removed_ids.is_empty() {
         info!("this is the only member: --force-new-cluster has no effect");
         return Ok(());
     }
-    if let Some(applied) = last_applied.filter(|applied| Some(*applied) > last) {
+
+    if let Some(applied) = last_applied.filter(|applied| Some(*applied) > last_log_id) {
         // A crash interrupted the purge of the log after a snapshot was installed.
         log.purge(applied).await.map_err(|error| failed(&error))?;
     }
-    let last = last.max(last_applied);
+
+    let last_log_id = last_log_id.max(last_applied);
     let term = vote
         .map(|vote| vote.leader_id().term)
-        .max(last.map(|last| **last.committed_leader_id()));
+        .max(last_log_id.map(|last_log_id| **last_log_id.committed_leader_id()));
     let term = term.unwrap_or(0) + 1;
     let member = Member {
         name: options.name.clone(),
         peer_urls: options.peers.advertise.clone(),
         is_learner: false,
     };
-    let membership = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, member)]));
+    let membership = Membership::new(
+        vec![BTreeSet::from([local_id])],
+        BTreeMap::from([(local_id, member)]),
+    );
     let membership = membership.map_err(|error| failed(&error))?;
-    let index = last.map_or(0, |last| last.index + 1);
+    let index = last_log_id.map_or(0, |last_log_id| last_log_id.index + 1);
     let entry = Entry {
         log_id: LogId::new_term_index(term, index),
         payload: Payload::Membership(membership),
     };
-    log.save_vote(&Vote::new(term, own))
+
+    log.save_vote(&Vote::new(term, local_id))
         .await
         .map_err(|error| failed(&error))?;
     log.blocking_append([entry])
         .await
         .map_err(|error| failed(&error))?;
-    let others: Vec<String> = others.iter().map(|id| format!("{id:016x}")).collect();
+
+    let removed_ids: Vec<String> = removed_ids.iter().map(|id| format!("{id:016x}")).collect();
     warn!(
-        removed = others.join(","),
+        removed = removed_ids.join(","),
         "--force-new-cluster has removed all other members: do not start them with their old data again"
     );
     Ok(())

@@ -1,8 +1,9 @@
 //! Keeps the cluster writable while the disk of a member is full.
 //!
-//! - A leader hands over to a member that has space, so that writes continue.
-//! - Other members do not stand for election. If the disks of all of them are full, they do after a while,
-//!   because a leader without space can still answer reads.
+//! - A leader with a full disk transfers leadership to a member that has space, so that writes
+//!   continue.
+//! - A follower with a full disk does not stand for election, unless the cluster stays leaderless
+//!   for a while, as happens when every disk is full. A leader without space can still serve reads.
 
 use std::sync::Weak;
 
@@ -17,14 +18,15 @@ use super::{Engine, Inner};
 /// Election timeouts without a leader after which a member without space stands for election.
 const LEADERLESS_TIMEOUTS: u32 = 10;
 
-/// Looks at the disk space at each tick, until `stop`.
+/// Checks the disk space at each tick, until `stop` is cancelled.
 pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut was_full = false;
-    let mut last_leader = Instant::now();
+    let mut leader_last_seen = Instant::now();
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let Some(engine) = engine.upgrade().map(Engine) else {
             return;
         };
+
         let is_full = engine.is_disk_full();
         match (was_full, is_full) {
             (false, true) => {
@@ -34,16 +36,18 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
             _ => {}
         }
         was_full = is_full;
+
         if engine.has_leader() {
-            last_leader = Instant::now();
+            leader_last_seen = Instant::now();
         }
         let is_last_resort =
-            last_leader.elapsed() > engine.0.options.election_timeout * LEADERLESS_TIMEOUTS;
+            leader_last_seen.elapsed() > engine.0.options.election_timeout * LEADERLESS_TIMEOUTS;
         engine
             .0
             .raft
             .runtime_config()
             .elect(!is_full || is_last_resort);
+
         if is_full && engine.leads() {
             stop.run_until_cancelled(engine.hand_over()).await;
         }
@@ -59,11 +63,15 @@ impl Engine {
     /// Transfers leadership to the member with the newest log among those that have space.
     async fn hand_over(&self) {
         for successor in self.successors() {
-            // One that lacks entries could not win. At the next interval, it may have caught up.
-            let (own, theirs) = self.matching(successor);
-            if theirs < Some(own) || !self.has_space(successor).await {
+            // A member that lacks entries cannot win the election. It may catch up by the next
+            // tick.
+            let progress = self.replication_progress(successor);
+            if progress.member_index < Some(progress.leader_index)
+                || !self.has_space(successor).await
+            {
                 continue;
             }
+
             let to = format!("{successor:016x}");
             match self.move_leader(successor).await {
                 Ok(()) => return info!(to, "transferred leadership to a member with disk space"),

@@ -1,6 +1,6 @@
 //! IDs of clusters and members. They are computed once and then kept on disk.
 //!
-//! With the same initial cluster and token they are those of etcd.
+//! Given the same initial cluster and token, the IDs are identical to the IDs that etcd computes.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +12,13 @@ use super::InitialMember;
 pub(super) struct Identity {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
-    /// Whether it creates a cluster of one. Any other member without log entries waits for its cluster, even
-    /// if it restarts with other options.
+    /// Whether this member creates a single-member cluster. Any other member without log entries
+    /// waits for its cluster, even if it is restarted with different options.
     pub(super) alone: bool,
 }
 
 impl Identity {
-    /// The identity of a new cluster of one.
+    /// Returns the identity of the member of a new single-member cluster.
     ///
     /// Unlike in etcd, the cluster ID is random. If a cluster is lost and created again, its revisions start
     /// again, too. With the same ID, clients would continue from a revision of the old cluster and miss
@@ -57,8 +57,8 @@ impl Identity {
 
 /// Computes the ID of a member from the cluster's token and its URLs in any order, as in etcd.
 ///
-/// `random` is 0 for initial members. A member that is added later needs another ID than a removed one with
-/// the same URLs.
+/// `random` is 0 for initial members. For a member that is added later, `random` ensures that the
+/// ID differs from the ID of a removed member with the same URLs.
 pub(super) fn member_id(cluster_token: &str, peer_urls: &[String], random: u64) -> u64 {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();

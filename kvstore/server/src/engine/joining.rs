@@ -20,8 +20,8 @@ use crate::platform::Platform;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the leader may take to change the members.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Election timeouts without contact after which a joining member may replace another one. Shorter than
-/// [`CHANGE_TIMEOUT`].
+/// The number of election timeouts for which a member must be silent before a joining member may
+/// replace it. The resulting time is shorter than [`CHANGE_TIMEOUT`].
 const REPLACED_AFTER: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -35,8 +35,10 @@ pub(super) async fn add_itself(
 ) -> Result<Identity, OpenError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut reason = String::new();
-    // Members that run although this one does not list them.
-    let mut running = BTreeSet::new();
+    // Members that the leader refused to remove. They are assumed to be running, even though they
+    // are not among this member's initial members.
+    let mut running_members = BTreeSet::new();
+
     loop {
         let answers = ask_cluster(
             initial_urls(options),
@@ -45,9 +47,9 @@ pub(super) async fn add_itself(
             START_REQUEST_TIMEOUT,
         )
         .await;
-        let refused = match answers.iter().find(|answer| answer.is_linearizable) {
+        let refusal = match answers.iter().find(|answer| answer.is_linearizable) {
             None => "no leader of the cluster answers".to_owned(),
-            Some(leader) => match next_step(options, &leader.members, &running) {
+            Some(leader) => match next_step(options, &leader.members, &running_members) {
                 Step::Join { member_id } => {
                     return Ok(Identity {
                         cluster_id: leader.cluster_id,
@@ -56,21 +58,22 @@ pub(super) async fn add_itself(
                     });
                 }
                 Step::Change(change) => {
-                    let refused = ask_for_change(options, platform, leader, change.clone())
+                    let refusal = ask_for_change(options, platform, leader, change.clone())
                         .await
                         .err();
                     match change {
-                        Change::Remove(id) if refused.is_some() => drop(running.insert(id)),
-                        // They may have stopped since.
-                        _ => running.clear(),
+                        Change::Remove(id) if refusal.is_some() => drop(running_members.insert(id)),
+                        // The members that were running may have stopped in the meantime.
+                        _ => running_members.clear(),
                     }
-                    refused.unwrap_or_default()
+                    refusal.unwrap_or_default()
                 }
             },
         };
-        if refused != reason && !refused.is_empty() {
-            info!(reason = refused, "cannot join the cluster yet");
-            reason = refused;
+
+        if refusal != reason && !refusal.is_empty() {
+            info!(reason = refusal, "cannot join the cluster yet");
+            reason = refusal;
         }
         if Instant::now() >= deadline {
             let urls = options.peers.advertise.join(",");
@@ -91,9 +94,14 @@ enum Step {
     Change(Change),
 }
 
-/// Returns what a member without data has to do next, if the cluster has these `members`. It leaves those in `running`
-/// alone, unless they have its name or URL.
-fn next_step(options: &EngineOptions, members: &[MemberFacts], running: &BTreeSet<u64>) -> Step {
+/// Returns the next step for a member without data that joins a cluster with the given `members`.
+///
+/// A member in `running_members` is not removed, unless it has the joining member's name or URLs.
+fn next_step(
+    options: &EngineOptions,
+    members: &[MemberFacts],
+    running_members: &BTreeSet<u64>,
+) -> Step {
     let own_urls = &options.peers.advertise;
     let is_listed = |member: &MemberFacts| {
         options
@@ -104,13 +112,16 @@ fn next_step(options: &EngineOptions, members: &[MemberFacts], running: &BTreeSe
     };
     let is_stale = |member: &&MemberFacts| {
         if has_same_urls(&member.peer_urls, own_urls) {
-            // This member before it lost its data.
+            // If this member has started before, it is the joining member before it lost its data.
             member.has_started
         } else {
-            // The same at another address, or one that was replaced. The leader removes no member that runs.
-            member.name == options.name || !is_listed(member) && !running.contains(&member.id)
+            // This is either the joining member at an old address, or a member that was replaced.
+            // The leader refuses to remove a member that is still running.
+            member.name == options.name
+                || !is_listed(member) && !running_members.contains(&member.id)
         }
     };
+
     if let Some(stale) = members.iter().find(is_stale) {
         return Step::Change(Change::Remove(stale.id));
     }
@@ -118,7 +129,9 @@ fn next_step(options: &EngineOptions, members: &[MemberFacts], running: &BTreeSe
         .iter()
         .find(|member| has_same_urls(&member.peer_urls, own_urls))
     {
-        Some(own) => Step::Join { member_id: own.id },
+        Some(member) => Step::Join {
+            member_id: member.id,
+        },
         None => Step::Change(Change::Add(AddMember {
             peer_urls: own_urls.clone(),
             is_learner: false,
@@ -138,14 +151,14 @@ async fn ask_for_change(
         .iter()
         .find(|member| member.id == leader.member_id);
     let member = member.ok_or("the leader has an earlier version: update it first")?;
-    let ids = (leader.cluster_id, leader.member_id);
     let tls = options.peers.tls.as_ref();
     change_members_of(
         &member.peer_urls,
         tls,
         platform,
         CHANGE_TIMEOUT,
-        ids,
+        leader.cluster_id,
+        leader.member_id,
         change,
     )
     .await
@@ -165,12 +178,14 @@ pub async fn has_running_cluster(options: &EngineOptions) -> bool {
 }
 
 impl Engine {
-    /// Whether a member stays silent for some election timeouts, so that a joining one may replace it.
+    /// Returns whether `member` stays silent for `REPLACED_AFTER` election timeouts, so that a
+    /// joining member may replace it.
     ///
-    /// The joining member may have the name or URL of the other by mistake, and ask again and again.
+    /// A misconfigured joining member may have the name or URL of a healthy member, and keep
+    /// retrying.
     pub(super) async fn is_silent(&self, member: u64) -> bool {
-        let end = Instant::now() + self.0.options.election_timeout * REPLACED_AFTER;
-        while Instant::now() < end {
+        let deadline = Instant::now() + self.0.options.election_timeout * REPLACED_AFTER;
+        while Instant::now() < deadline {
             if !self.leads() || self.has_contact(member) {
                 return false;
             }
@@ -179,29 +194,35 @@ impl Engine {
         true
     }
 
-    /// Tells the cluster the URLs of this member, if they have changed while it was stopped. The leader cannot
-    /// reach it otherwise. Returns whether this is still a member.
+    /// Tells the cluster this member's peer URLs if they changed while the member was stopped,
+    /// because the leader cannot reach the member otherwise. Returns whether the member still
+    /// belongs to the cluster.
     ///
     /// # Errors
     /// Why the leader does not know the URLs yet.
     pub async fn announce_urls(&self) -> Result<bool, String> {
         let options = &self.0.options;
-        let (platform, own) = (self.0.peers.platform(), self.0.identity.member_id);
-        let others = self.members().into_iter().filter(|member| member.id != own);
-        let others = others
+        let platform = self.0.peers.platform();
+        let local_id = self.0.identity.member_id;
+        let other_members = self
+            .members()
+            .into_iter()
+            .filter(|member| member.id != local_id);
+        let urls = other_members
             .map(|member| member.peer_urls)
             .chain(initial_urls(options));
-        let answers = ask_cluster(others.collect(), options, platform, START_REQUEST_TIMEOUT).await;
+        let answers = ask_cluster(urls.collect(), options, platform, START_REQUEST_TIMEOUT).await;
         let leader = answers
             .iter()
             .find(|answer| answer.is_linearizable)
             .ok_or("no leader answers")?;
-        let Some(member) = leader.members.iter().find(|member| member.id == own) else {
+
+        let Some(member) = leader.members.iter().find(|member| member.id == local_id) else {
             return Ok(false);
         };
         if !has_same_urls(&member.peer_urls, &options.peers.advertise) {
             let update = UpdateMember {
-                id: own,
+                id: local_id,
                 peer_urls: options.peers.advertise.clone(),
             };
             ask_for_change(options, platform, leader, Change::Update(update)).await?;
@@ -209,10 +230,11 @@ impl Engine {
         Ok(true)
     }
 
-    /// Returns the number of members of another cluster at `urls`, if there is one: a member answers that this
-    /// one does not know, or that has its ID.
+    /// Returns the member count of a different cluster that runs at `urls`, if there is one.
+    ///
+    /// A cluster is different if its leader is unknown to this member, or has this member's ID.
     pub async fn other_cluster(&self, urls: Vec<Vec<String>>) -> Option<usize> {
-        let own = self.0.identity.member_id;
+        let local_id = self.0.identity.member_id;
         let answers = ask_cluster(
             urls,
             &self.0.options,
@@ -220,9 +242,10 @@ impl Engine {
             START_REQUEST_TIMEOUT,
         )
         .await;
+
         let members = self.members();
-        let is_known = |id: u64| id != own && members.iter().any(|member| member.id == id);
-        // Those without a leader may wait for this cluster.
+        let is_known = |id: u64| id != local_id && members.iter().any(|member| member.id == id);
+        // Only leaders count, because members without a leader may be waiting for this cluster.
         let is_other =
             |answer: &&MembersResponse| answer.is_linearizable && !is_known(answer.member_id);
         answers

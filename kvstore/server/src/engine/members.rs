@@ -11,7 +11,7 @@ pub(super) struct Members {
     pub(super) removed: BTreeSet<u64>,
 }
 
-/// Published by each member when it starts.
+/// The attributes that each member publishes when it starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Attributes {
     pub(super) name: String,
@@ -21,12 +21,12 @@ pub(super) struct Attributes {
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterMember {
-    /// Never 0.
+    /// The member ID, which is never 0.
     pub id: u64,
-    /// Empty if the member was added and has not started yet.
+    /// The member name, which is empty if the member was added and has not started yet.
     pub name: String,
     pub peer_urls: Vec<String>,
-    /// Empty until the member has started for the first time.
+    /// The client URLs, which are empty until the member has started for the first time.
     pub client_urls: Vec<String>,
     pub is_learner: bool,
 }
@@ -40,9 +40,9 @@ impl Members {
     }
 
     /// Records the members that a change of the membership removes.
-    pub(super) fn update(&mut self, before: &Membership, after: &Membership) {
-        for (id, _) in before.nodes() {
-            if after.get_node(id).is_none() {
+    pub(super) fn update(&mut self, old_membership: &Membership, new_membership: &Membership) {
+        for (id, _) in old_membership.nodes() {
+            if new_membership.get_node(id).is_none() {
                 self.attributes.remove(id);
                 self.removed.insert(*id);
             }

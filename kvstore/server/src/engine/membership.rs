@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - Only the leader changes the membership, one change at a time. The previous change has to be committed.
-//! - Unlike in etcd, a new member gets its vote only when it has caught up. So a cluster of one keeps its
-//!   quorum if the second member never starts.
+//! - Unlike in etcd, a new member becomes a voter only after it has caught up. A single-member
+//!   cluster therefore keeps its quorum if the second member never starts.
 
 mod error;
 mod tasks;
@@ -32,19 +32,35 @@ use super::codec::proto::{
 use super::identity::member_id;
 use super::peers::{CallError, TrafficClass};
 use super::types::{LogId, Member, TypeConfig};
-use super::{ClusterMember, Engine, EngineOptions};
+use super::{ClusterMember, Engine};
 
-/// A learner can be promoted when it has this part of the leader's log.
+/// A learner can be promoted once it has replicated this percentage of the leader's log.
 const IN_SYNC_PERCENT: u64 = 90;
 
+/// How much of the leader's log a member has replicated.
+pub(super) struct ReplicationProgress {
+    /// The index of the leader's last entry.
+    pub(super) leader_index: u64,
+    /// The index of the last entry that the member is known to have.
+    pub(super) member_index: Option<u64>,
+}
+
+/// A membership change that has passed etcd's checks.
+struct CheckedChange {
+    /// The ID of the member that is added, removed, updated or promoted.
+    member: u64,
+    change: ChangeMembers<u64, Member>,
+}
+
 impl Engine {
-    /// All members, as far as this one knows.
+    /// Returns all cluster members that the local member knows of.
     pub fn members(&self) -> Vec<ClusterMember> {
         let state = self.0.shared.state();
         if state.membership.nodes().next().is_some() {
             return state.members.list(&state.membership);
         }
-        // After a start nothing may be applied yet. Use the membership in the log.
+        // Right after a start, no entry may have been applied yet, so use the membership from the
+        // log.
         state
             .members
             .list(&self.0.server_metrics.borrow_watched().membership_config)
@@ -83,7 +99,7 @@ impl Engine {
         .await
     }
 
-    /// Removes a member. It stops.
+    /// Removes a member from the cluster. The removed member stops itself.
     ///
     /// # Errors
     /// As for [`Self::add_member`].
@@ -135,6 +151,7 @@ impl Engine {
         if to == self.0.identity.member_id {
             return Ok(());
         }
+
         // openraft refuses writes during the transfer, so the other member has to be reachable.
         let contact_deadline = Instant::now() + self.0.options.election_timeout;
         while !self.has_contact(to) {
@@ -143,12 +160,14 @@ impl Engine {
             }
             sleep(self.0.options.heartbeat).await;
         }
+
         self.0
             .raft
             .trigger()
             .transfer_leader(to)
             .await
             .map_err(|_| MemberError::Stopped)?;
+
         let mut metrics = self.0.raft.server_metrics();
         let moved = async {
             while metrics.borrow_watched().current_leader != Some(to) {
@@ -175,6 +194,7 @@ impl Engine {
         let Some(successor) = successors.first().copied() else {
             return;
         };
+
         let deadline = Instant::now() + self.0.options.election_timeout * 2;
         if let Ok(Ok(())) = timeout_at(deadline, self.move_leader(successor)).await {
             info!(to = format!("{successor:016x}"), "transferred leadership");
@@ -186,16 +206,17 @@ impl Engine {
         }
     }
 
-    /// The voters that can take over from this leader, those with the newest log first.
+    /// Returns the voters that can take over from this leader, with the most up-to-date voter
+    /// first.
     pub(super) fn successors(&self) -> Vec<u64> {
-        let own = self.0.identity.member_id;
+        let local_id = self.0.identity.member_id;
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let replication = metrics.replication.unwrap_or_default();
-        let others = metrics
+        let connected_voters = metrics
             .membership_config
             .voter_ids()
-            .filter(|voter| *voter != own && self.has_contact(*voter));
-        let mut successors: Vec<u64> = others.collect();
+            .filter(|voter| *voter != local_id && self.has_contact(*voter));
+        let mut successors: Vec<u64> = connected_voters.collect();
         successors.sort_by_key(|voter| Reverse(replication.get(voter).copied().flatten()));
         successors
     }
@@ -207,11 +228,11 @@ impl Engine {
         }
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let last = metrics
+        let last_heartbeat = metrics
             .heartbeat
             .as_ref()
-            .and_then(|last| last.get(&member).copied().flatten());
-        last.is_some_and(|last| last.elapsed() <= self.0.options.election_timeout)
+            .and_then(|heartbeats| heartbeats.get(&member).copied().flatten());
+        last_heartbeat.is_some_and(|time| time.elapsed() <= self.0.options.election_timeout)
     }
 
     async fn change_members(&self, change: Change) -> Result<u64, MemberError> {
@@ -224,6 +245,7 @@ impl Engine {
                 Some(leader) => self.forward_change(leader, change.clone(), deadline).await,
                 None => Err(MemberError::NoLeader),
             };
+
             match outcome {
                 Err(MemberError::NoLeader)
                     if self.0.stop.is_cancelled() || self.0.peers.is_removed() =>
@@ -253,6 +275,7 @@ impl Engine {
                 change: Some(change),
             },
         );
+
         match timeout_at(deadline, client.change_members(request)).await {
             Ok(Ok(response)) => match response.into_inner().answer {
                 Some(Answer::MemberId(member)) => Ok(member),
@@ -278,6 +301,7 @@ impl Engine {
         let _changing = changing.map_err(|_| MemberError::TimedOut)?;
         let applied = self.read_barrier().await;
         applied.map_err(|_| MemberError::NoLeader)?;
+
         if self
             .check_change(change.clone())
             .is_err_and(|error| error == MemberError::Unhealthy)
@@ -285,127 +309,139 @@ impl Engine {
             // A new leader has not heard from all members yet.
             sleep(self.0.options.heartbeat).await;
         }
-        let (member, change) = self.check_change(change)?;
+        let CheckedChange { member, change } = self.check_change(change)?;
+
         if member == self.0.identity.member_id && matches!(change, ChangeMembers::RemoveVoters(_)) {
-            // The next leader removes this member. So writes do not wait for an election timeout.
+            // Let the next leader remove this member, so that writes do not stall for an election
+            // timeout.
             self.step_down().await;
             if !self.leads() {
                 return Err(MemberError::NoLeader);
             }
         }
+
         self.commit(change, deadline).await?;
         Ok(member)
     }
 
     /// Checks a change by etcd's rules, and translates it for openraft.
-    fn check_change(
-        &self,
-        change: Change,
-    ) -> Result<(u64, ChangeMembers<u64, Member>), MemberError> {
-        let EngineOptions {
-            strict_reconfig_check,
-            max_learners,
-            ..
-        } = &self.0.options;
+    fn check_change(&self, change: Change) -> Result<CheckedChange, MemberError> {
         let state = self.0.shared.state();
         let members = state.members.list(&state.membership);
         drop(state);
-        let find = |id: u64| {
-            members
-                .iter()
-                .find(|member| member.id == id)
-                .ok_or(MemberError::NotFound)
-        };
-        let taken = |urls: &[String], except: u64| {
-            let others = members.iter().filter(|member| member.id != except);
-            others
-                .flat_map(|member| &member.peer_urls)
-                .any(|url| urls.contains(url))
-        };
-        let node = |member: &ClusterMember| Member {
-            name: member.name.clone(),
-            peer_urls: member.peer_urls.clone(),
-            is_learner: member.is_learner,
-        };
-        let is_strict = strict_reconfig_check.is_some();
+
         match change {
-            Change::Add(AddMember {
-                peer_urls,
-                is_learner,
-            }) => {
-                check_urls(&peer_urls)?;
-                if !is_learner && is_strict {
-                    enough_started(&members, 1, None)?;
-                }
-                if is_strict && !self.keeps_quorum_with_new_member() {
-                    return Err(MemberError::Unhealthy);
-                }
-                if taken(&peer_urls, 0) {
-                    return Err(MemberError::PeerUrlsExist);
-                }
-                if is_learner
-                    && members.iter().filter(|member| member.is_learner).count() >= *max_learners
-                {
-                    return Err(MemberError::TooManyLearners);
-                }
-                let id = member_id(
-                    &self.0.options.cluster.token,
-                    &peer_urls,
-                    fastrand::u64(1..),
-                );
-                let member = Member {
-                    name: String::new(),
-                    peer_urls,
-                    is_learner,
-                };
-                Ok((id, ChangeMembers::AddNodes([(id, member)].into())))
-            }
-            Change::Remove(id) => {
-                let member = find(id)?;
-                if self.is_voter(id) {
-                    if is_strict {
-                        enough_started(&members, 0, Some(id))?;
-                    }
-                    if is_strict && self.has_contact(id) && !self.keeps_quorum_without(&members, id)
-                    {
-                        return Err(MemberError::Unhealthy);
-                    }
-                    return Ok((id, ChangeMembers::RemoveVoters([member.id].into())));
-                }
-                Ok((id, ChangeMembers::RemoveNodes([member.id].into())))
-            }
-            Change::Update(UpdateMember { id, peer_urls }) => {
-                check_urls(&peer_urls)?;
-                let mut member = node(find(id)?);
-                if taken(&peer_urls, id) {
-                    return Err(MemberError::PeerUrlsExist);
-                }
-                member.peer_urls = peer_urls;
-                Ok((id, ChangeMembers::SetNodes([(id, member)].into())))
-            }
-            Change::Promote(id) => {
-                let mut member = node(find(id)?);
-                if !member.is_learner {
-                    return Err(MemberError::NotLearner);
-                }
-                let (own, theirs) = self.matching(id);
-                if theirs.is_none_or(|theirs| {
-                    theirs.saturating_mul(100) < own.saturating_mul(IN_SYNC_PERCENT)
-                }) {
-                    return Err(MemberError::NotInSync);
-                }
-                if is_strict {
-                    enough_started(&members, 1, None)?;
-                }
-                member.is_learner = false;
-                let nodes: BTreeMap<u64, Member> = [(id, member)].into();
-                let changes = vec![
-                    ChangeMembers::SetNodes(nodes),
-                    ChangeMembers::AddVoterIds([id].into()),
-                ];
-                Ok((id, ChangeMembers::Batch(changes)))
+            Change::Add(request) => self.check_add(&members, request),
+            Change::Remove(id) => self.check_remove(&members, id),
+            Change::Update(request) => check_update(&members, request),
+            Change::Promote(id) => self.check_promote(&members, id),
+        }
+    }
+
+    /// Returns whether changes that could cost the quorum are refused.
+    fn has_strict_checks(&self) -> bool {
+        self.0.options.strict_reconfig_check.is_some()
+    }
+
+    fn check_add(
+        &self,
+        members: &[ClusterMember],
+        request: AddMember,
+    ) -> Result<CheckedChange, MemberError> {
+        let AddMember {
+            peer_urls,
+            is_learner,
+        } = request;
+        let is_strict = self.has_strict_checks();
+
+        check_urls(&peer_urls)?;
+        if !is_learner && is_strict {
+            enough_started(members, 1, None)?;
+        }
+        if is_strict && !self.keeps_quorum_with_new_member() {
+            return Err(MemberError::Unhealthy);
+        }
+        if are_urls_taken(members, &peer_urls, 0) {
+            return Err(MemberError::PeerUrlsExist);
+        }
+        if is_learner
+            && members.iter().filter(|member| member.is_learner).count()
+                >= self.0.options.max_learners
+        {
+            return Err(MemberError::TooManyLearners);
+        }
+
+        let id = member_id(
+            &self.0.options.cluster.token,
+            &peer_urls,
+            fastrand::u64(1..),
+        );
+        let member = Member {
+            name: String::new(),
+            peer_urls,
+            is_learner,
+        };
+        Ok(CheckedChange {
+            member: id,
+            change: ChangeMembers::AddNodes([(id, member)].into()),
+        })
+    }
+
+    fn check_remove(
+        &self,
+        members: &[ClusterMember],
+        id: u64,
+    ) -> Result<CheckedChange, MemberError> {
+        let member = find_member(members, id)?;
+        if !self.is_voter(id) {
+            return Ok(CheckedChange {
+                member: id,
+                change: ChangeMembers::RemoveNodes([member.id].into()),
+            });
+        }
+
+        if self.has_strict_checks() {
+            enough_started(members, 0, Some(id))?;
+            if self.has_contact(id) && !self.keeps_quorum_without(members, id) {
+                return Err(MemberError::Unhealthy);
             }
         }
+        Ok(CheckedChange {
+            member: id,
+            change: ChangeMembers::RemoveVoters([member.id].into()),
+        })
+    }
+
+    fn check_promote(
+        &self,
+        members: &[ClusterMember],
+        id: u64,
+    ) -> Result<CheckedChange, MemberError> {
+        let mut member = to_raft_member(find_member(members, id)?);
+        if !member.is_learner {
+            return Err(MemberError::NotLearner);
+        }
+
+        let progress = self.replication_progress(id);
+        if progress.member_index.is_none_or(|member_index| {
+            member_index.saturating_mul(100) < progress.leader_index.saturating_mul(IN_SYNC_PERCENT)
+        }) {
+            return Err(MemberError::NotInSync);
+        }
+        if self.has_strict_checks() {
+            enough_started(members, 1, None)?;
+        }
+
+        member.is_learner = false;
+        let nodes: BTreeMap<u64, Member> = [(id, member)].into();
+        let changes = vec![
+            ChangeMembers::SetNodes(nodes),
+            ChangeMembers::AddVoterIds([id].into()),
+        ];
+        Ok(CheckedChange {
+            member: id,
+            change: ChangeMembers::Batch(changes),
+        })
     }
 
     /// Replicates a change.
@@ -426,23 +462,24 @@ impl Engine {
         self.voters().contains(&member)
     }
 
-    /// The index of this leader's last entry, and of the last one that a member has.
-    pub(super) fn matching(&self, member: u64) -> (u64, Option<u64>) {
+    /// Returns how much of this leader's log `member` has replicated.
+    pub(super) fn replication_progress(&self, member: u64) -> ReplicationProgress {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let theirs = metrics
+        let matching_log_id = metrics
             .replication
             .as_ref()
             .and_then(|all| all.get(&member).copied().flatten());
-        (
-            metrics.last_log_index.unwrap_or(0),
-            theirs.map(|log_id: LogId| log_id.index()),
-        )
+        ReplicationProgress {
+            leader_index: metrics.last_log_index.unwrap_or(0),
+            member_index: matching_log_id.map(|log_id: LogId| log_id.index()),
+        }
     }
 
     /// Whether the connected voters are a quorum even with one more voter that is down.
     ///
-    /// Learners count, too, because they may become voters. A single member can always be joined.
+    /// The check also applies to a new learner, because it may become a voter. A cluster with a
+    /// single voter always passes.
     fn keeps_quorum_with_new_member(&self) -> bool {
         let voters = self.voters();
         let connected = voters
@@ -457,14 +494,14 @@ impl Engine {
         self.0
             .options
             .strict_reconfig_check
-            .is_none_or(|after| self.0.peers.uptime() >= after)
+            .is_none_or(|min_uptime| self.0.peers.uptime() >= min_uptime)
     }
 
-    /// Whether the connected voters are a quorum without one that is removed.
-    fn keeps_quorum_without(&self, members: &[ClusterMember], without: u64) -> bool {
+    /// Returns whether the connected voters still form a quorum after `removed_id` is removed.
+    fn keeps_quorum_without(&self, members: &[ClusterMember], removed_id: u64) -> bool {
         let voters: Vec<_> = members
             .iter()
-            .filter(|member| member.id != without && self.is_voter(member.id))
+            .filter(|member| member.id != removed_id && self.is_voter(member.id))
             .collect();
         let connected = voters
             .iter()
@@ -474,11 +511,53 @@ impl Engine {
     }
 }
 
-/// Translates an error of openraft to etcd's.
+fn check_update(
+    members: &[ClusterMember],
+    request: UpdateMember,
+) -> Result<CheckedChange, MemberError> {
+    let UpdateMember { id, peer_urls } = request;
+    check_urls(&peer_urls)?;
+    let mut member = to_raft_member(find_member(members, id)?);
+    if are_urls_taken(members, &peer_urls, id) {
+        return Err(MemberError::PeerUrlsExist);
+    }
+
+    member.peer_urls = peer_urls;
+    Ok(CheckedChange {
+        member: id,
+        change: ChangeMembers::SetNodes([(id, member)].into()),
+    })
+}
+
+fn find_member(members: &[ClusterMember], id: u64) -> Result<&ClusterMember, MemberError> {
+    members
+        .iter()
+        .find(|member| member.id == id)
+        .ok_or(MemberError::NotFound)
+}
+
+/// Returns whether a member other than `ignored_id` uses any of `urls`. No member has the ID 0.
+fn are_urls_taken(members: &[ClusterMember], urls: &[String], ignored_id: u64) -> bool {
+    members
+        .iter()
+        .filter(|member| member.id != ignored_id)
+        .flat_map(|member| &member.peer_urls)
+        .any(|url| urls.contains(url))
+}
+
+fn to_raft_member(member: &ClusterMember) -> Member {
+    Member {
+        name: member.name.clone(),
+        peer_urls: member.peer_urls.clone(),
+        is_learner: member.is_learner,
+    }
+}
+
+/// Translates an openraft error to the corresponding etcd error.
 fn refused(error: &ClientWriteError<TypeConfig>) -> MemberError {
     match error {
         ClientWriteError::ForwardToLeader(_) => MemberError::NoLeader,
-        // Another change is in progress, perhaps one of the previous leader.
+        // Another change is in progress, which the previous leader may have started.
         ClientWriteError::ChangeMembershipError(_) => MemberError::Unhealthy,
         _ => MemberError::LeaderChanged,
     }
@@ -493,14 +572,16 @@ fn enough_started(
     let voters = members
         .iter()
         .filter(|member| !member.is_learner && Some(member.id) != removed);
-    let (mut all, mut started) = (added, 0);
+    let mut voter_count = added;
+    let mut started_count = 0;
     for voter in voters {
-        all += 1;
-        started += usize::from(!voter.name.is_empty());
+        voter_count += 1;
+        started_count += usize::from(!voter.name.is_empty());
     }
-    // A second member can always be added to a single one, to replicate its data.
-    let is_second = added == 1 && all == 2 && started == 1;
-    if is_second || (all > 0 && started > all / 2) {
+
+    // A single-member cluster may always add a second member, so that its data can be replicated.
+    let is_second = added == 1 && voter_count == 2 && started_count == 1;
+    if is_second || (voter_count > 0 && started_count > voter_count / 2) {
         Ok(())
     } else {
         Err(MemberError::NotEnoughStarted)

@@ -29,7 +29,7 @@ use super::types::{Member, Snapshot, TypeConfig, Vote};
 use crate::platform::Platform;
 use crate::wal::disk::DiskFile;
 
-/// Size of a message with a part of a snapshot.
+/// The maximum number of snapshot bytes in one message.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Creates openraft's clients.
@@ -37,7 +37,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub(super) struct Network {
     pub(super) peers: Peers,
     pub(super) log: SharedLog,
-    /// Notified when another member finds damage in a snapshot of this one.
+    /// Notified when another member reports that this member's snapshot is damaged.
     pub(super) snapshot_damaged: Arc<Notify>,
 }
 
@@ -175,11 +175,13 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             TrafficClass::Log => self.peers.replication_token(self.target),
             TrafficClass::Control | TrafficClass::Snapshot => CancellationToken::new(),
         };
-        let error =
+        let too_far_behind_error =
             || Self::unreachable("the member is too far behind for the log, it gets a snapshot");
-        let (connection, log) = (self.clone(), self.log.clone());
+
+        let connection = self.clone();
+        let log = self.log.clone();
         let mut input = input.take_while(move |request| {
-            // openraft does not notice that the entries behind `prev_log_id` were purged.
+            // openraft does not notice that the entries after `prev_log_id` were purged.
             let is_purged = connection.class == TrafficClass::Log
                 && request.entries.is_empty()
                 && request.prev_log_id < log.lock().purged;
@@ -188,17 +190,19 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             }
             ready(!is_purged)
         });
+
         Box::pin(async move {
             // After a failure openraft delays the first request. Connect only when there is a request.
             // Otherwise this would reconnect without a pause while the member is down.
-            let Some(first) = input.next().await else {
+            let Some(first_request) = input.next().await else {
                 return if interrupted.is_cancelled() {
-                    Err(error().into())
+                    Err(too_far_behind_error().into())
                 } else {
                     Ok(stream::empty().boxed())
                 };
             };
-            let requests = stream::once(async { first }).chain(input);
+            let requests = stream::once(async { first_request }).chain(input);
+
             // Heartbeats measure the round trip time.
             let timer = (self.class == TrafficClass::Control)
                 .then(|| RoundTripTimer::new(Arc::clone(&self.traffic)));
@@ -207,12 +211,15 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 request_timer.iter().for_each(RoundTripTimer::request_sent);
                 codec::append_to_proto(&request)
             });
+
             let request = self.peers.request(self.target, requests);
             let mut client = self.peers.client(self.target, self.class);
-            // Later on, keep-alives detect a silent connection.
+            // The timeout covers only opening the stream. After that, keep-alives detect a silent
+            // connection.
             let responses = self
                 .response(self.peers.election_timeout(), client.append(request))
                 .await?;
+
             let connection = self.clone();
             let responses = responses.take_until(interrupted.clone().cancelled_owned());
             let responses = responses.map(move |response| match response {
@@ -222,11 +229,13 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 }
                 Err(status) => Err(connection.failed(&status).into()),
             });
-            // Without an error, openraft would continue with the same entries.
+
+            // End an interrupted stream with an error. Otherwise openraft would retry the same
+            // entries.
             let interruption = stream::once(async move { interrupted.is_cancelled() });
             let interruption = interruption.filter(|is_cancelled| ready(*is_cancelled));
             Ok(responses
-                .chain(interruption.map(move |_| Err(error().into())))
+                .chain(interruption.map(move |_| Err(too_far_behind_error().into())))
                 .boxed())
         })
     }
@@ -259,10 +268,11 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let file = snapshot.snapshot.file;
         let length = file.len().map_err(unreadable)?;
         let meta = codec::snapshot_meta_to_proto(&vote, &snapshot.meta, length);
-        let first = proto::SnapshotChunk {
+        let meta_chunk = proto::SnapshotChunk {
             meta: Some(meta),
             bytes: Bytes::new(),
         };
+
         let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         let transfer = Arc::new(SnapshotTransfer {
             peers: self.peers.clone(),
@@ -271,8 +281,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         });
         let sending = Arc::clone(&transfer);
         let chunks =
-            stream::once(async { first }).chain(chunks(self.peers.platform().clone(), file));
+            stream::once(async { meta_chunk }).chain(chunks(self.peers.platform().clone(), file));
         let chunks = chunks.inspect(move |_| sending.record_progress());
+
         let mut client = self.peers.client(self.target, TrafficClass::Snapshot);
         let call = client.install_snapshot(self.peers.request(self.target, chunks));
         let response = tokio::select! {
@@ -281,6 +292,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             response = call => response,
         };
         drop(transfer);
+
         let response = response.map_err(|status| {
             if status.code() == Code::DataLoss {
                 let path = snapshot.snapshot.path.display();
@@ -308,15 +320,16 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // Short enough that a member that comes back hears from the leader before it starts an election.
-        let longest = self.peers.election_timeout() / 4;
+        // The delay is short enough that a returning member hears from the leader before it starts
+        // an election.
+        let max_delay = self.peers.election_timeout() / 4;
         Some(Backoff::new(std::iter::repeat_with(move || {
-            longest.mul_f64(0.5 + fastrand::f64() / 2.0)
+            max_delay.mul_f64(0.5 + fastrand::f64() / 2.0)
         })))
     }
 }
 
-/// The transfer of a snapshot to a member. It ends when this is dropped.
+/// Tracks the transfer of a snapshot to a member. Dropping the value marks the transfer as ended.
 struct SnapshotTransfer {
     peers: Peers,
     target: u64,
@@ -351,16 +364,16 @@ fn chunks(
                 io::Result::Ok((bytes, file))
             });
             let (bytes, file) = read.await.ok()?.ok()?;
-            let next = offset + bytes.len() as u64;
-            (next > offset).then(|| {
-                (
-                    proto::SnapshotChunk {
-                        meta: None,
-                        bytes: bytes.into(),
-                    },
-                    (file, next),
-                )
-            })
+            if bytes.is_empty() {
+                return None;
+            }
+
+            let next_offset = offset + bytes.len() as u64;
+            let chunk = proto::SnapshotChunk {
+                meta: None,
+                bytes: bytes.into(),
+            };
+            Some((chunk, (file, next_offset)))
         }
     })
 }

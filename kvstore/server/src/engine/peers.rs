@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - Each traffic class has a connection of its own, so that large messages do not delay heartbeats.
-//! - A connection is closed when it was silent for an election timeout, and not earlier. For snapshots, it takes
-//!   longer.
+//! - A connection is closed after it has been silent for an election timeout, and not earlier.
+//!   Snapshot connections may be silent for longer.
 //! - Each call names its cluster and its target. A call for another cluster or member is refused.
 
 mod link;
@@ -47,7 +47,7 @@ use super::identity::Identity;
 use crate::platform::Platform;
 use crate::tls_settings::PeerTls;
 
-/// Metadata of a call.
+/// The gRPC metadata keys for the cluster ID, the target member and the sending member.
 const CLUSTER: &str = "landbridge-cluster";
 const TO: &str = "landbridge-to";
 const FROM: &str = "landbridge-from";
@@ -55,8 +55,8 @@ const FROM: &str = "landbridge-from";
 const NO_MEMBER: u64 = 0;
 /// Error for a member that was removed.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
-/// Silence of a connection for snapshots, in election timeouts, before it is closed. A keep-alive waits behind up to
-/// [`STREAM_WINDOW`] bytes of the snapshot.
+/// The number of election timeouts for which a snapshot connection may be silent before it is
+/// closed. A keep-alive may be queued behind up to [`STREAM_WINDOW`] bytes of the snapshot.
 const SNAPSHOT_SILENCE: u32 = 5;
 /// HTTP/2 flow control windows in bytes.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -95,9 +95,9 @@ impl fmt::Display for CallError {
 /// A snapshot that is being sent to a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    /// Index of its last entry.
+    /// The index of the snapshot's last entry.
     pub(super) index: u64,
-    /// When its last part was sent.
+    /// When the most recent chunk was sent.
     pub(super) progress: Instant,
 }
 
@@ -118,7 +118,8 @@ struct Inner {
     replication: Mutex<BTreeMap<u64, CancellationToken>>,
     transfers: Mutex<BTreeMap<u64, Transfer>>,
     started: Instant,
-    /// Time of the last contact with the leader, in milliseconds since `started`. 0: never.
+    /// The time of the last contact with a leader in milliseconds since `started`, or 0 if there
+    /// was none.
     leader_contact: AtomicU64,
     /// Cancelled when this member was removed.
     removed: CancellationToken,
@@ -173,7 +174,7 @@ impl Peers {
         self.0.started.elapsed()
     }
 
-    /// Records a call of the leader.
+    /// Records that the leader has just called this member.
     pub(super) fn record_leader_contact(&self) {
         let millis = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
         self.0
@@ -207,7 +208,7 @@ impl Peers {
         Arc::clone(traffic.entry(member).or_default())
     }
 
-    /// Traffic with each member that there was any with.
+    /// Returns the traffic statistics of every member that this member has communicated with.
     pub(super) fn all_traffic(&self) -> BTreeMap<u64, Arc<Traffic>> {
         self.0
             .traffic
@@ -238,7 +239,7 @@ impl Peers {
         token.is_some()
     }
 
-    /// Records progress of a snapshot that is being sent. `None`: the transfer has ended.
+    /// Records progress in sending the snapshot at `index` to a member. `None` ends the transfer.
     pub(super) fn set_transfer(&self, member: u64, index: Option<u64>) {
         let mut transfers = self
             .0
@@ -283,9 +284,12 @@ impl Peers {
 
     /// Sets the peer URLs of a member.
     pub(super) fn set_urls(&self, member: u64, urls: &[String]) {
-        let mut known = self.0.urls.write().unwrap_or_else(PoisonError::into_inner);
-        if known.get(&member).is_none_or(|known| known != urls) {
-            known.insert(member, urls.to_vec());
+        let mut urls_by_member = self.0.urls.write().unwrap_or_else(PoisonError::into_inner);
+        if urls_by_member
+            .get(&member)
+            .is_none_or(|known_urls| known_urls != urls)
+        {
+            urls_by_member.insert(member, urls.to_vec());
         }
     }
 
@@ -312,10 +316,12 @@ impl Peers {
         } else {
             1
         };
+
         let inner = Arc::clone(&self.0);
         let counter = ByteCounter::new(self.traffic(member));
         let connector = tower::service_fn(move |_| {
-            let (inner, counter) = (Arc::clone(&inner), counter.clone());
+            let inner = Arc::clone(&inner);
+            let counter = counter.clone();
             async move {
                 let urls = inner
                     .urls
@@ -329,6 +335,7 @@ impl Peers {
                 {
                     return Err(std::io::ErrorKind::HostUnreachable.into());
                 }
+
                 let link = link::dial(
                     &urls.unwrap_or_default(),
                     inner.tls.as_ref(),
@@ -342,10 +349,12 @@ impl Peers {
                 ))
             }
         });
+
         Endpoint::from_static("http://peer")
             .connect_timeout(timeout)
             .http2_keep_alive_interval(timeout / 2)
-            // Not shorter: closing the connection to a busy member would lose the calls in progress.
+            // A shorter timeout could close the connection to a busy member and lose the calls in
+            // flight.
             .keep_alive_timeout(timeout * longest_silence)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -353,7 +362,7 @@ impl Peers {
             .connect_with_connector_lazy(connector)
     }
 
-    /// Adds the metadata of a call.
+    /// Wraps `message` in a request from this member to the member `to`.
     pub(super) fn request<T>(&self, to: u64, message: T) -> Request<T> {
         let Identity {
             cluster_id,
@@ -363,12 +372,13 @@ impl Peers {
         with_ids(message, cluster_id, to, member_id)
     }
 
-    /// Classifies the error of a call.
+    /// Classifies the error of a call. Also marks this member as removed if the error says so.
     pub(super) fn call_error(&self, status: &Status) -> CallError {
         if status.message() == REMOVED {
             self.set_removed();
             return CallError::Removed;
         }
+
         let cause = std::error::Error::source(status);
         // The last cause is the error of the connection.
         let causes: Vec<_> = std::iter::successors(cause, |cause| cause.source()).collect();
@@ -403,23 +413,24 @@ pub(super) async fn ask_members(
         .map_err(|status| status.message().to_owned())
 }
 
-/// Asks the leader at `urls` to change the members, for a member that has no ID yet. `ids` are those of the cluster
-/// and of the leader.
+/// Asks the leader at `urls` to change the membership on behalf of a member that has no ID yet.
 pub(super) async fn change_members_of(
     urls: &[String],
     tls: Option<&PeerTls>,
     platform: &Platform,
     timeout: Duration,
-    (cluster_id, leader): (u64, u64),
+    cluster_id: u64,
+    leader_id: u64,
     change: Change,
 ) -> Result<(), String> {
     let stop = CancellationToken::new();
     let channel = channel_to(urls, tls, platform, timeout, &stop);
     let _close_on_return = stop.drop_guard();
+
     let message = ChangeMembersRequest {
         change: Some(change),
     };
-    let request = with_ids(message, cluster_id, leader, NO_MEMBER);
+    let request = with_ids(message, cluster_id, leader_id, NO_MEMBER);
     let answer = PeerClient::new(channel).change_members(request).await;
     match answer
         .map_err(|status| status.message().to_owned())?
@@ -432,7 +443,8 @@ pub(super) async fn change_members_of(
     }
 }
 
-/// A channel for a few calls before this member runs. `stop` closes it.
+/// Creates a short-lived channel for calls made before this member runs. Cancelling `stop` closes
+/// it.
 fn channel_to(
     urls: &[String],
     tls: Option<&PeerTls>,
@@ -440,23 +452,29 @@ fn channel_to(
     timeout: Duration,
     stop: &CancellationToken,
 ) -> Channel {
-    let (urls, tls, platform, stop) = (urls.to_vec(), tls.cloned(), platform.clone(), stop.clone());
+    let urls = urls.to_vec();
+    let tls = tls.cloned();
+    let platform = platform.clone();
+    let stop = stop.clone();
     let connector = tower::service_fn(move |_| {
-        let (urls, tls, platform, stop) =
-            (urls.clone(), tls.clone(), platform.clone(), stop.clone());
+        let urls = urls.clone();
+        let tls = tls.clone();
+        let platform = platform.clone();
+        let stop = stop.clone();
         async move {
             Ok::<_, std::io::Error>(TokioIo::new(
                 link::dial(&urls, tls.as_ref(), &platform, &stop).await?,
             ))
         }
     });
+
     Endpoint::from_static("http://peer")
         .connect_timeout(timeout)
         .timeout(timeout)
         .connect_with_connector_lazy(connector)
 }
 
-/// Adds the metadata of a call.
+/// Wraps `message` in a request whose metadata names the cluster, the target and the sender.
 fn with_ids<T>(message: T, cluster: u64, to: u64, from: u64) -> Request<T> {
     let mut request = Request::new(message);
     for (key, id) in [(CLUSTER, cluster), (TO, to), (FROM, from)] {

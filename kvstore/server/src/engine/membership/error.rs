@@ -1,4 +1,4 @@
-//! Errors of membership changes, with etcd's texts, and their codes between members.
+//! Errors of membership changes, with etcd's messages and the codes that members send each other.
 
 /// Why a change of the membership was refused. The texts are etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +61,8 @@ impl MemberError {
             .map_or(0, |(code, _)| *code)
     }
 
-    /// With an unknown code of a newer version, the change may have been made.
+    /// Decodes an error code. An unknown code from a newer version becomes `LeaderChanged`, because
+    /// the change may have been made.
     pub(in crate::engine) fn from_code(code: u32) -> Self {
         CODES
             .iter()

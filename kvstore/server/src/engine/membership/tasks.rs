@@ -1,4 +1,4 @@
-//! What a member does about the membership by itself, in the background.
+//! Background maintenance of the membership. Each member does the following:
 //!
 //! - Follows changed peer URLs of other members.
 //! - Confirms that it has not lost its data.
@@ -17,17 +17,19 @@ use tracing::{error, info, warn};
 use crate::engine::members::Attributes;
 use crate::engine::{Command, Engine, EngineOptions, Inner};
 
-/// Entries that a member may be behind when it gets its vote.
+/// The maximum number of entries by which a member may lag when it becomes a voter.
 const MAX_LAG: u64 = 1000;
 
-/// Runs the tasks of this module at each tick, until `stop` or until this member was stopped for good.
+/// Runs the membership tasks at each tick, until `stop` is cancelled or the member stops
+/// permanently.
 pub(in crate::engine) async fn run_membership_tasks(
     engine: Weak<Inner>,
     mut ticks: Interval,
     stop: CancellationToken,
 ) {
     loop {
-        // Keeps no handle while it waits, so that dropping the last one stops the engine.
+        // Do not hold an engine handle while waiting, so that dropping the last handle stops the
+        // engine.
         let Some(peers) = engine.upgrade().map(|engine| engine.peers.clone()) else {
             return;
         };
@@ -37,14 +39,16 @@ pub(in crate::engine) async fn run_membership_tasks(
             () = peers.removed() => true,
             _ = ticks.tick() => false,
         };
+
         let Some(engine) = engine.upgrade().map(Engine) else {
             return;
         };
-        let own = engine.0.identity.member_id;
-        if is_removed || engine.0.shared.state().members.removed.contains(&own) {
+        let local_id = engine.0.identity.member_id;
+        if is_removed || engine.0.shared.state().members.removed.contains(&local_id) {
             engine.stop_removed().await;
             return;
         }
+
         engine.follow_peer_urls();
         let work = async {
             if let Err(data_lost) = engine.confirm_first_start().await {
@@ -62,7 +66,8 @@ pub(in crate::engine) async fn run_membership_tasks(
 }
 
 impl Engine {
-    /// openraft keeps its clients when a peer URL changes. They use the new one when they connect again.
+    /// Passes the current peer URLs to the connection pool. openraft keeps its clients when a peer
+    /// URL changes, and the clients use the new URL when they reconnect.
     fn follow_peer_urls(&self) {
         for (id, member) in self
             .0
@@ -102,26 +107,31 @@ impl Engine {
         if !self.leads() {
             return Vec::new();
         }
+
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref();
         let membership = &metrics.membership_config;
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let last = metrics.last_log_index.unwrap_or(0);
+        let last_index = metrics.last_log_index.unwrap_or(0);
+
         let has_caught_up = |id: &u64| {
             let log_id = replication.and_then(|all| all.get(id).copied().flatten());
-            log_id.is_some_and(|log_id| log_id.index() + MAX_LAG >= last)
+            log_id.is_some_and(|log_id| log_id.index() + MAX_LAG >= last_index)
         };
-        let waiting = membership
+        let future_voters = membership
             .nodes()
             .filter(|(id, node)| !voters.contains(id) && !node.is_learner);
-        waiting.map(|(id, _)| *id).filter(has_caught_up).collect()
+        future_voters
+            .map(|(id, _)| *id)
+            .filter(has_caught_up)
+            .collect()
     }
 
     /// Publishes the name and the client URLs of this member, unless the cluster knows them.
     ///
-    /// With other members it does so even without client URLs: `describe_members` needs to know that this
-    /// member has run.
+    /// In a cluster with several members, the attributes are published even without client URLs,
+    /// because `describe_members` relies on them to know that this member has run.
     async fn publish(&self) {
         let EngineOptions {
             name, client_urls, ..
@@ -134,12 +144,13 @@ impl Engine {
         let is_known =
             || self.0.shared.state().members.attributes.get(&member_id) == Some(&attributes);
         let is_needed = !client_urls.is_empty() || self.members().len() > 1;
+
         if is_needed && !is_known() {
             if self.leader().is_none() {
                 return;
             }
             let Attributes { name, client_urls } = attributes.clone();
-            // After an error, the next run tries again.
+            // If the proposal fails, the next tick retries it.
             let _ = self
                 .propose(Command::MemberAttributes {
                     member_id,
@@ -151,7 +162,8 @@ impl Engine {
                 return;
             }
         }
-        // An error means that it is set already.
+
+        // An error only means that `published` is already set.
         let _ = self.0.published.set(());
     }
 

@@ -69,6 +69,7 @@ impl Link {
         if self.stopped.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         let Some((partition, member)) = &self.partition else {
             return Poll::Ready(Ok(()));
         };
@@ -100,19 +101,20 @@ pub(super) async fn dial(
         return Ok(Link::new(host.dial(urls).await?, stop.clone()));
     }
     let _ = platform;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no known URL");
+
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no known URL");
     for url in urls {
         match dial_url(url, tls, stop).await {
             Ok(link) => return Ok(link),
             Err(error) => {
-                last = io::Error::new(
+                last_error = io::Error::new(
                     error.kind(),
                     format!("{url}: {}", describe(&error, "server")),
                 );
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 async fn dial_url(url: &str, tls: Option<&PeerTls>, stop: &CancellationToken) -> io::Result<Link> {
@@ -134,6 +136,7 @@ async fn dial_url(url: &str, tls: Option<&PeerTls>, stop: &CancellationToken) ->
                 .trim_end_matches(']')
                 .to_owned();
             let name = ServerName::try_from(host).map_err(|_| invalid("invalid host name"))?;
+
             let tcp = connect(rest, tls.local_address).await?;
             // Read the certificates for each connection, so that replacing them needs no restart.
             let config = tokio::task::spawn_blocking(move || tls::client_config(&tls));
@@ -150,38 +153,38 @@ async fn dial_url(url: &str, tls: Option<&PeerTls>, stop: &CancellationToken) ->
     }
 }
 
-async fn connect(address: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {
+async fn connect(address: &str, local_ip: Option<IpAddr>) -> io::Result<TcpStream> {
     let address = address.trim_end_matches('/');
-    let tcp = match from {
+    let tcp = match local_ip {
         None => TcpStream::connect(address).await?,
-        Some(from) => connect_from(address, from).await?,
+        Some(local_ip) => connect_from(address, local_ip).await?,
     };
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }
 
 /// Connects from a given local address.
-async fn connect_from(address: &str, from: IpAddr) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(
+async fn connect_from(address: &str, local_ip: IpAddr) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(
         io::ErrorKind::AddrNotAvailable,
-        format!("no address is reachable from {from}"),
+        format!("no address is reachable from {local_ip}"),
     );
-    for to in lookup_host(address)
+    for remote_address in lookup_host(address)
         .await?
-        .filter(|to| to.is_ipv4() == from.is_ipv4())
+        .filter(|remote_address| remote_address.is_ipv4() == local_ip.is_ipv4())
     {
-        let socket = if to.is_ipv4() {
+        let socket = if remote_address.is_ipv4() {
             TcpSocket::new_v4()?
         } else {
             TcpSocket::new_v6()?
         };
-        socket.bind(SocketAddr::new(from, 0))?;
-        match socket.connect(to).await {
+        socket.bind(SocketAddr::new(local_ip, 0))?;
+        match socket.connect(remote_address).await {
             Ok(tcp) => return Ok(tcp),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 impl Connected for Link {
@@ -200,9 +203,10 @@ impl AsyncRead for Link {
     ) -> Poll<io::Result<()>> {
         match self.poll_open(Direction::From, context) {
             Poll::Ready(Ok(())) => {
-                let before = buffer.filled().len();
+                let filled_before = buffer.filled().len();
                 let read = Pin::new(&mut self.transport).poll_read(context, buffer);
-                self.counter.add_received(buffer.filled().len() - before);
+                self.counter
+                    .add_received(buffer.filled().len() - filled_before);
                 // With TLS 1.3, the other end refuses a certificate after the handshake.
                 read.map_err(|error| io::Error::new(error.kind(), describe(&error, "server")))
             }

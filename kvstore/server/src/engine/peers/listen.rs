@@ -21,7 +21,7 @@ use crate::tls::TlsSource;
 use crate::tls_settings::PeerTls;
 use crate::transport::Listener;
 
-const MEMBERS: AcceptOptions = AcceptOptions {
+const PEER_ACCEPT_OPTIONS: AcceptOptions = AcceptOptions {
     endpoint: "peer",
     max_handshakes: 64,
     handshake_timeout: Duration::from_secs(5),
@@ -54,7 +54,7 @@ pub(in crate::engine) fn bind(url: &ListenUrl, tls: Option<&PeerTls>) -> io::Res
     Ok(PeerListener { socket, protocol })
 }
 
-/// Serves other members until `stop`, and then closes their connections.
+/// Serves other members until `stop` is cancelled, and then closes their connections.
 pub(in crate::engine) async fn serve(
     listeners: Vec<PeerListener>,
     service: PeerService,
@@ -67,6 +67,7 @@ pub(in crate::engine) async fn serve(
         tasks.spawn(accept(listener, ready.clone(), stop.clone()));
     }
     drop(ready);
+
     let server = PeerServer::new(service)
         .max_decoding_message_size(usize::MAX)
         .max_encoding_message_size(usize::MAX);
@@ -83,6 +84,7 @@ pub(in crate::engine) async fn serve(
     if let Err(error) = serving.await {
         warn!(%error, "the server for other members has failed");
     }
+
     stop.cancelled().await;
     while tasks.join_next().await.is_some() {}
 }
@@ -99,7 +101,7 @@ impl PeerListener {
     }
 }
 
-/// Accepts connections until `stop`, and then closes them.
+/// Accepts connections until `stop` is cancelled, and then closes them.
 async fn accept(
     listener: PeerListener,
     ready: mpsc::Sender<io::Result<Link>>,
@@ -121,7 +123,7 @@ async fn accept(
                     AcceptedStream::Tls { stream, .. } => Link::new(stream, close.clone()),
                 })
             };
-            accept_loop(listener, protocol, MEMBERS, admit, ready, stop).await;
+            accept_loop(listener, protocol, PEER_ACCEPT_OPTIONS, admit, ready, stop).await;
         }
     }
 }

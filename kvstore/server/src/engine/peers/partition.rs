@@ -5,9 +5,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// From this member to the other one.
+    /// Traffic from the local member to the remote member.
     To,
-    /// From the other to this one.
+    /// Traffic from the remote member to the local member.
     From,
 }
 

@@ -48,6 +48,7 @@ impl PeerService {
             warn!(reason = text, "refused a call of another member");
             Err(Status::failed_precondition(text))
         };
+
         match (
             id_from(metadata, CLUSTER),
             id_from(metadata, TO),
@@ -88,6 +89,7 @@ impl PeerService {
         if request.last_log_id.is_some_and(|last| last.index > 0) {
             refuse_without_data(&engine)?;
         }
+
         let raft = &engine.0.raft;
         let response = if is_pre_vote {
             raft.pre_vote(request).await
@@ -101,7 +103,7 @@ impl PeerService {
     }
 }
 
-/// Refuses a call that a member without its data must not answer.
+/// Refuses a call while this member may have lost its data.
 fn refuse_without_data(engine: &Engine) -> Result<(), Status> {
     if engine.may_have_lost_data() {
         return Err(Status::unavailable(
@@ -156,6 +158,7 @@ impl proto::peer_server::Peer for PeerService {
     ) -> Result<Response<AppendResponses>, Status> {
         let engine = self.check_call(&request)?;
         refuse_without_data(&engine)?;
+
         let traffic = engine
             .0
             .peers
@@ -173,6 +176,7 @@ impl proto::peer_server::Peer for PeerService {
             });
             Some((request.ok()?, (requests, peers, traffic)))
         });
+
         let answers = engine.0.raft.stream_append(Box::pin(requests));
         let answers = answers.map(|answer| match answer {
             Ok(result) => Ok(codec::appended_to_proto(&result)),
@@ -201,12 +205,14 @@ impl proto::peer_server::Peer for PeerService {
     ) -> Result<Response<proto::InstallSnapshotResponse>, Status> {
         let engine = self.check_call(&request)?;
         refuse_without_data(&engine)?;
+
         let mut chunks = request.into_inner();
-        let first = chunks.message().await?.and_then(|chunk| chunk.meta);
-        let meta = first
+        let first_chunk_meta = chunks.message().await?.and_then(|chunk| chunk.meta);
+        let meta = first_chunk_meta
             .ok_or_else(|| Status::invalid_argument("the metadata of the snapshot are missing"))?;
         let length = meta.length;
         let (vote, meta) = codec::snapshot_meta_from_proto(meta).map_err(malformed)?;
+
         let platform = engine.0.snapshots.platform.clone();
         let path = engine
             .0
@@ -215,7 +221,9 @@ impl proto::peer_server::Peer for PeerService {
             .join(format!("received-{:016x}.tmp", fastrand::u64(..)));
         let received = ReceivedFile { platform, path };
         let file = received.write(chunks, length).await?;
-        // openraft purges the log before it installs the snapshot, and a member without both cannot start any more.
+
+        // Validate the snapshot first. openraft purges the log before it installs the snapshot, and
+        // a member with neither a log nor a valid snapshot cannot start.
         let state = received.read(Arc::clone(&file)).await?;
         let snapshot = SnapshotFile {
             path: received.path.clone(),
@@ -223,6 +231,7 @@ impl proto::peer_server::Peer for PeerService {
             state: Some(Box::new(state)),
         };
         let snapshot = Snapshot { meta, snapshot };
+
         let installed = engine.0.raft.install_full_snapshot(vote, snapshot).await;
         let response = installed.map_err(|fatal| ended(&fatal))?;
         Ok(Response::new(codec::installed_to_proto(&response.vote)))
@@ -257,6 +266,7 @@ impl proto::peer_server::Peer for PeerService {
         if engine.is_disk_full() {
             return Ok(answer(Answer::NoRoom(proto::NoRoom {})));
         }
+
         let written = engine.0.raft.client_write(Proposal(Arc::new(batch))).await;
         let Inner {
             identity,
@@ -315,11 +325,11 @@ impl proto::peer_server::Peer for PeerService {
         if !engine.0.shared.has_clock() {
             return Ok(answer(not_leader(&engine)));
         }
-        let left = engine.lease_remaining(id);
+        let time_left = engine.lease_remaining(id);
         Ok(answer(Answer::Lease(proto::LeaseAnswer {
-            found: left.is_some(),
-            milliseconds: left.map_or(0, |left| {
-                i64::try_from(left.as_millis()).unwrap_or(i64::MAX)
+            found: time_left.is_some(),
+            milliseconds: time_left.map_or(0, |time_left| {
+                i64::try_from(time_left.as_millis()).unwrap_or(i64::MAX)
             }),
         })))
     }
@@ -336,6 +346,7 @@ impl proto::peer_server::Peer for PeerService {
         if !engine.leads() {
             return Ok(answer(not_leader(&engine)));
         }
+
         if is_joining
             && let Change::Remove(id) = change
             && !engine.is_silent(id).await
@@ -344,6 +355,7 @@ impl proto::peer_server::Peer for PeerService {
                 code: MemberError::Unhealthy.code(),
             })));
         }
+
         Ok(answer(
             match engine.change_members_as_leader(change).await {
                 Ok(member) => Answer::MemberId(member),
@@ -358,13 +370,13 @@ impl proto::peer_server::Peer for PeerService {
         request: Request<proto::ChecksumRequest>,
     ) -> Result<Response<proto::ChecksumResponse>, Status> {
         let engine = self.check_call(&request)?;
-        let sum = engine.checksum(request.into_inner().revision).await;
-        let sum = sum.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let checksum = engine.checksum(request.into_inner().revision).await;
+        let checksum = checksum.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let HashKv {
             hash,
             hash_revision,
             compact_revision,
-        } = sum;
+        } = checksum;
         Ok(Response::new(proto::ChecksumResponse {
             hash,
             hash_revision,
@@ -389,7 +401,7 @@ struct ReceivedFile {
 
 impl Drop for ReceivedFile {
     fn drop(&mut self) {
-        // An installed snapshot has another name by now.
+        // An installed snapshot has already been renamed, so it is not affected.
         let _ = self.platform.disk.remove(&self.path);
     }
 }
@@ -402,7 +414,8 @@ impl ReceivedFile {
     ) -> Result<Arc<dyn DiskFile>, Status> {
         let failed =
             |error: io::Error| Status::unavailable(format!("{}: {error}", self.path.display()));
-        let (platform, path) = (&self.platform, self.path.clone());
+        let platform = &self.platform;
+        let path = self.path.clone();
         let disk = Arc::clone(&platform.disk);
         let create = move || {
             let file = disk.open(&path, Access::Create)?;
@@ -412,20 +425,23 @@ impl ReceivedFile {
         };
         let file = platform.blocking(create).await;
         let file = file.flatten().map_err(failed)?;
-        let mut received = 0;
+
+        let mut received_bytes = 0;
         while let Some(chunk) = chunks.message().await? {
-            let (out, at) = (Arc::clone(&file), received);
-            received += chunk.bytes.len() as u64;
+            let out = Arc::clone(&file);
+            let offset = received_bytes;
+            received_bytes += chunk.bytes.len() as u64;
             let written = platform
-                .blocking(move || out.write_all_at(&chunk.bytes, at))
+                .blocking(move || out.write_all_at(&chunk.bytes, offset))
                 .await;
             written.flatten().map_err(failed)?;
         }
-        if received != length {
+        if received_bytes != length {
             return Err(Status::aborted(format!(
-                "the snapshot has {received} of {length} bytes"
+                "the snapshot has {received_bytes} of {length} bytes"
             )));
         }
+
         // A snapshot has to be durable before it gets its final name.
         let out = Arc::clone(&file);
         platform

@@ -29,6 +29,7 @@ pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
         ca,
         ..
     } = tls;
+
     let provider = provider(&server.cipher_suites);
     let ca = ca
         .as_deref()
@@ -43,25 +44,27 @@ pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
         allowed,
         provider: Arc::clone(&provider),
     };
+
     let private_key =
         PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| TlsError::Content {
             path: key.clone(),
             wanted: "private key",
         })?;
-    let pair = |reason| TlsError::Pair {
+    let key_pair_error = |reason| TlsError::Pair {
         certificate: certificate.clone(),
         key: key.clone(),
         reason,
     };
+
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&server.versions.supported())
-        .map_err(pair)?
+        .map_err(key_pair_error)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_auth_cert(certificates(certificate)?, private_key)
-        .map_err(pair)?;
+        .map_err(key_pair_error)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    // No resumption, so that each connection checks the current certificates.
+    // Disable session resumption, so that each connection verifies the current certificates.
     config.resumption = rustls::client::Resumption::disabled();
     Ok(config)
 }
@@ -150,9 +153,9 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    match chain {
+        Ok(chain) if !chain.is_empty() => Ok(chain),
         _ => Err(TlsError::Content {
             path: path.to_owned(),
             wanted: "certificate",

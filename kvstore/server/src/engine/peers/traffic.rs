@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::engine::counters::{Counter, Durations};
 
-/// Traffic with one member since the start of this one.
+/// Statistics about the traffic with one remote member since the local member started.
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// etcd's `etcd_network_peer_sent_bytes_total`.
@@ -61,7 +61,8 @@ impl ByteCounter {
         Self(Arc::new(OnceLock::from(traffic)))
     }
 
-    /// Sets the traffic of the member at the other end, unless it is set.
+    /// Attributes the connection's bytes to the remote member's statistics. Only the first call has
+    /// an effect.
     pub(super) fn set_member(&self, traffic: impl FnOnce() -> Arc<Traffic>) {
         self.0.get_or_init(traffic);
     }
