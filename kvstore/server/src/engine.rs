@@ -13,13 +13,13 @@
 //! Invariants:
 //! - A command is answered when a quorum has it on disk and this member has applied it. No crash loses an
 //!   answered command.
-//! - The files hold messages of our own, so that openraft can be upgraded or replaced. None of its types is
-//!   public.
+//! - The files contain Landbridge's own messages, so that openraft can be upgraded or replaced. No
+//!   openraft type is public.
 //! - A start begins a new term: a member leads, and answers reads, only after it has applied all earlier
 //!   committed entries.
 //! - A command is proposed a second time only if it is certain that the first proposal failed.
-//! - A read sees every write that was answered before it, on any member: the leader confirms itself for each
-//!   read.
+//! - A read sees every write that any member answered before the read began, because the leader
+//!   confirms its leadership with a quorum for each read.
 //!
 //! `bootstrap` finds out the identity of a new member, `membership` adds and removes members, and `peers`
 //! connects them.
@@ -127,7 +127,7 @@ struct Inner {
     server_metrics: ServerMetrics,
     proposals: Proposals,
     peers: Peers,
-    /// Reads that wait until the leader has confirmed itself.
+    /// Reads that are waiting for the leader to confirm its leadership.
     read_rounds: ReadRounds,
     /// Held during a change of the membership.
     membership_change: tokio::sync::Mutex<()>,
@@ -139,7 +139,7 @@ struct Inner {
     log: SharedLog,
     needed_log_bytes: Arc<AtomicU64>,
     disk_space: DiskSpace,
-    /// Wakes the task that raises the alarm.
+    /// Wakes the task that raises the NOSPACE alarm.
     quota_exceeded: Arc<Notify>,
     counters: Arc<Counters>,
     /// Whether it is certain that this member has not lost its data.
@@ -177,7 +177,7 @@ impl Engine {
         Self::open_on(options, Platform::default()).await
     }
 
-    /// Like [`Engine::open`], with other files and another clock.
+    /// Like [`Engine::open`], but uses the disk and the clock of the given `platform`.
     ///
     /// # Errors
     /// As for [`Engine::open`].
@@ -198,8 +198,8 @@ impl Engine {
 
     /// Like [`Self::propose`], for a command that was authorized by a revision of users and roles.
     ///
-    /// If that revision is outdated when the command is applied, the store refuses it. 0: no authorization is
-    /// needed.
+    /// If `auth_revision` is outdated when the command is applied, the store refuses the command.
+    /// An `auth_revision` of 0 means that the command needs no authorization.
     ///
     /// # Errors
     /// As for [`Self::propose`].
@@ -220,6 +220,7 @@ impl Engine {
         if exceeds_quota || self.is_disk_full() {
             return Err(ProposeError::NoSpace);
         }
+
         let pending = counters.proposals_pending.hold();
         let answer = timeout(
             self.request_timeout(),
@@ -230,12 +231,14 @@ impl Engine {
         )
         .await;
         drop(pending);
+
         let Ok(answer) = answer else {
             counters.proposals_failed.add(1);
             return Err(ProposeError::TimedOut {
                 has_leader: self.leader().is_some(),
             });
         };
+
         let answer = answer.unwrap_or_else(|| Err(error::End::new(failure, peers, None).into()));
         answer.inspect_err(|_| counters.proposals_failed.add(1))
     }
@@ -265,7 +268,8 @@ impl Engine {
         self.0.shared.auth.subscribe()
     }
 
-    /// Reads keys, users and roles of the same moment under their lock, so `read` has to be short.
+    /// Reads a consistent view of keys, users and roles under the state lock, so `read` must be
+    /// fast.
     pub fn read_state<R>(&self, read: impl FnOnce(&Store, &AuthStore) -> R) -> R {
         let state = self.0.shared.state();
         read(&state.store, &state.auth)
@@ -307,7 +311,7 @@ impl Engine {
         self.0.options.request_timeout()
     }
 
-    /// Simulates network partitions.
+    /// Returns the handle that simulates network partitions.
     pub fn partition(&self) -> Partition {
         self.0.peers.partition()
     }
@@ -322,7 +326,8 @@ impl Engine {
         self.0.options.quota()
     }
 
-    /// Whether the store has reached its quota. Requests the alarm, which remains after space was freed.
+    /// Returns whether the store has reached its quota. If so, also requests the NOSPACE alarm,
+    /// which stays raised even after space is freed.
     fn has_reached_quota(&self) -> bool {
         let Inner {
             shared,
@@ -375,6 +380,7 @@ impl Engine {
             }
             Some(_) => self.0.peers.has_leader_contact(),
         };
+
         metrics.running_state.is_ok() && has_contact
     }
 
@@ -392,6 +398,7 @@ impl Engine {
             snapshot_bytes + storage::dir_bytes(&*snapshots.platform.disk, &options.log_dir());
         let applied_index = *shared.applied.borrow();
         let has_leader = self.has_leader();
+
         // openraft cannot update its metrics while they are borrowed.
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -400,7 +407,11 @@ impl Engine {
             member_id: identity.member_id,
             name: options.name.clone(),
             peer_urls: options.peers.advertise.clone(),
-            leader: metrics.current_leader.filter(|_| has_leader),
+            leader: if has_leader {
+                metrics.current_leader
+            } else {
+                None
+            },
             is_leader: metrics.state.is_leader(),
             term: metrics.current_term,
             committed_index: metrics
@@ -447,10 +458,12 @@ impl Engine {
     ///
     /// After that, writes are refused and the state is no longer updated.
     pub async fn ended(&self) -> Option<String> {
-        // This channel closes when openraft ends, and changes seldom before. Other metrics change with every
-        // entry, and waking this task for each would cost more than a put.
-        let mut alive = self.0.raft.server_metrics();
-        while alive.changed().await.is_ok() {}
+        // The server metrics channel rarely changes, and closes when openraft stops. The full
+        // metrics change with every log entry, and waking this task each time would cost more than
+        // a put.
+        let mut server_metrics = self.0.raft.server_metrics();
+        while server_metrics.changed().await.is_ok() {}
+
         match &self.0.raft.metrics().borrow_watched().running_state {
             Err(fatal) => error::failed(fatal, &self.0.failure),
             Ok(()) => self.0.failure.get().cloned(),

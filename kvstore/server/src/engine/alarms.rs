@@ -10,7 +10,7 @@ use landbridge_kvstore_store::{Op, StoreError, TxnRequest};
 
 use super::Command;
 
-/// In the order of etcd's numbers.
+/// The kind of an alarm. The variants are in the same order as etcd's alarm type numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
     /// The store has reached its quota.
@@ -20,7 +20,7 @@ pub enum AlarmKind {
 }
 
 impl AlarmKind {
-    /// etcd's name.
+    /// Returns the name that etcd uses for this kind of alarm.
     pub fn name(self) -> &'static str {
         match self {
             Self::NoSpace => "NOSPACE",
@@ -32,7 +32,8 @@ impl AlarmKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     pub kind: AlarmKind,
-    /// The member with the problem. As in etcd, it need not exist.
+    /// The member that has the problem. As in etcd, the ID does not have to belong to an existing
+    /// member.
     pub member_id: u64,
 }
 
@@ -45,7 +46,7 @@ impl Alarms {
         self.0.iter().copied()
     }
 
-    /// Raises or disarms an alarm. Returns whether it is or was raised.
+    /// Raises or disarms an alarm. Returns false only when disarming an alarm that was not raised.
     pub(super) fn set(&mut self, alarm: Alarm, raised: bool) -> bool {
         if raised {
             self.0.insert(alarm);
@@ -61,7 +62,7 @@ impl Alarms {
 
     /// The error with which the alarms refuse a command.
     pub(super) fn refuse(&self, command: &Command) -> Option<StoreError> {
-        let changes = match command {
+        let changes_store = match command {
             Command::Put(_)
             | Command::DeleteRange(_)
             | Command::Txn(_)
@@ -71,9 +72,10 @@ impl Alarms {
             | Command::LeaseRevoke { .. } => true,
             Command::Alarm { .. } | Command::Auth(_) | Command::MemberAttributes { .. } => false,
         };
-        if changes && self.has(AlarmKind::Corrupt) {
+        if changes_store && self.has(AlarmKind::Corrupt) {
             return Some(StoreError::Corrupt);
         }
+
         (self.has(AlarmKind::NoSpace) && grows(command)).then_some(StoreError::NoSpace)
     }
 }
@@ -88,7 +90,7 @@ impl FromIterator<Alarm> for Alarms {
 pub(super) fn grows(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant { .. } => true,
-        Command::Txn(txn) => puts(txn),
+        Command::Txn(txn) => contains_put(txn),
         Command::DeleteRange(_)
         | Command::Compact { .. }
         | Command::SkipRevisions { .. }
@@ -99,10 +101,10 @@ pub(super) fn grows(command: &Command) -> bool {
     }
 }
 
-fn puts(txn: &TxnRequest) -> bool {
+fn contains_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
-        Op::Txn(txn) => puts(txn),
+        Op::Txn(txn) => contains_put(txn),
         Op::Range(_) | Op::Delete(_) => false,
     })
 }

@@ -17,8 +17,8 @@ pub(super) struct Batch {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Origin {
     pub(super) member: u64,
-    /// Random for each start of the member, so that a batch of an earlier run is not mistaken for one of this
-    /// run. 0: no one waits.
+    /// A random number chosen at each start of the member, so that batches from an earlier run are
+    /// not mistaken for batches from this run. 0 means that no caller waits for the batch.
     pub(super) session: u64,
     /// Number of the batch in its session.
     pub(super) sequence: u64,
@@ -27,12 +27,13 @@ pub(super) struct Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) command: Command,
-    /// The revision of users and roles that authorized it. 0: it needs no authorization.
+    /// The auth revision under which the command was authorized, or 0 if it needs no authorization.
     pub(super) auth_revision: u64,
 }
 
 impl Batch {
-    /// Commands of the member itself: no one waits for them, and they need no authorization.
+    /// Creates a batch of commands that the member issues itself. No caller waits for these
+    /// commands, and they need no authorization.
     pub(super) fn internal(commands: impl IntoIterator<Item = Command>) -> Self {
         let requests = commands.into_iter().map(|command| Request {
             command,
@@ -54,7 +55,7 @@ impl fmt::Display for Batch {
 
 /// Approximate size of a command in bytes, in memory and in the log.
 pub(super) fn weight(command: &Command) -> usize {
-    /// Size without keys and values.
+    /// The estimated size of a command in bytes, excluding its keys and values.
     const BASE: usize = 64;
     BASE + match command {
         Command::Put(put) => put.key.len() + put.value.len(),
@@ -65,7 +66,7 @@ pub(super) fn weight(command: &Command) -> usize {
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. }
         | Command::Alarm { .. }
-        // Short names, and rare.
+// Auth and member commands are rare and contain only short names.
         | Command::Auth(_)
         | Command::MemberAttributes { .. } => 0,
     }

@@ -22,21 +22,21 @@ pub enum Command {
         /// The oldest revision that is kept.
         revision: i64,
     },
-    /// Continues with a later revision, without history. After a restore, clients may have seen revisions that the
-    /// store no longer has.
+    /// Advances the store to a later revision and discards its history. This is needed after a
+    /// restore, because clients may have seen revisions that the store no longer has.
     SkipRevisions {
         to: i64,
     },
     LeaseGrant {
-        /// Chosen by the member that proposes the command.
+        /// The lease ID, which is chosen by the member that proposes the command.
         id: LeaseId,
         ttl_seconds: i64,
     },
     /// Revokes a lease and deletes its keys.
     LeaseRevoke {
         id: LeaseId,
-        /// The ranges that the client may delete. If the lease has another key by now, the command is
-        /// refused. `None`: any key.
+        /// The key ranges that the client may delete, or `None` for all keys. The command is
+        /// refused if the lease has a key outside these ranges when the command is applied.
         within: Option<KeySet>,
     },
     /// Changes users and roles.
@@ -49,7 +49,7 @@ pub enum Command {
     },
     Alarm {
         alarm: Alarm,
-        /// False disarms it.
+        /// True raises the alarm, and false disarms it.
         raised: bool,
     },
 }
@@ -63,6 +63,7 @@ impl Command {
         if let Some(refusal) = state.alarms.refuse(self) {
             return Err(refusal);
         }
+
         let store = &mut state.store;
         match self {
             Self::Put(put) if planted_once(PlantedBug::OtherValueAtOneMember) => store
@@ -112,10 +113,11 @@ impl Command {
                 name,
                 client_urls,
             } => {
-                let (name, client_urls) = (name.clone(), client_urls.clone());
-                state
-                    .members
-                    .publish(*member_id, Attributes { name, client_urls });
+                let attributes = Attributes {
+                    name: name.clone(),
+                    client_urls: client_urls.clone(),
+                };
+                state.members.publish(*member_id, attributes);
                 Ok(Outcome::MemberPublished)
             }
             Self::Alarm { alarm, raised } => Ok(Outcome::Alarm(state.alarms.set(*alarm, *raised))),
@@ -145,7 +147,7 @@ pub enum Outcome {
     LeaseRevoked,
     Auth(AuthOutcome),
     MemberPublished,
-    /// Whether the alarm is or was raised.
+    /// False only if the command tried to disarm an alarm that was not raised.
     Alarm(bool),
 }
 

@@ -21,38 +21,40 @@ use super::codec::proto;
 use super::peers::TrafficClass;
 use super::{Alarm, AlarmKind, Command, Engine, Inner, OpenError};
 
-/// The members whose data differ from the majority's. Without a majority, all members.
+/// Returns the members whose checksum differs from the majority's, or all members if there is no
+/// majority.
 ///
-/// Ignores checksums of another revision or compaction than the first one.
+/// Ignores checksums whose revision or compacted revision differs from the first checksum's.
 fn differing(checksums: &[(u64, HashKv)]) -> Vec<u64> {
     let Some((_, first)) = checksums.first() else {
         return Vec::new();
     };
-    let of = |sum: &HashKv| (sum.hash_revision, sum.compact_revision);
+    let revisions = |checksum: &HashKv| (checksum.hash_revision, checksum.compact_revision);
     let comparable: Vec<_> = checksums
         .iter()
-        .filter(|(_, sum)| of(sum) == of(first))
+        .filter(|(_, checksum)| revisions(checksum) == revisions(first))
         .collect();
+
     let count = |hash: u32| {
         comparable
             .iter()
-            .filter(|(_, sum)| sum.hash == hash)
+            .filter(|(_, checksum)| checksum.hash == hash)
             .count()
     };
-    let right = comparable
+    let majority_hash = comparable
         .iter()
-        .map(|(_, sum)| sum.hash)
+        .map(|(_, checksum)| checksum.hash)
         .find(|hash| count(*hash) * 2 > comparable.len());
     comparable
         .iter()
-        .filter(|(_, sum)| Some(sum.hash) != right)
+        .filter(|(_, checksum)| Some(checksum.hash) != majority_hash)
         .map(|(member, _)| *member)
         .collect()
 }
 
-/// Compares the members periodically while this one leads, until `stop`.
-pub(super) async fn run(engine: Weak<Inner>, every: Duration, stop: CancellationToken) {
-    while stop.run_until_cancelled(sleep(every)).await.is_some() {
+/// Periodically compares the members' checksums while this member leads, until `stop` is cancelled.
+pub(super) async fn run(engine: Weak<Inner>, interval: Duration, stop: CancellationToken) {
+    while stop.run_until_cancelled(sleep(interval)).await.is_some() {
         let Some(engine) = engine.upgrade().map(Engine) else {
             return;
         };
@@ -71,14 +73,19 @@ impl Engine {
     /// The checksum of the keys at `revision`. Waits until this member has applied that revision.
     pub(super) async fn checksum(&self, revision: i64) -> Result<HashKv, RangeError> {
         // The sender lives as long as this engine.
-        let _ = self.revisions().wait_for(|now| *now >= revision).await;
-        // Not that from before a compaction, which a restarted member does not have.
+        let _ = self
+            .revisions()
+            .wait_for(|applied| *applied >= revision)
+            .await;
+        // Do not use a checksum stored before a compaction, because a restarted member does not
+        // have it.
         self.compute_hash(revision).await
     }
 
     /// The checksum of the keys at `revision`, see [`Store::hash_kv`].
     ///
-    /// For the last compacted revisions it is the one from before their compaction, until the member restarts.
+    /// For a recently compacted revision, returns the checksum that was computed before the history
+    /// was freed. These checksums are lost when the member restarts.
     ///
     /// # Errors
     /// As for [`Store::hash_kv`].
@@ -104,16 +111,20 @@ impl Engine {
         hashed.unwrap_or(Err(RangeError::Future))
     }
 
-    /// The checksums of all members at the current revision, this one first. Members that do not answer are
-    /// left out.
+    /// Collects the checksums of all members at the current revision, starting with the local
+    /// member. Members that do not answer are left out.
     async fn checksums(&self, request_timeout: Duration) -> Vec<(u64, HashKv)> {
-        let own = self.0.identity.member_id;
+        let local_id = self.0.identity.member_id;
         let revision = self.read(Store::revision);
-        let Ok(sum) = self.checksum(revision).await else {
+        let Ok(checksum) = self.checksum(revision).await else {
             return Vec::new();
         };
-        let others = self.members().into_iter().filter(|member| member.id != own);
-        let asked = others.map(|member| async move {
+
+        let other_members = self
+            .members()
+            .into_iter()
+            .filter(|member| member.id != local_id);
+        let requests = other_members.map(|member| async move {
             self.0.peers.set_urls(member.id, &member.peer_urls);
             let mut client = self.0.peers.client(member.id, TrafficClass::Control);
             let request = self
@@ -139,8 +150,11 @@ impl Engine {
                 },
             ))
         });
-        let others = join_all(asked).await.into_iter().flatten();
-        std::iter::once((own, sum)).chain(others).collect()
+
+        let other_checksums = join_all(requests).await.into_iter().flatten();
+        std::iter::once((local_id, checksum))
+            .chain(other_checksums)
+            .collect()
     }
 
     async fn raise_if_differing(&self) {
@@ -153,6 +167,7 @@ impl Engine {
             if self.alarms().contains(&alarm) {
                 continue;
             }
+
             let member = format!("{member_id:016x}");
             error!(
                 member,
@@ -177,12 +192,13 @@ impl Engine {
     /// [`OpenError::Differs`] if another member has different data at the same revision.
     pub(super) async fn check_at_start(&self) -> Result<(), OpenError> {
         let checksums = self.checksums(self.0.options.election_timeout).await;
-        let own = self.0.identity.member_id;
-        if differing(&checksums).contains(&own) {
+        let local_id = self.0.identity.member_id;
+        if differing(&checksums).contains(&local_id) {
             return Err(OpenError::Differs {
                 path: self.0.options.data_dir.clone(),
             });
         }
+
         info!(
             members = checksums.len(),
             "this member has the same data as the members that answer"

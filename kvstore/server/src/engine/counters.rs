@@ -12,23 +12,23 @@ use tracing::{info, warn};
 use super::Outcome;
 use super::types::ServerMetrics;
 
-/// Upper bounds of the histogram buckets in seconds. They are those of etcd's WAL metrics.
+/// Upper bounds of the histogram buckets in seconds. They match the buckets of etcd's WAL metrics.
 pub const SYNC_BUCKETS: [f64; 14] = [
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
     8.192,
 ];
 
-/// A counter. Those that can also decrease say so.
+/// An atomic counter. It only increases, unless the field that holds it is documented otherwise.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub fn sub(&self, less: u64) {
-        self.0.fetch_sub(less, Ordering::Relaxed);
+    pub fn sub(&self, amount: u64) {
+        self.0.fetch_sub(amount, Ordering::Relaxed);
     }
 
     /// Increments the counter until the returned guard is dropped.
@@ -110,9 +110,9 @@ impl Operations {
 /// A histogram of durations.
 #[derive(Debug, Default)]
 pub struct Durations {
-    /// Not cumulative: each duration is in one bucket.
+    /// The number of durations in each bucket. The counts are not cumulative.
     pub buckets: [Counter; SYNC_BUCKETS.len()],
-    /// All durations, including those above the last bucket.
+    /// The number of observed durations, including durations above the last bucket.
     pub count: Counter,
     pub sum_nanoseconds: Counter,
 }
@@ -143,9 +143,9 @@ pub struct Counters {
     /// Changes of the leader that this member noticed; etcd's `etcd_server_leader_changes_seen_total`.
     pub leader_changes: Counter,
     pub operations: Operations,
-    /// Applied requests of all members.
+    /// The number of applied requests, regardless of which member proposed them.
     pub requests_applied: Counter,
-    /// Approximate size of these requests.
+    /// The approximate total size of the applied requests.
     pub bytes_applied: Counter,
     /// Applied log entries with requests.
     pub batches_applied: Counter,
@@ -166,39 +166,44 @@ impl Counters {
     }
 }
 
-/// Counts and logs changes of the leader, until `stop`. Very short terms may be missed.
+/// Counts and logs leader changes until `stop` is cancelled. Very short terms may be missed.
 pub(super) async fn count_leaders(
     mut metrics: ServerMetrics,
     counters: Arc<Counters>,
     stop: CancellationToken,
 ) {
     let counting = async {
-        let mut last = None;
+        let mut previous_leader = None;
         loop {
             let (leader, term) = {
                 let metrics = metrics.borrow_watched();
                 (metrics.current_leader, metrics.vote.leader_id().term)
             };
-            if leader != last {
+            if leader != previous_leader {
                 let hex = |id: Option<u64>| id.map(|id| format!("{id:016x}"));
                 if leader.is_some() {
                     counters.leader_changes.add(1);
                     info!(
                         leader = hex(leader),
-                        before = hex(last),
+                        before = hex(previous_leader),
                         term,
                         "the cluster has a new leader"
                     );
                 } else {
-                    warn!(before = hex(last), term, "the cluster has no leader");
+                    warn!(
+                        before = hex(previous_leader),
+                        term, "the cluster has no leader"
+                    );
                 }
             }
-            last = leader;
+            previous_leader = leader;
+
             if metrics.changed().await.is_err() {
                 return;
             }
         }
     };
+
     tokio::select! {
         biased;
         () = stop.cancelled() => {}

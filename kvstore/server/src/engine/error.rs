@@ -82,7 +82,8 @@ pub enum OpenError {
         "the cluster has no leader after {waited:?}: check that a majority of its members is running"
     )]
     NoLeader { waited: Duration },
-    /// Only with [`ClusterState::Joining`](super::ClusterState::Joining).
+    /// The member could not add itself to the cluster. This occurs only with
+    /// [`ClusterState::Joining`](super::ClusterState::Joining).
     #[error(
         "{name} cannot join the cluster within {waited:?}: {reason}; check that a majority of the others runs, and no \
          other member at {urls}"
@@ -173,7 +174,8 @@ impl ProposeError {
                 other_leader(&forward, identity)
                     .map_or(Self::NoLeader, |leader| Self::NotLeader { leader })
             }
-            // All others are about membership changes and conditional writes, which are not made here.
+            // The remaining API errors concern membership changes and conditional writes, which a
+            // proposal never makes.
             RaftError::APIError(_) => Self::LeaderChanged,
             RaftError::Fatal(fatal) => End::new(failure, peers, Some(&fatal)).into(),
         }
@@ -183,7 +185,8 @@ impl ProposeError {
     pub fn may_be_carried_out(&self) -> bool {
         match self {
             Self::NoLeader | Self::NotLeader { .. } | Self::NoSpace => false,
-            // `Removed`: the other members may have received the command from this leader before.
+            // A removed leader may have replicated the command to the other members before its
+            // removal.
             Self::LeaderChanged
             | Self::TimedOut { .. }
             | Self::Stopped
@@ -234,7 +237,7 @@ fn other_leader(forward: &ForwardToLeader<TypeConfig>, identity: Identity) -> Op
 /// Why an engine has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// It was shut down.
+    /// The engine was shut down.
     Stopped,
     /// The member was removed from its cluster.
     Removed,
@@ -244,7 +247,7 @@ pub(super) enum End {
 }
 
 impl End {
-    /// `fatal` is openraft's error, if there is one.
+    /// Determines why the engine has ended. `fatal` is openraft's error, if it reported one.
     pub(super) fn new(failure: &Failure, peers: &Peers, fatal: Option<&Fatal<TypeConfig>>) -> Self {
         if peers.is_removed() {
             return Self::Removed;
@@ -277,7 +280,7 @@ impl From<End> for ReadError {
     }
 }
 
-/// The reason of a failure. `None`: the engine was shut down.
+/// Returns why the engine failed, or `None` if it was shut down normally.
 pub(super) fn failed(fatal: &Fatal<TypeConfig>, failure: &Failure) -> Option<String> {
     match (failure.get(), fatal) {
         (Some(reason), _) => Some(reason.clone()),
@@ -286,7 +289,7 @@ pub(super) fn failed(fatal: &Fatal<TypeConfig>, failure: &Failure) -> Option<Str
     }
 }
 
-/// The reason of a failure: the recorded one, such as a disk error, or else `error`.
+/// Returns the engine's recorded failure, such as a disk error, or else the text of `error`.
 pub(super) fn task_failed(error: &dyn Error, failure: &Failure) -> String {
     failure.get().cloned().unwrap_or_else(|| error.to_string())
 }

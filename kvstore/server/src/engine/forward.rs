@@ -1,4 +1,4 @@
-//! Submits batches to the leader: to openraft here, or to another member.
+//! Submits batches to the leader, either through the local openraft instance or over the network.
 //!
 //! ```text
 //! batch ─┬─► this member leads: openraft ─────────────┬─► committed ─► applied here ─► answers
@@ -41,9 +41,13 @@ pub(super) struct Forwarder {
     pub(super) stop: CancellationToken,
 }
 
+/// The outcome of one attempt to submit a batch.
 enum Submitted {
+    /// The leader has applied the batch.
     Applied,
+    /// The batch was certainly not proposed, so it is safe to submit it again.
     NotProposed,
+    /// The batch may have been proposed, so it must not be submitted again.
     Unknown,
 }
 
@@ -65,8 +69,8 @@ impl Submit for Forwarder {
         }
     }
 
-    async fn other_leader(&self, before: Option<u64>) -> Option<u64> {
-        other_leader(&self.raft, before).await
+    async fn other_leader(&self, previous_leader: Option<u64>) -> Option<u64> {
+        other_leader(&self.raft, previous_leader).await
     }
 }
 
@@ -76,10 +80,11 @@ impl Forwarder {
         batch: &Arc<Batch>,
         deadline: Instant,
     ) -> Result<Submitted, ProposeError> {
-        // openraft of a removed member may still report the last leader.
+        // On a removed member, openraft may still report the last known leader.
         if self.peers.is_removed() {
             return Err(ProposeError::Removed);
         }
+
         let leader = self.raft.server_metrics().borrow_watched().current_leader;
         match leader {
             None => {
@@ -108,6 +113,7 @@ impl Forwarder {
         else {
             return Ok(Submitted::Unknown);
         };
+
         match written
             .map_err(|error| ProposeError::new(error, self.identity, &self.failure, &self.peers))
         {
@@ -133,6 +139,7 @@ impl Forwarder {
                 self.peers.set_urls(leader, &member.peer_urls);
             }
         }
+
         let mut client = self.peers.client(leader, TrafficClass::Log);
         let request = self.peers.request(
             leader,
@@ -140,6 +147,7 @@ impl Forwarder {
                 batch: Some(batch_to_proto(batch)),
             },
         );
+
         Ok(match timeout_at(deadline, client.forward(request)).await {
             Ok(Ok(response)) => match response.into_inner().answer {
                 Some(Answer::Index(_)) => Submitted::Applied,
@@ -157,16 +165,17 @@ impl Forwarder {
 
     /// Answers the remaining waiters of a batch after the request timeout.
     fn expire_later(&self, batch: &Batch) {
-        let (this, origin) = (self.clone(), batch.origin);
+        let forwarder = self.clone();
+        let origin = batch.origin;
         tokio::spawn(async move {
-            let has_timed_out = this
+            let has_timed_out = forwarder
                 .stop
-                .run_until_cancelled(sleep(this.request_timeout))
+                .run_until_cancelled(sleep(forwarder.request_timeout))
                 .await
                 .is_some();
-            for answer in this.waiters.take(origin).into_iter().flatten() {
+            for answer in forwarder.waiters.take(origin).into_iter().flatten() {
                 let error = if has_timed_out {
-                    this.timed_out()
+                    forwarder.timed_out()
                 } else {
                     ProposeError::Stopped
                 };
@@ -187,26 +196,31 @@ impl Forwarder {
 
     /// Waits until the leader changes, up to a heartbeat interval.
     async fn leader_changes(&self) {
-        let before = self.raft.server_metrics().borrow_watched().current_leader;
-        wait_for_other_leader(&self.raft, before, self.heartbeat).await;
+        let previous_leader = self.raft.server_metrics().borrow_watched().current_leader;
+        wait_for_other_leader(&self.raft, previous_leader, self.heartbeat).await;
     }
 }
 
-/// Waits until the leader is not `before`, for `longest` at most.
-pub(super) async fn wait_for_other_leader(raft: &Raft, before: Option<u64>, longest: Duration) {
-    let _ = timeout(longest, other_leader(raft, before)).await;
+/// Waits up to `max_wait` for the leader to differ from `previous_leader`.
+pub(super) async fn wait_for_other_leader(
+    raft: &Raft,
+    previous_leader: Option<u64>,
+    max_wait: Duration,
+) {
+    let _ = timeout(max_wait, other_leader(raft, previous_leader)).await;
 }
 
-/// Waits until the leader is not `before`, and returns it.
-async fn other_leader(raft: &Raft, before: Option<u64>) -> Option<u64> {
+/// Waits until the leader differs from `previous_leader`, and returns the new leader.
+async fn other_leader(raft: &Raft, previous_leader: Option<u64>) -> Option<u64> {
     let mut metrics = raft.server_metrics();
     loop {
         let leader = metrics.borrow_watched().current_leader;
-        if leader != before {
+        if leader != previous_leader {
             return leader;
         }
         if metrics.changed().await.is_err() {
-            // Raft has ended. The callers try again, so without a pause they would use a whole CPU.
+            // Raft has stopped. Callers retry when this function returns, so returning would cause
+            // a busy loop.
             std::future::pending::<()>().await;
         }
     }

@@ -1,4 +1,4 @@
-//! Requests about the remaining time of leases. Only the leader knows it.
+//! Renews leases and queries their remaining time. Only the leader tracks lease deadlines.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ enum LeaseCall {
 }
 
 impl Engine {
-    /// Renews a lease and returns its time to live in seconds. `None`: there is no such lease.
+    /// Renews a lease and returns its TTL in seconds, or `None` if the lease does not exist.
     ///
     /// If the lease has expired, this waits until its keys are deleted.
     ///
@@ -28,20 +28,22 @@ impl Engine {
         self.call_leader(id, LeaseCall::Renew).await
     }
 
-    /// The remaining time of a lease: zero if it has expired but still exists. `None`: there is no such
-    /// lease.
+    /// Returns the remaining time of a lease, or `None` if the lease does not exist. The time is
+    /// zero if the lease has expired but has not been revoked yet.
     ///
     /// # Errors
     /// [`ReadError`] if no leader responds in time, or the engine stops.
     pub async fn lease_time_left(&self, id: LeaseId) -> Result<Option<Duration>, ReadError> {
-        let left = self.call_leader(id, LeaseCall::Remaining).await?;
-        Ok(
-            left.map(|milliseconds| {
-                Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
-            }),
-        )
+        let time_left = self.call_leader(id, LeaseCall::Remaining).await?;
+        Ok(time_left
+            .map(|milliseconds| Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))))
     }
 
+    /// Runs a lease call on the leader, and retries until the request timeout while there is no
+    /// leader.
+    ///
+    /// The result is the TTL in seconds for a renewal, and otherwise the remaining time in
+    /// milliseconds.
     async fn call_leader(&self, id: LeaseId, call: LeaseCall) -> Result<Option<i64>, ReadError> {
         let deadline = Instant::now() + self.request_timeout();
         loop {
@@ -55,9 +57,10 @@ impl Engine {
                     LeaseCall::Renew => self.renew_lease_as_leader(id).await,
                     LeaseCall::Remaining => Ok(self
                         .lease_remaining(id)
-                        .map(|left| i64::try_from(left.as_millis()).unwrap_or(i64::MAX))),
+                        .map(|time_left| i64::try_from(time_left.as_millis()).unwrap_or(i64::MAX))),
                 },
-                // This member was just elected, and starts its clock soon.
+                // Either there is no leader, or this member was just elected and has not started
+                // its lease clock yet.
                 Some(_) | None => match self.0.failure.get() {
                     Some(reason) => {
                         return Err(ReadError::Io {
@@ -67,6 +70,7 @@ impl Engine {
                     None => Err(ReadError::NoLeader),
                 },
             };
+
             match outcome {
                 Err(ReadError::NoLeader | ReadError::NotLeader { .. })
                     if Instant::now() < deadline =>
@@ -97,6 +101,7 @@ impl Engine {
         let Ok(answer) = timeout(self.request_timeout(), answer).await else {
             return Err(ReadError::TimedOut);
         };
+
         // After an error the caller may try again: renewing a lease twice does no harm.
         match answer.map(tonic::Response::into_inner) {
             Ok(response) => match response.answer {
@@ -123,9 +128,9 @@ impl Engine {
 
     /// Renews a lease as the leader.
     ///
-    /// After the renewal it confirms that this member still leads. A deposed leader's renewals are lost. A
-    /// later leader gives all leases their full time when its term begins, so a renewal that was confirmed
-    /// before stays valid.
+    /// Leadership is confirmed after the renewal, because a deposed leader's renewals are lost. A
+    /// later leader resets every lease to its full TTL when its term begins, so a confirmed renewal
+    /// stays valid.
     pub(super) async fn renew_lease_as_leader(
         &self,
         id: LeaseId,
@@ -143,11 +148,13 @@ impl Engine {
                 };
                 clock.renew(now.checked_sub(early).unwrap_or(now), id)
             });
+
             match renewed {
                 Some(Some(ttl_seconds)) => {
                     if !self.leads_as_only_voter() {
                         self.read_index().await?;
-                        // Another leader may have confirmed the read index, or this one in a later term.
+                        // The read index may have been confirmed by another leader, or by this
+                        // member in a later term.
                         if !self.leads_in(term) {
                             return Err(ReadError::NoLeader);
                         }
@@ -163,6 +170,7 @@ impl Engine {
                 }
                 None => return Err(ReadError::NoLeader),
             }
+
             tokio::select! {
                 biased;
                 () = self.0.stop.cancelled() => return Err(ReadError::Stopped),

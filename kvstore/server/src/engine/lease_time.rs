@@ -1,7 +1,7 @@
-//! The clock of leases: the member's clock without its jumps.
+//! The time source for leases, which follows the member's clock but ignores jumps.
 //!
 //! Invariants:
-//! - It never goes back.
+//! - Lease time never goes backwards.
 //! - Long steps do not count. They mean that the clock jumped or that the member was suspended, and clients
 //!   could not renew their leases meanwhile.
 
@@ -12,7 +12,7 @@ use crate::platform::Clock;
 
 /// The clock has to be read at least this often, so that all of the time counts.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest time between two reads of a running member, which may be busy.
+/// The longest plausible gap between two clock reads on a busy member. Longer gaps count as jumps.
 const MAX_STEP: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl LeaseTime {
     pub(super) fn now(&self) -> Instant {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
-        // Zero if the clock went back.
+        // The step is zero if the clock went backwards.
         let step = now.saturating_duration_since(last.clock);
         last.clock = now;
         if step <= MAX_STEP {

@@ -5,14 +5,16 @@
 //! ```
 //!
 //! Invariants:
-//! - Only the leader has a lease clock, and a new one for each term. It gives all leases their full time,
-//!   plus an election timeout, in which the previous leader may still have renewed them.
+//! - Only the leader has a lease clock, and it starts a new clock in each term. The new clock gives
+//!   every lease its full TTL plus one election timeout, during which the previous leader may still
+//!   have renewed the lease.
 //! - A lease is removed from the clock only when its revocation is applied. So a lost command is proposed
 //!   again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use landbridge_kvstore_store::LeaseId;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::ProgressResponder;
@@ -27,11 +29,11 @@ use super::lease_time::MAX_READ_INTERVAL;
 use super::state_machine::Shared;
 use super::types::{Proposal, Raft};
 
-/// Leases that are revoked by one log entry at most.
+/// The maximum number of leases that one log entry revokes.
 const BATCH_LEN: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Revokes expired leases while this member leads, until `stop`.
+/// Revokes expired leases while this member leads, until `stop` is cancelled.
 pub(super) async fn run(
     raft: Raft,
     shared: Arc<Shared>,
@@ -41,7 +43,8 @@ pub(super) async fn run(
     let leading = async {
         loop {
             let term = wait_until_leading(&raft).await;
-            // After this, all earlier grants and revocations are applied.
+            // A linearizable read ensures that all earlier grants and revocations have been
+            // applied.
             if raft
                 .ensure_linearizable(ReadPolicy::ReadIndex)
                 .await
@@ -50,6 +53,7 @@ pub(super) async fn run(
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
+
             shared.start_clock(extension, term);
             tokio::select! {
                 biased;
@@ -59,6 +63,7 @@ pub(super) async fn run(
             shared.stop_clock();
         }
     };
+
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
@@ -78,7 +83,7 @@ async fn wait_until_leading(raft: &Raft) -> u64 {
             }
         }
         if metrics.changed().await.is_err() {
-            // openraft has ended, so `stop` follows.
+            // openraft has stopped, so the engine's `stop` token will be cancelled next.
             std::future::pending::<()>().await;
         }
     }
@@ -103,18 +108,19 @@ async fn wait_until_deposed(raft: &Raft, term: u64) {
 async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
     loop {
         let expired = shared.with_clock(|clock, now| {
-            let next = clock
+            let time_to_next_expiry = clock
                 .next_deadline()
                 .map(|deadline| deadline.saturating_duration_since(now));
-            (clock.expired(now, BATCH_LEN), next)
+            (clock.expired(now, BATCH_LEN), time_to_next_expiry)
         });
-        let Some((expired, next)) = expired else {
+        let Some((expired, time_to_next_expiry)) = expired else {
             return;
         };
+
         if expired.is_empty() {
             let deadline = async {
-                match next {
-                    Some(left) => sleep(left.min(MAX_READ_INTERVAL)).await,
+                match time_to_next_expiry {
+                    Some(time_left) => sleep(time_left.min(MAX_READ_INTERVAL)).await,
                     None => std::future::pending().await,
                 }
             };
@@ -125,27 +131,10 @@ async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
             }
             continue;
         }
-        // In this term only: the leader of another term gives all leases their full time first.
-        let revokes = expired
-            .into_iter()
-            .map(|id| Command::LeaseRevoke { id, within: None });
-        let batch = Proposal(Arc::new(Batch::internal(revokes)));
-        let (responder, written) = ProgressResponder::complete_only();
-        let leader = CommittedLeaderId::from(term);
-        let write = raft
-            .write(batch)
-            .with_leader(leader)
-            .responder(responder)
-            .await;
-        let outcome = match write {
-            Ok(()) => written
-                .await
-                .map_err(|_| "the store has stopped".to_owned()),
-            Err(fatal) => Err(fatal.to_string()),
-        };
-        let outcome = outcome.and_then(|written| written.map_err(|error| error.to_string()));
+
+        let outcome = propose_revocations(raft, expired, term).await;
         if shared.is_corrupt() {
-            // The alarm refuses the command until an operator disarms it.
+            // Revocations are refused until an operator disarms the CORRUPT alarm.
             sleep(RETRY_INTERVAL).await;
         }
         if let Err(error) = outcome {
@@ -153,4 +142,29 @@ async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
             sleep(RETRY_INTERVAL).await;
         }
     }
+}
+
+/// Revokes the `expired` leases with one log entry, and waits until the entry is applied.
+///
+/// The entry is accepted only in `term`, because the leader of another term first resets every
+/// lease to its full TTL.
+async fn propose_revocations(raft: &Raft, expired: Vec<LeaseId>, term: u64) -> Result<(), String> {
+    let revokes = expired
+        .into_iter()
+        .map(|id| Command::LeaseRevoke { id, within: None });
+    let batch = Proposal(Arc::new(Batch::internal(revokes)));
+    let (responder, written) = ProgressResponder::complete_only();
+    let leader = CommittedLeaderId::from(term);
+    let write = raft
+        .write(batch)
+        .with_leader(leader)
+        .responder(responder)
+        .await;
+    let outcome = match write {
+        Ok(()) => written
+            .await
+            .map_err(|_| "the store has stopped".to_owned()),
+        Err(fatal) => Err(fatal.to_string()),
+    };
+    outcome?.map(drop).map_err(|error| error.to_string())
 }

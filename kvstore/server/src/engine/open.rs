@@ -41,7 +41,7 @@ use super::{
 use crate::platform::Platform;
 use crate::wal::Wal;
 
-/// How long the only voter of a cluster may take until it leads.
+/// How long the only voter of a cluster may take to become the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -51,10 +51,11 @@ pub(super) async fn open(options: EngineOptions, platform: Platform) -> Result<E
     let storage = open_storage(&options, &platform, new_identity).await?;
     let engine = start(config, options, platform, storage).await?;
     if let Err(error) = engine.join_cluster(listeners).await {
-        // This error explains more than one of the shutdown.
+        // Ignore any shutdown error, because the error from joining is more informative.
         let _ = engine.shutdown().await;
         return Err(error);
     }
+
     let status = engine.status();
     info!(
         cluster_id = format!("{:016x}", status.cluster_id),
@@ -85,6 +86,7 @@ async fn bind_and_identify(
     if let Some(host) = &platform.simulated {
         listeners.push(PeerListener::simulated(host.listen()));
     }
+
     let has_log = Wal::exists(&*platform.disk, &options.log_dir());
     if !has_log {
         log_location::check(&*platform.disk, options)?;
@@ -117,6 +119,7 @@ async fn start(
         counters,
         stop,
     } = context;
+
     let tls = options.peers.tls.clone();
     let peers = Peers::new(
         identity,
@@ -135,6 +138,7 @@ async fn start(
         log: storage.shared_log.clone(),
         snapshot_damaged: Arc::clone(&snapshot_damaged),
     };
+
     // If this fails, the log is dropped, and its writer ends.
     let raft = Raft::new(
         identity.member_id,
@@ -164,6 +168,7 @@ async fn start(
         "proposals",
         proposals::run(forwarder, Arc::clone(&shared.waiters), queue, stop.clone()),
     );
+
     let quota_exceeded = Arc::new(Notify::new());
     let alarm = Alarm {
         kind: AlarmKind::NoSpace,
@@ -177,6 +182,7 @@ async fn start(
         stop.clone(),
     );
     tasks.spawn("alarms", raise);
+
     let schedule = SnapshotSchedule {
         raft: raft.clone(),
         peers: peers.clone(),
@@ -191,6 +197,7 @@ async fn start(
         "snapshots",
         schedule.run(shared.applied.subscribe(), stop.clone()),
     );
+
     tasks.spawn(
         "compaction",
         compaction::run(
@@ -210,6 +217,7 @@ async fn start(
         "leaders",
         count_leaders(raft.server_metrics(), Arc::clone(&counters), stop.clone()),
     );
+
     Ok(Engine(Arc::new(Inner {
         server_metrics: raft.server_metrics(),
         raft,
@@ -234,20 +242,21 @@ async fn start(
     })))
 }
 
-/// Proposes to raise an alarm whenever `wanted` is notified, until `stop`.
+/// Proposes to raise `alarm` whenever `alarm_requested` is notified, until `stop` is cancelled.
 async fn raise_alarm(
     alarm: Alarm,
     proposals: Proposals,
     shared: Arc<Shared>,
-    wanted: Arc<Notify>,
+    alarm_requested: Arc<Notify>,
     stop: CancellationToken,
 ) {
     let raising = async {
         loop {
-            wanted.notified().await;
+            alarm_requested.notified().await;
             if shared.state().alarms.iter().any(|raised| raised == alarm) {
                 continue;
             }
+
             warn!(
                 "the store has reached its quota: it refuses writes until space is freed and the alarm is disarmed"
             );
@@ -255,17 +264,15 @@ async fn raise_alarm(
                 alarm,
                 raised: true,
             };
-            // If this fails, the next refused write requests it again.
-            drop(
-                proposals
-                    .propose(Request {
-                        command,
-                        auth_revision: 0,
-                    })
-                    .await,
-            );
+            let request = Request {
+                command,
+                auth_revision: 0,
+            };
+            // If the proposal fails, the next refused write requests the alarm again.
+            drop(proposals.propose(request).await);
         }
     };
+
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
@@ -276,14 +283,15 @@ async fn raise_alarm(
 /// Shuts down openraft when the engine stops, or when its last handle is dropped.
 async fn shut_down_raft(raft: Raft, stop: CancellationToken) {
     stop.cancelled().await;
-    // The only outcome is that it has ended.
+    // openraft has stopped afterwards, whatever the result.
     let _ = raft.shutdown().await;
 }
 
 impl Engine {
     /// Creates the cluster if it is new, and serves other members. The only voter waits until it leads.
     async fn join_cluster(&self, listeners: Vec<PeerListener>) -> Result<(), OpenError> {
-        // Before other members call: `may_have_lost_data` looks at the entry that this appends.
+        // This must happen before other members are served, because `may_have_lost_data` inspects
+        // the appended entry.
         self.append_initial_members().await?;
         self.spawn_peer_tasks(listeners);
         if self.is_only_voter().await? {
@@ -309,6 +317,7 @@ impl Engine {
         {
             return Ok(());
         }
+
         let members = initial_members(options, *identity);
         if members.is_empty() {
             return Ok(());
@@ -336,12 +345,13 @@ impl Engine {
             );
             tasks.spawn("peers", serving);
         }
-        if let Some(every) = options.corrupt_checks.every {
+        if let Some(interval) = options.corrupt_checks.every {
             tasks.spawn(
                 "corruption checks",
-                corruption::run(Arc::downgrade(&self.0), every, stop.clone()),
+                corruption::run(Arc::downgrade(&self.0), interval, stop.clone()),
             );
         }
+
         let start = Instant::now();
         let heartbeats = || ticks(start, options.heartbeat);
         let membership = run_membership_tasks(Arc::downgrade(&self.0), heartbeats(), stop.clone());
@@ -367,14 +377,18 @@ impl Engine {
     }
 
     async fn is_only_voter(&self) -> Result<bool, OpenError> {
-        let own = self.0.identity.member_id;
-        // Metrics are updated a moment later than this state.
-        let is_only = move |state: &RaftState<TypeConfig>| {
-            state.membership_state.effective().voter_ids().eq([own])
+        let local_id = self.0.identity.member_id;
+        // Read the Raft state directly, because the metrics lag slightly behind it.
+        let is_only_voter = move |state: &RaftState<TypeConfig>| {
+            state
+                .membership_state
+                .effective()
+                .voter_ids()
+                .eq([local_id])
         };
         self.0
             .raft
-            .with_raft_state(is_only)
+            .with_raft_state(is_only_voter)
             .await
             .map_err(|error| self.start_failed(&error))
     }
@@ -385,6 +399,7 @@ impl Engine {
             .elect(false)
             .await
             .map_err(|error| self.start_failed(&error))?;
+
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let no_leader = || OpenError::NoLeader {
             waited: LEADER_TIMEOUT,
@@ -397,6 +412,7 @@ impl Engine {
                 Ok(Err(_)) | Err(_) => return Err(no_leader()),
             }
         }
+
         // The clock of leases starts when all earlier entries are applied.
         let mut applied = shared.applied.subscribe();
         while !shared.has_clock() {
@@ -405,6 +421,7 @@ impl Engine {
                 .await
                 .map_err(|_| no_leader())?;
         }
+
         // openraft updates its metrics after it has answered. Without this wait the first client could read
         // that there is no leader.
         let mut metrics = raft.metrics();
@@ -428,9 +445,10 @@ impl Engine {
 
 /// Returns the shortest and the longest election timeout for openraft, in milliseconds.
 ///
-/// openraft's followers wait for the longest timeout, and then for a random one. So they stand for election 1.25 to
-/// 1.5 `election_timeout`s after the last heartbeat, unless the module `elections` was first. Other members have to
-/// vote within the shortest timeout, which must also be longer than a heartbeat interval.
+/// An openraft follower waits for the longest timeout plus a random timeout. It therefore stands
+/// for election 1.25 to 1.5 times `election_timeout` after the last heartbeat, unless the
+/// `elections` module starts an election first. Other members have to vote within the shortest
+/// timeout, which must also be longer than the heartbeat interval.
 fn raft_timeouts(election_timeout: u64, heartbeat: u64) -> (u64, u64) {
     let shortest = (election_timeout / 2).max(heartbeat + 1);
     (shortest, (election_timeout / 4 * 3).max(shortest + 1))
@@ -444,6 +462,7 @@ fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
             .filter(|millis| (1..=3_600_000).contains(millis))
             .ok_or_else(|| invalid(format!("{name} is {duration:?}, set it to 1 ms to 1 h")))
     };
+
     let election_timeout = millis(options.election_timeout, "election_timeout")?;
     let heartbeat = millis(options.heartbeat, "heartbeat")?;
     if heartbeat >= election_timeout {
@@ -457,6 +476,7 @@ fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
             "snapshot_entries is 0, set it to 1 or more".to_owned(),
         ));
     }
+
     let config = Config {
         cluster_name: options.cluster.token.clone(),
         heartbeat_interval: heartbeat,

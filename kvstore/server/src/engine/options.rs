@@ -8,13 +8,14 @@ use crate::tls_settings::PeerTls;
 use crate::wal::disk::RealDisk;
 use crate::wal::{Wal, WalOptions};
 
-// As in etcd.
+// Both defaults match etcd's.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Has the directories `wal` and `snap`, readable by this user only.
+    /// The directory that holds the `wal` and `snap` directories, which only the current user can
+    /// read.
     pub data_dir: PathBuf,
     /// Another directory for the log, for example on a disk of its own; etcd's `--wal-dir`.
     pub wal_dir: Option<PathBuf>,
@@ -24,20 +25,20 @@ pub struct EngineOptions {
     pub peers: PeerOptions,
     /// URLs for clients. The member publishes them to the cluster.
     pub client_urls: Vec<String>,
-    /// Number of learners at most; etcd's `--max-learners`.
+    /// The maximum number of learners; etcd's `--max-learners`.
     pub max_learners: usize,
     pub wal: WalOptions,
-    /// Requests between two snapshots at least. There are fewer if they are very large, and more if the store
-    /// is much larger than its changes.
+    /// The usual number of requests between two snapshots. A snapshot is taken sooner if the
+    /// requests are very large, and later if the store is much larger than the changes.
     pub snapshot_entries: u64,
-    /// Size of the store at most, including history; etcd's `--quota-backend-bytes`. 0: 2 GiB. Negative: no
-    /// limit.
+    /// The maximum size of the store, including history; etcd's `--quota-backend-bytes`. 0 selects
+    /// the default of 2 GiB, and a negative value disables the limit.
     ///
-    /// Beyond it the store raises an alarm and refuses writes, until an operator frees space and disarms the
-    /// alarm.
+    /// When the quota is reached, the store raises an alarm and refuses writes until an operator
+    /// frees space and disarms the alarm.
     pub quota_bytes: i64,
-    /// A member without contact to a leader starts an election after this time. Votes have to arrive within half of
-    /// it.
+    /// How long a member waits without contact to a leader before it starts an election. Votes have
+    /// to arrive within half of this time.
     pub election_timeout: Duration,
     /// Interval of the leader's heartbeats.
     pub heartbeat: Duration,
@@ -46,15 +47,17 @@ pub struct EngineOptions {
     /// A simple token expires if it is not used for this long.
     pub token_ttl: Duration,
     pub corrupt_checks: CorruptChecks,
-    /// Refuse changes of the membership that could cost the quorum. `None`: etcd's
+    /// If set, membership changes that could cost the quorum are refused. `None` corresponds to
+    /// etcd's
     /// `--strict-reconfig-check=false`.
     ///
-    /// The leader has to run for this long before it can tell which members stay connected. Until then it
-    /// refuses these changes, unless it is the only member.
+    /// The duration is how long the leader has to run before it can tell which members stay
+    /// connected. Until then the leader refuses such changes, unless it is the only member.
     pub strict_reconfig_check: Option<Duration>,
 }
 
-/// When members compare their data by a checksum of all keys. Never by default, as in etcd.
+/// Configures when members compare a checksum of all keys. As in etcd, the checks are off by
+/// default.
 ///
 /// For a large store a check takes some seconds of processor time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,7 +101,8 @@ impl EngineOptions {
             .unwrap_or_else(|| self.data_dir.join("wal"))
     }
 
-    /// Whether the member has a log. Then [`EngineOptions::cluster`] is ignored.
+    /// Returns whether the member already has a log, in which case [`EngineOptions::cluster`] is
+    /// ignored.
     pub fn has_log(&self) -> bool {
         Wal::exists(&RealDisk, &self.log_dir())
     }
@@ -122,12 +126,12 @@ impl EngineOptions {
 pub struct ClusterOptions {
     /// All members, including this one; etcd's `--initial-cluster`. All of them need the same list.
     ///
-    /// Empty: a cluster of this member only, with a random ID.
+    /// An empty list creates a single-member cluster with a random ID.
     pub initial: Vec<InitialMember>,
     pub state: ClusterState,
     /// Distinguishes clusters with the same members; etcd's `--initial-cluster-token`.
     pub token: String,
-    /// Remove all other members at the start, after the majority was lost for good; etcd's
+    /// Removes all other members at startup, to recover from a permanent loss of quorum; etcd's
     /// `--force-new-cluster`.
     pub force_new: bool,
 }
@@ -164,7 +168,7 @@ pub enum ClusterState {
 /// Communication with other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerOptions {
-    /// URLs to listen on for other members. A cluster of one needs none.
+    /// The URLs to listen on for other members. A single-member cluster does not need any.
     pub listen: Vec<ListenUrl>,
     /// URLs under which other members reach this one.
     pub advertise: Vec<String>,
@@ -184,9 +188,9 @@ impl Default for PeerOptions {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineStatus {
-    /// Never 0. Stays the same as long as the cluster has its data.
+    /// The cluster ID. It is never 0, and stays the same as long as the cluster keeps its data.
     pub cluster_id: u64,
-    /// Never 0. Never changes.
+    /// The member ID. It is never 0 and never changes.
     pub member_id: u64,
     pub name: String,
     pub peer_urls: Vec<String>,

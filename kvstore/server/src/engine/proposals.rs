@@ -30,13 +30,14 @@ use super::{Applied, ProposeError};
 use in_flight::InFlight;
 use linger::{ExpectedRequests, Linger};
 
-/// Requests that may wait for a batch. When the queue is full, callers of `propose` wait.
+/// The maximum number of queued requests. When the queue is full, callers of `propose` wait.
 const QUEUE_LEN: usize = 4096;
-/// Requests in a batch at most.
+/// The maximum number of requests in a batch.
 const BATCH_LEN: usize = 1024;
 /// A batch takes no more requests once it has this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// One batch is written to disk while the other is applied or assembled.
+/// The maximum number of batches in flight. One batch is written to disk while the other is applied
+/// or assembled.
 const MAX_IN_FLIGHT: usize = 2;
 
 pub(super) type Answer = Result<Applied, ProposeError>;
@@ -55,8 +56,11 @@ pub(super) trait Submit: Send + Sync + 'static {
     /// The waiters are answered separately, when this member applies the batch.
     fn submit(&self, batch: Arc<Batch>) -> impl Future<Output = Result<(), ProposeError>> + Send;
 
-    /// Waits until the leader is not `before`, and returns it.
-    fn other_leader(&self, before: Option<u64>) -> impl Future<Output = Option<u64>> + Send;
+    /// Waits until the leader differs from `previous_leader`, and returns the new leader.
+    fn other_leader(
+        &self,
+        previous_leader: Option<u64>,
+    ) -> impl Future<Output = Option<u64>> + Send;
 }
 
 /// Callers that wait for the batches of this member.
@@ -68,7 +72,8 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// `session` identifies this run of the member. 0 is replaced, because it means that no one waits.
+    /// Creates an empty set of waiters. `session` identifies this run of the member. A session of 0
+    /// is replaced by 1, because 0 marks batches that have no waiters.
     pub(super) fn new(member: u64, session: u64) -> Self {
         Self {
             member,
@@ -84,18 +89,18 @@ impl Waiters {
 
     /// Removes the waiters of a batch, in the order of its requests. The caller has to answer them.
     pub(super) fn take(&self, origin: Origin) -> Option<Vec<oneshot::Sender<Answer>>> {
-        let ours = origin.member == self.member && origin.session == self.session;
-        if ours {
+        let is_local_batch = origin.member == self.member && origin.session == self.session;
+        if is_local_batch {
             self.batches().remove(&origin.sequence)
         } else {
             None
         }
     }
 
-    /// Answers all waiters that the result of their request is unknown.
+    /// Tells all waiters that the result of their request is unknown.
     ///
-    /// That is so after a snapshot of another member was installed: this member does not apply the single
-    /// requests.
+    /// This is needed after another member's snapshot was installed, because this member never
+    /// applies the individual requests that the snapshot covers.
     pub(super) fn abandon(&self) {
         let batches = std::mem::take(&mut *self.batches());
         for answer in batches.into_values().flatten() {
@@ -132,7 +137,7 @@ impl Proposals {
         )
     }
 
-    /// Proposes a request and waits for its answer. `None`: the engine has stopped.
+    /// Proposes a request and waits for its answer. Returns `None` if the engine has stopped.
     pub(super) async fn propose(&self, request: Request) -> Option<Answer> {
         let (answer, answered) = oneshot::channel();
         self.queue
@@ -145,7 +150,13 @@ impl Proposals {
     }
 }
 
-/// Submits queued requests in batches, until `stop`.
+/// A batch that is no longer in flight.
+struct FinishedBatch {
+    sequence: u64,
+    request_count: usize,
+}
+
+/// Submits queued requests in batches until `stop` is cancelled.
 pub(super) async fn run(
     submit: impl Submit,
     waiters: Arc<Waiters>,
@@ -157,29 +168,33 @@ pub(super) async fn run(
         linger,
     } = queue;
     let mut in_flight = InFlight::new();
-    let (mut requests_in_flight, mut expected) = (0, ExpectedRequests::default());
+    let mut requests_in_flight = 0;
+    let mut expected = ExpectedRequests::default();
     let mut sequence = 0;
     // The sequence numbers of the batches that count for `MAX_IN_FLIGHT`.
-    let mut counted = Vec::with_capacity(MAX_IN_FLIGHT);
+    let mut counted_batches = Vec::with_capacity(MAX_IN_FLIGHT);
     let mut leader = None;
+
     loop {
-        let has_room = counted.len() < MAX_IN_FLIGHT;
+        let has_room = counted_batches.len() < MAX_IN_FLIGHT;
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            (ended, answered) = in_flight.next() => {
-                counted.retain(|sequence| *sequence != ended);
+            finished_batch = in_flight.next() => {
+                let FinishedBatch { sequence: finished_sequence, request_count } = finished_batch;
+                counted_batches.retain(|sequence| *sequence != finished_sequence);
                 expected.set(requests_in_flight + queue.len());
-                requests_in_flight -= answered;
+                requests_in_flight -= request_count;
                 continue;
             }
-            other = submit.other_leader(leader), if !has_room => {
-                leader = other;
-                counted.clear();
+            new_leader = submit.other_leader(leader), if !has_room => {
+                leader = new_leader;
+                counted_batches.clear();
                 continue;
             }
             () = linger.wait(&queue, &expected), if has_room => {}
         }
+
         sequence += 1;
         let origin = Origin {
             member: waiters.member,
@@ -189,20 +204,27 @@ pub(super) async fn run(
         let Some(batch) = next_batch(origin, &mut queue, &waiters) else {
             continue;
         };
-        let (submit, waiters) = (&submit, &waiters);
-        let requests = batch.requests.len();
-        requests_in_flight += requests;
-        counted.push(sequence);
+
+        let submit = &submit;
+        let waiters = &waiters;
+        let request_count = batch.requests.len();
+        requests_in_flight += request_count;
+        counted_batches.push(sequence);
         in_flight.push(async move {
             if let Err(error) = submit.submit(batch).await {
                 for answer in waiters.take(origin).into_iter().flatten() {
                     drop(answer.send(Err(error.clone())));
                 }
             }
-            (origin.sequence, requests)
+            FinishedBatch {
+                sequence: origin.sequence,
+                request_count,
+            }
         });
     }
-    // Each batch ends, because openraft stops, too. Dropping the queue ends the requests in it.
+
+    // Every batch in flight finishes, because openraft is stopping too. Requests that are still
+    // queued fail when the queue is dropped.
     queue.close();
     while !in_flight.is_empty() {
         in_flight.next().await;
@@ -215,14 +237,16 @@ pub(super) async fn run(
     }
 }
 
-/// Creates a batch of queued requests and registers their waiters. `None`: no one waits for a request.
+/// Creates a batch from the queued requests and registers their waiters. Returns `None` if no
+/// queued request still has a waiting caller.
 fn next_batch(
     origin: Origin,
     queue: &mut mpsc::Receiver<QueuedRequest>,
     waiters: &Waiters,
 ) -> Option<Arc<Batch>> {
-    let room = queue.len().min(BATCH_LEN);
-    let (mut requests, mut answers) = (Vec::with_capacity(room), Vec::with_capacity(room));
+    let capacity = queue.len().min(BATCH_LEN);
+    let mut requests = Vec::with_capacity(capacity);
+    let mut answers = Vec::with_capacity(capacity);
     let mut bytes = 0;
     while requests.len() < BATCH_LEN
         && bytes < BATCH_BYTES
@@ -238,6 +262,7 @@ fn next_batch(
     if requests.is_empty() {
         return None;
     }
+
     waiters.batches().insert(origin.sequence, answers);
     Some(Arc::new(Batch { origin, requests }))
 }

@@ -7,7 +7,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::types::Raft;
 
-/// Follows role and membership until `stop`.
+/// Pauses or resumes the timer whenever the role or the membership changes, until `stop` is
+/// cancelled.
 pub(super) async fn run(raft: Raft, stop: CancellationToken) {
     let mut metrics = raft.server_metrics();
     loop {

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Invariants:
-//! - A round serves only the reads that waited when it began. A write that was committed in between may be
-//!   behind its index.
-//! - There is one round at a time. All reads that arrive meanwhile share the next one.
+//! - A round serves only the reads that were waiting when the round began. A later read may have to
+//!   see a write that was committed after the round's read index.
+//! - Only one round runs at a time. All reads that arrive during a round share the next round.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -72,6 +72,7 @@ impl Engine {
         {
             return Ok(());
         }
+
         let deadline = Instant::now() + self.request_timeout();
         let index = self.read_index().await?;
         self.wait_applied(index, deadline).await
@@ -84,12 +85,12 @@ impl Engine {
             let engine = self.clone();
             self.0.tasks.spawn_short(async move {
                 loop {
-                    let waiting = engine.0.read_rounds.take();
-                    if waiting.is_empty() {
+                    let waiting_reads = engine.0.read_rounds.take();
+                    if waiting_reads.is_empty() {
                         return;
                     }
                     let index = engine.run_round().await;
-                    for answer in waiting {
+                    for answer in waiting_reads {
                         drop(answer.send(index.clone()));
                     }
                 }
@@ -116,15 +117,17 @@ impl Engine {
 
     /// Whether this member leads and is the only voter, so that it needs no confirmation of others.
     ///
-    /// While the last appended membership has only this voter, no other member can be elected without its
-    /// vote. To add a voter takes several entries of this leader's log, and the metrics show each of them
-    /// before the next is appended. Writes are answered after they are applied here, and `leading_term` is
-    /// set after all entries of earlier terms are applied.
+    /// While this member is the only voter in the last appended membership, no other member can be
+    /// elected without its vote. Adding a voter takes several entries in this leader's log, and the
+    /// metrics show each entry before the next is appended. The local state is also current: writes
+    /// are answered only after they are applied locally, and `leading_term` is set only after all
+    /// entries of earlier terms are applied.
     pub(super) fn leads_as_only_voter(&self) -> bool {
         let term = self.0.shared.leading_term();
         if term == 0 || self.0.stop.is_cancelled() || self.0.failure.get().is_some() {
             return false;
         }
+
         let metrics = self.0.server_metrics.borrow_watched();
         let voters = metrics.membership_config.get_joint_config();
         metrics.state.is_leader()
@@ -135,6 +138,8 @@ impl Engine {
                 .all(|voters| voters.len() == 1 && voters.contains(&self.0.identity.member_id))
     }
 
+    /// Obtains a read index from the leader, and retries until the request timeout while there is
+    /// no leader.
     async fn run_round(&self) -> ReadIndex {
         let deadline = Instant::now() + self.request_timeout();
         loop {
@@ -159,7 +164,7 @@ impl Engine {
 
     /// Asks the leader to confirm that it leads.
     async fn ask_leader(&self) -> ReadIndex {
-        // openraft of a removed member may still report the last leader.
+        // On a removed member, openraft may still report the last known leader.
         if self.0.peers.is_removed() {
             return Err(ReadError::Removed);
         }
@@ -167,6 +172,7 @@ impl Engine {
         if leader == self.0.identity.member_id {
             return self.confirm().await;
         }
+
         let peers = &self.0.peers;
         self.update_urls(leader);
         let mut client = peers.client(leader, TrafficClass::Control);
@@ -179,6 +185,7 @@ impl Engine {
                 return Err(ReadError::NoLeader);
             }
         };
+
         match answer {
             Ok(response) => match response.into_inner().answer {
                 Some(Answer::Index(index)) => Ok(index),

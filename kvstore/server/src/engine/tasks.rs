@@ -11,7 +11,8 @@ use tokio_util::task::TaskTracker;
 
 use super::ShutdownError;
 
-/// Returns a timer that first ticks one `period` after `start`, and does not drift. So tasks with the same timer share a wake-up.
+/// Returns a timer that first ticks one `period` after `start` and does not drift, so that tasks
+/// with the same `start` and `period` share a wake-up.
 pub(super) fn ticks(start: Instant, period: Duration) -> Interval {
     let mut ticks = interval_at(start + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -54,7 +55,7 @@ impl Tasks {
     /// Waits until all tasks have ended.
     ///
     /// # Errors
-    /// The first panic.
+    /// [`ShutdownError::Panicked`] for the first task that panicked.
     pub(super) async fn join(&self) -> Result<(), ShutdownError> {
         self.tracker.close();
         let handles = mem::take(&mut *self.handles.lock().unwrap_or_else(PoisonError::into_inner));
@@ -67,6 +68,7 @@ impl Tasks {
                 }));
             }
         }
+
         // Another call of this function may have taken handles, so wait for their tasks, too.
         self.tracker.wait().await;
         outcome

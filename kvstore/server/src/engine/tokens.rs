@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_store::auth::AuthOutcome;
 
-/// A token takes about 200 bytes. A client that creates more than this within their time to live loses its
-/// oldest ones. That takes a password check for each.
+/// The maximum number of tokens, each of which takes about 200 bytes. A client that creates more
+/// tokens within one TTL loses its oldest tokens, and has to pass a password check for each token
+/// it creates.
 const CAPACITY: usize = 1 << 15;
 
 #[derive(Debug)]
@@ -72,14 +73,16 @@ impl Tokens {
         if self.by_text.len() < CAPACITY {
             return;
         }
+
         self.by_text.retain(|_, token| token.expires > now);
-        // Drop a quarter at once, so that the next tokens need no scan.
+        // Evict a quarter of the tokens at once, so that the next insertions need no scan.
         if self.by_text.len() >= CAPACITY {
             let mut expiries: Vec<Instant> =
                 self.by_text.values().map(|token| token.expires).collect();
-            let (_, kept_from, _) = expiries.select_nth_unstable(CAPACITY / 4);
-            let kept_from = *kept_from;
-            self.by_text.retain(|_, token| token.expires > kept_from);
+            let (_, expiry_cutoff, _) = expiries.select_nth_unstable(CAPACITY / 4);
+            let expiry_cutoff = *expiry_cutoff;
+            self.by_text
+                .retain(|_, token| token.expires > expiry_cutoff);
         }
     }
 }

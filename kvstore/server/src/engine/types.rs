@@ -44,7 +44,8 @@ pub(super) type Flushed = openraft::storage::IOFlushed<TypeConfig>;
 pub(super) type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 pub(super) type LogState = openraft::LogState<TypeConfig>;
 
-/// A batch as a log entry. Log, disk and store share it.
+/// A batch as the payload of a log entry. The log, its writer and the state machine share the
+/// batch.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Proposal(pub(super) Arc<Batch>);
 
@@ -57,14 +58,14 @@ impl fmt::Display for Proposal {
 /// A member in Raft's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Member {
-    /// Empty for a member that was added later.
+    /// The member name, which is empty for a member that was added after the cluster was created.
     pub(super) name: String,
     pub(super) peer_urls: Vec<String>,
-    /// A member that is no learner gets its vote when it has caught up.
+    /// Whether the member is a learner. Any other member becomes a voter once it has caught up.
     pub(super) is_learner: bool,
 }
 
-// Errors are clearer here than where these types are passed to openraft.
+// Check the trait bounds here, where compiler errors are clearer than at the calls into openraft.
 const _: () = {
     const fn is_log_storage<S: openraft::storage::RaftLogStorage<TypeConfig>>() {}
     const fn is_state_machine<S: openraft::storage::RaftStateMachine<TypeConfig>>() {}

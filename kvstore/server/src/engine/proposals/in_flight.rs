@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// A few futures. Whenever one of them is woken, all are polled.
+/// A small set of futures, all of which are polled whenever any of them is woken.
 ///
 /// `FuturesUnordered` is for many futures: it wakes its task again after each future that is pending, to let
 /// others run. That would wake a thread for every batch.
@@ -27,9 +27,9 @@ impl<F: Future> InFlight<F> {
     /// Waits for the next result. Never returns if there are no futures.
     pub(super) async fn next(&mut self) -> F::Output {
         poll_fn(|context| {
-            for (place, future) in self.0.iter_mut().enumerate() {
+            for (index, future) in self.0.iter_mut().enumerate() {
                 if let Poll::Ready(output) = future.as_mut().poll(context) {
-                    drop(self.0.swap_remove(place));
+                    drop(self.0.swap_remove(index));
                     return Poll::Ready(output);
                 }
             }

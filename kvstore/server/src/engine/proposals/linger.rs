@@ -1,8 +1,9 @@
 //! How long a batch waits for more requests.
 //!
-//! A batch costs some wake-ups and a sync, whatever its size. Clients that send the next request as soon as
-//! they are answered all do so after each batch. If the next batch left with the first of these requests,
-//! there would be many small batches. So a batch waits until most of the expected requests have arrived.
+//! Every batch costs a few wake-ups and a disk sync, regardless of its size. Clients that send
+//! their next request as soon as they get an answer all do so right after a batch completes.
+//! Submitting the next batch on the first of these requests would produce many small batches, so a
+//! batch waits until most of the expected requests have arrived.
 //!
 //! ```text
 //! batch of n requests answered, w others queued ─► n + w expected ─► the next batch leaves with 7/8 of them,
@@ -10,8 +11,9 @@
 //! ```
 //!
 //! Invariants:
-//! - With few clients a batch leaves at once.
-//! - No request waits longer than [`MAX_LINGER`] for others. If fewer arrive, the next batch expects fewer.
+//! - With few clients, a batch is submitted immediately.
+//! - No request waits longer than [`MAX_LINGER`] for other requests. If fewer requests arrive than
+//!   expected, the expectation is lowered for the next batch.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,7 +22,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
 const MAX_LINGER: Duration = Duration::from_millis(1);
-/// Up to this many expected requests, a batch leaves at once.
+/// A batch is submitted immediately if at most this many requests are expected.
 const FEW: usize = 8;
 
 /// Number of requests that are expected soon.
@@ -33,7 +35,7 @@ impl ExpectedRequests {
         self.0 = requests;
     }
 
-    /// The number of requests with which a batch leaves at once.
+    /// Returns the number of queued requests at which a batch is submitted without further waiting.
     pub(super) fn batch_size(&self) -> usize {
         if self.0 <= FEW {
             1
@@ -46,7 +48,7 @@ impl ExpectedRequests {
 /// Wakes the batching task when enough requests are queued.
 #[derive(Debug)]
 pub(super) struct Linger {
-    /// The queue length that [`Self::wait`] waits for. `usize::MAX`: it does not wait.
+    /// The queue length that [`Self::wait`] is waiting for, or `usize::MAX` if it is not waiting.
     wanted: AtomicUsize,
     reached: Notify,
 }
@@ -73,17 +75,18 @@ impl Linger {
     pub(super) async fn wait<T>(&self, queue: &mpsc::Receiver<T>, expected: &ExpectedRequests) {
         self.wait_for_len(queue, 1).await;
         if expected.batch_size() > 1 {
-            // On a timeout the batch leaves with fewer. The expected number is set again after the batch.
+            // On a timeout, a smaller batch is submitted. The expectation is updated after that
+            // batch.
             let _ = timeout(MAX_LINGER, self.wait_for_len(queue, expected.batch_size())).await;
         }
     }
 
-    async fn wait_for_len<T>(&self, queue: &mpsc::Receiver<T>, wanted: usize) {
+    async fn wait_for_len<T>(&self, queue: &mpsc::Receiver<T>, target_len: usize) {
         loop {
-            // Store this before reading the length, so that a request that is queued afterwards wakes this
-            // task.
-            self.wanted.store(wanted, Ordering::SeqCst);
-            if queue.len() >= wanted {
+            // Store the target before reading the queue length, so that a request that is queued
+            // afterwards wakes this task.
+            self.wanted.store(target_len, Ordering::SeqCst);
+            if queue.len() >= target_len {
                 self.wanted.store(usize::MAX, Ordering::SeqCst);
                 return;
             }
