@@ -1,4 +1,4 @@
-//! etcd's gRPC services, over the engine.
+//! Implements etcd's gRPC services on top of the engine.
 //!
 //! ```text
 //! request ─► Api ─► kv · lease · watch · maintenance · cluster · auth · lock · election ─► Engine
@@ -8,7 +8,7 @@
 //! Invariants:
 //! - Permissions are checked before anything is proposed, with the current rules.
 //! - The engine's state is read in short critical sections that never span an await.
-//! - Status codes and texts of errors are etcd's, since its clients compare the texts.
+//! - Status codes and error messages match etcd's, because etcd clients compare the messages.
 
 mod api;
 mod auth;

@@ -1,4 +1,4 @@
-//! All services behind one function that dispatches by path.
+//! Dispatches gRPC requests to the services by path.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -25,7 +25,7 @@ use pb::lease_server::LeaseServer;
 use pb::maintenance_server::MaintenanceServer;
 use pb::watch_server::WatchServer;
 
-/// What a message may have beyond the largest request, as in etcd.
+/// How many bytes a gRPC message may exceed the maximum request size by, as in etcd.
 const OVERHEAD_BYTES: usize = 512 << 10;
 
 /// All gRPC services.
@@ -40,14 +40,14 @@ pub(crate) struct Api {
     auth: AuthServer<Service>,
     lock: LockServer<Service>,
     election: ElectionServer<Service>,
-    /// Health and reflection.
+    /// The standard gRPC health and reflection services.
     others: Routes,
 }
 
 impl Api {
     pub(crate) fn new(service: &Service) -> Self {
         let max_message = service.max_message();
-        // A response is as large as the request asks for.
+        // Only requests are limited in size. A response may be as large as the requested data.
         macro_rules! limited {
             ($server:ident) => {
                 $server::new(service.clone())
@@ -55,9 +55,10 @@ impl Api {
                     .max_encoding_message_size(usize::MAX)
             };
         }
+
         let (_, health) = tonic_health::server::health_reporter();
         let mut others = Routes::new(health);
-        // The descriptors are part of this program. If they were invalid, only reflection would be missing.
+        // The descriptors are compiled in. If they were invalid, the server would run without reflection.
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -66,6 +67,7 @@ impl Api {
         if let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) {
             others = others.add_service(v1).add_service(v1alpha);
         }
+
         Self {
             service: service.clone(),
             kv: limited!(KvServer),
@@ -88,16 +90,18 @@ impl Api {
     {
         let path = request.uri().path();
         let headers = request.headers();
-        let checked = self
+        let admission = self
             .service
             .check_learner(path, headers)
             .and_then(|()| self.service.check_headers(headers));
-        if let Err(refusal) = checked {
+        if let Err(refusal) = admission {
             return Box::pin(ready(Ok(refusal.into_http())));
         }
+
         let mut credentials = Credentials::of(request.extensions());
         credentials.add_headers(request.headers());
         request.extensions_mut().insert(credentials);
+
         // The most frequent calls bypass tonic: see `unary`.
         macro_rules! unary {
             ($method:ident) => {{
@@ -111,6 +115,7 @@ impl Api {
                 })
             }};
         }
+
         let path = request
             .uri()
             .path()
@@ -126,6 +131,7 @@ impl Api {
                 _ => {}
             }
         }
+
         match service {
             Some("etcdserverpb.KV") => self.kv.clone().call(request),
             Some("etcdserverpb.Watch") => self.watch.clone().call(request),
@@ -143,7 +149,7 @@ impl Api {
     }
 }
 
-/// Whether a call bypasses tonic. Its response is built as a whole, once there is room for it.
+/// Whether a call bypasses tonic. Its response is built in one piece, once the buffer limit allows it.
 pub(crate) fn is_unary_kv(service: &str, method: &str) -> bool {
     service == "etcdserverpb.KV" && matches!(method, "Range" | "Put" | "Txn" | "DeleteRange")
 }
@@ -157,7 +163,7 @@ impl Service {
     }
 }
 
-/// Replaces status codes of tonic that differ from those of etcd's gRPC.
+/// Rewrites the tonic errors whose status codes differ from etcd's.
 pub(crate) fn as_etcd(response: Response<Body>) -> Response<Body> {
     message_too_large(response)
 }

@@ -1,13 +1,13 @@
 //! The Auth service: users and roles, which clients can change at run time.
 //!
-//! Where the program sets the rules, changes are refused.
+//! If the embedding program configures the access rules, this service rejects all changes.
 
 mod passwords;
 mod users;
 
 pub(super) use passwords::Passwords;
 
-use landbridge_kvstore_store::auth::{AuthChange, AuthError, AuthStore};
+use landbridge_kvstore_store::auth::{AuthChange, AuthError};
 use tonic::{Request, Response, Status};
 
 use super::proto::etcdserverpb as pb;
@@ -16,7 +16,7 @@ use super::status;
 use crate::access::Credentials;
 use users::{permission_from_proto, permission_to_proto};
 
-/// The response to a change, which has only a header.
+/// Builds the response to an auth change, which contains only a header.
 macro_rules! changed {
     ($response:ident, $header:expr) => {
         Ok(Response::new(pb::$response {
@@ -39,15 +39,17 @@ impl pb::auth_server::Auth for Service {
                 auth_revision: 0,
             }));
         }
-        // Clients ask whether they have to log in, as in etcd since 3.6.
+
+        // As in etcd 3.6 and later, this call needs no credentials: clients use it to find out whether they
+        // have to log in.
         self.engine().read_barrier().await?;
-        let state = |auth: &AuthStore| (auth.is_enabled(), auth.revision());
-        let (header, (enabled, auth_revision)) =
-            (self.header_now(), state(&self.engine().auth().borrow()));
+        let header = self.header_now();
+        let auth_updates = self.engine().auth();
+        let auth = auth_updates.borrow();
         Ok(Response::new(pb::AuthStatusResponse {
             header: Some(header),
-            enabled,
-            auth_revision,
+            enabled: auth.is_enabled(),
+            auth_revision: auth.revision(),
         }))
     }
 
@@ -59,6 +61,7 @@ impl pb::auth_server::Auth for Service {
             // Clients with a password continue without a token after this error.
             return Err(status::auth_refused(AuthError::NotEnabled));
         };
+
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let (header, token) = self.authenticated(name, password, options).await?;
         Ok(Response::new(pb::AuthenticateResponse {
@@ -76,6 +79,7 @@ impl pb::auth_server::Auth for Service {
                 .root()?;
             return changed!(AuthDisableResponse, self.header_now());
         }
+
         changed!(
             AuthDisableResponse,
             self.change(request, async |_, _| Ok(AuthChange::Disable))
@@ -102,15 +106,16 @@ impl pb::auth_server::Auth for Service {
             let pb::AuthUserAddRequest {
                 name,
                 password,
-                options: how,
+                options: user_options,
                 ..
             } = request;
-            let no_password = how.is_some_and(|how| how.no_password);
+            let no_password = user_options.is_some_and(|user_options| user_options.no_password);
             let password_hash = if no_password {
                 bytes::Bytes::new()
             } else {
                 self.hashed(password, options).await?
             };
+
             Ok(AuthChange::UserAdd {
                 name,
                 password_hash,
@@ -125,15 +130,16 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         self.auth_options(&request)?;
-        let look = self.read_users(&request, |auth, by| {
+        let lookup = self.read_users(&request, |auth, caller| {
             let name = &request.get_ref().name;
             // Users may see their own roles.
-            auth.check_root(by)
-                .or_else(|refused| if name == by { Ok(()) } else { Err(refused) })?;
+            auth.check_root(caller)
+                .or_else(|error| if name == caller { Ok(()) } else { Err(error) })?;
             let user = auth.user(name).ok_or(AuthError::UserNotFound)?;
             Ok(user.roles.iter().cloned().collect())
         });
-        let (header, roles) = look.await?;
+
+        let (header, roles) = lookup.await?;
         Ok(Response::new(pb::AuthUserGetResponse {
             header: Some(header),
             roles,
@@ -145,11 +151,11 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         self.auth_options(&request)?;
-        let look = self.read_users(&request, |auth, by| {
-            auth.check_root(by)
+        let lookup = self.read_users(&request, |auth, caller| {
+            auth.check_root(caller)
                 .map(|()| auth.users().map(|(name, _)| name.to_owned()).collect())
         });
-        let (header, users) = look.await?;
+        let (header, users) = lookup.await?;
         Ok(Response::new(pb::AuthUserListResponse {
             header: Some(header),
             users,
@@ -226,16 +232,19 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
         self.auth_options(&request)?;
-        let look = self.read_users(&request, |auth, by| {
+        let lookup = self.read_users(&request, |auth, caller| {
             let name = &request.get_ref().role;
             // Users may see the permissions of their own roles.
-            let is_own = auth.user(by).is_some_and(|user| user.roles.contains(name));
-            auth.check_root(by)
-                .or_else(|refused| if is_own { Ok(()) } else { Err(refused) })?;
+            let is_callers_role = auth
+                .user(caller)
+                .is_some_and(|user| user.roles.contains(name));
+            auth.check_root(caller)
+                .or_else(|error| if is_callers_role { Ok(()) } else { Err(error) })?;
             let role = auth.role(name).ok_or(AuthError::RoleNotFound)?;
             Ok(role.permissions.iter().map(permission_to_proto).collect())
         });
-        let (header, perm) = look.await?;
+
+        let (header, perm) = lookup.await?;
         Ok(Response::new(pb::AuthRoleGetResponse {
             header: Some(header),
             perm,
@@ -247,11 +256,11 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         self.auth_options(&request)?;
-        let look = self.read_users(&request, |auth, by| {
-            auth.check_root(by)
+        let lookup = self.read_users(&request, |auth, caller| {
+            auth.check_root(caller)
                 .map(|()| auth.roles().map(|(name, _)| name.to_owned()).collect())
         });
-        let (header, roles) = look.await?;
+        let (header, roles) = lookup.await?;
         Ok(Response::new(pb::AuthRoleListResponse {
             header: Some(header),
             roles,

@@ -15,17 +15,17 @@ impl Service {
         Ok(())
     }
 
-    /// Returns all members. As in etcd, one that has not started has no name and no client URLs.
+    /// Returns all members. As in etcd, a member that has not started has no name and no client URLs.
     fn members(&self) -> Vec<pb::Member> {
-        let own = self.engine().status().member_id;
+        let local_member_id = self.engine().status().member_id;
         let member = |member: ClusterMember| {
-            let is_this = member.id == own;
+            let is_local_member = member.id == local_member_id;
             pb::Member {
                 id: member.id,
                 name: member.name,
                 peer_ur_ls: member.peer_urls,
                 // The URLs that this member published may not have been applied yet.
-                client_ur_ls: if is_this {
+                client_ur_ls: if is_local_member {
                     self.advertise().to_vec()
                 } else {
                     member.client_urls
@@ -36,7 +36,7 @@ impl Service {
         self.engine().members().into_iter().map(member).collect()
     }
 
-    /// Responses about members have no revision.
+    /// Returns the header for membership responses, which carry no revision.
     fn members_header(&self) -> pb::ResponseHeader {
         self.header_of_term(0, self.engine().term())
     }
@@ -53,7 +53,9 @@ impl pb::cluster_server::Cluster for Service {
         if request.get_ref().linearizable {
             self.engine().read_barrier().await?;
         }
-        let (header, members) = (Some(self.members_header()), self.members());
+
+        let header = Some(self.members_header());
+        let members = self.members();
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -63,14 +65,17 @@ impl pb::cluster_server::Cluster for Service {
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         self.authorize_member_change(Credentials::of(request.extensions()))
             .await?;
+
         let pb::MemberAddRequest {
             peer_ur_ls,
             is_learner,
         } = request.into_inner();
         let id = self.engine().add_member(peer_ur_ls, is_learner).await?;
-        // The leader may be another member. Its change is applied here after the read barrier.
+        // Another member may be the leader, so wait until the membership change is applied locally.
         self.engine().read_barrier().await?;
-        let (header, members) = (Some(self.members_header()), self.members());
+
+        let header = Some(self.members_header());
+        let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(pb::MemberAddResponse {
             header,
@@ -85,9 +90,12 @@ impl pb::cluster_server::Cluster for Service {
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         self.authorize_member_change(Credentials::of(request.extensions()))
             .await?;
+
         let id = request.get_ref().id;
         self.engine().remove_member(id).await?;
-        let (header, mut members) = (Some(self.members_header()), self.members());
+
+        let header = Some(self.members_header());
+        let mut members = self.members();
         // The removal may not have been applied here yet.
         members.retain(|member| member.id != id);
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
@@ -99,10 +107,13 @@ impl pb::cluster_server::Cluster for Service {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         self.authorize_member_change(Credentials::of(request.extensions()))
             .await?;
+
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         self.engine().update_member(id, peer_ur_ls).await?;
         self.engine().read_barrier().await?;
-        let (header, members) = (Some(self.members_header()), self.members());
+
+        let header = Some(self.members_header());
+        let members = self.members();
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -114,7 +125,9 @@ impl pb::cluster_server::Cluster for Service {
             .await?;
         self.engine().promote_member(request.get_ref().id).await?;
         self.engine().read_barrier().await?;
-        let (header, members) = (Some(self.members_header()), self.members());
+
+        let header = Some(self.members_header());
+        let members = self.members();
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

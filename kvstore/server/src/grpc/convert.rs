@@ -22,16 +22,17 @@ fn key_range(key: &Bytes, range_end: &Bytes) -> Result<KeyRange, Status> {
     Ok(KeyRange::new(copy_bytes(key), copy_bytes(range_end)))
 }
 
-/// Copies bytes that the store and the log keep.
+/// Copies request bytes that the store or the log will keep.
 ///
-/// What arrives in a message is a slice of it. It would keep the whole message in memory, and the 8 KiB that
-/// gRPC reads at a time, for as long as a key of a few bytes lives.
+/// A decoded field is a slice of the received message. Without the copy, a key of a few bytes would
+/// keep the whole message and gRPC's 8 KiB read buffer in memory for as long as the key exists.
 fn copy_bytes(slice: &Bytes) -> Bytes {
     Bytes::copy_from_slice(slice)
 }
 
 pub(super) fn range(request: &pb::RangeRequest) -> Result<RangeRequest, Status> {
     use pb::range_request as wire;
+
     let range = key_range(&request.key, &request.range_end)?;
     let target = match wire::SortTarget::try_from(request.sort_target) {
         Ok(wire::SortTarget::Key) => SortTarget::Key,
@@ -41,12 +42,14 @@ pub(super) fn range(request: &pb::RangeRequest) -> Result<RangeRequest, Status> 
         Ok(wire::SortTarget::Value) => SortTarget::Value,
         Err(_) => return Err(status::invalid_sort()),
     };
+
     let order = match wire::SortOrder::try_from(request.sort_order) {
         Ok(wire::SortOrder::None) => SortOrder::AscendingAfterLimit,
         Ok(wire::SortOrder::Ascend) => SortOrder::Ascending,
         Ok(wire::SortOrder::Descend) => SortOrder::Descending,
         Err(_) => return Err(status::invalid_sort()),
     };
+
     Ok(RangeRequest {
         range,
         revision: request.revision,
@@ -70,7 +73,8 @@ pub(super) fn put(request: &pb::PutRequest) -> Result<PutRequest, Status> {
         ignore_lease: request.ignore_lease,
         prev_kv: request.prev_kv,
     };
-    // Checked here, like everything else in a transaction, so that the first error is reported, as in etcd.
+
+    // Validate during conversion, so that a transaction reports its first invalid operation, as in etcd.
     put.validate().map_err(status::refused)?;
     Ok(put)
 }
@@ -92,6 +96,7 @@ pub(super) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest,
     if size(&request) > max_ops.saturating_mul(3) {
         return Err(status::refused(StoreError::TooManyOps));
     }
+
     // As in etcd, this error is reported before missing permissions.
     request.check_changes().map_err(status::refused)?;
     Ok(request)
@@ -100,28 +105,29 @@ pub(super) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest,
 /// Returns the number of compares and operations, including nested ones.
 fn size(txn: &TxnRequest) -> usize {
     let ops = txn.success.iter().chain(&txn.failure);
-    let inner = ops.map(|op| {
-        1 + if let Op::Txn(inner) = op {
-            size(inner)
-        } else {
-            0
+    let mut count = txn.compare.len();
+    for op in ops {
+        count += 1;
+        if let Op::Txn(nested_txn) = op {
+            count += size(nested_txn);
         }
-    });
-    txn.compare.len() + inner.sum::<usize>()
+    }
+    count
 }
 
 fn nested_txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest, Status> {
-    let longest = request
+    let longest_list = request
         .compare
         .len()
         .max(request.success.len())
         .max(request.failure.len());
-    let left = max_ops
-        .checked_sub(longest)
+    let nested_max_ops = max_ops
+        .checked_sub(longest_list)
         .ok_or_else(|| status::refused(StoreError::TooManyOps))?;
+
     let ops = |ops: Vec<pb::RequestOp>| {
         ops.into_iter()
-            .map(|request| op(request, left))
+            .map(|request| op(request, nested_max_ops))
             .collect::<Result<_, _>>()
     };
     Ok(TxnRequest {
@@ -142,13 +148,14 @@ fn op(request: pb::RequestOp, max_ops: usize) -> Result<Op, Status> {
         Some(Request::RequestPut(request)) => Op::Put(put(&request)?),
         Some(Request::RequestDeleteRange(request)) => Op::Delete(delete(&request)?),
         Some(Request::RequestTxn(request)) => Op::Txn(nested_txn(request, max_ops)?),
-        // etcd's error for an empty operation.
+        // etcd reports an empty operation as "key not found".
         None => return Err(status::refused(StoreError::KeyNotFound)),
     })
 }
 
 fn compare(request: pb::Compare) -> Result<Compare, Status> {
     use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
+
     let range = key_range(&request.key, &request.range_end)?;
     let operator = match CompareResult::try_from(request.result) {
         Ok(CompareResult::Equal) => CompareOperator::Equal,
@@ -161,23 +168,24 @@ fn compare(request: pb::Compare) -> Result<Compare, Status> {
             )));
         }
     };
-    // A value of another kind than the target counts as unset, which is 0.
+
+    // A compare value whose type does not match the compare target counts as unset: 0 or empty.
     let target = match (Target::try_from(request.target), request.target_union) {
-        (Ok(Target::Version), Some(TargetUnion::Version(given))) => CompareTarget::Version(given),
+        (Ok(Target::Version), Some(TargetUnion::Version(value))) => CompareTarget::Version(value),
         (Ok(Target::Version), _) => CompareTarget::Version(0),
-        (Ok(Target::Create), Some(TargetUnion::CreateRevision(given))) => {
-            CompareTarget::CreateRevision(given)
+        (Ok(Target::Create), Some(TargetUnion::CreateRevision(value))) => {
+            CompareTarget::CreateRevision(value)
         }
         (Ok(Target::Create), _) => CompareTarget::CreateRevision(0),
-        (Ok(Target::Mod), Some(TargetUnion::ModRevision(given))) => {
-            CompareTarget::ModRevision(given)
+        (Ok(Target::Mod), Some(TargetUnion::ModRevision(value))) => {
+            CompareTarget::ModRevision(value)
         }
         (Ok(Target::Mod), _) => CompareTarget::ModRevision(0),
-        (Ok(Target::Value), Some(TargetUnion::Value(given))) => {
-            CompareTarget::Value(copy_bytes(&given))
+        (Ok(Target::Value), Some(TargetUnion::Value(value))) => {
+            CompareTarget::Value(copy_bytes(&value))
         }
         (Ok(Target::Value), _) => CompareTarget::Value(Bytes::new()),
-        (Ok(Target::Lease), Some(TargetUnion::Lease(given))) => CompareTarget::Lease(given),
+        (Ok(Target::Lease), Some(TargetUnion::Lease(value))) => CompareTarget::Lease(value),
         (Ok(Target::Lease), _) => CompareTarget::Lease(0),
         (Err(error), _) => {
             return Err(Status::invalid_argument(format!(
@@ -185,6 +193,7 @@ fn compare(request: pb::Compare) -> Result<Compare, Status> {
             )));
         }
     };
+
     Ok(Compare {
         range,
         operator,
@@ -237,7 +246,7 @@ pub(super) fn delete_response(
     }
 }
 
-/// Converts the response to a transaction. `shape` is that of its request.
+/// Converts a transaction response. `shape` must describe the request that produced the response.
 pub(super) fn txn_response(
     header: pb::ResponseHeader,
     response: &TxnResponse,
@@ -260,7 +269,8 @@ pub(super) fn txn_response(
     }
 }
 
-/// What the response to a transaction depends on, since the transaction itself is moved to the log.
+/// The parts of a transaction request that are needed to build its response. They are kept separately
+/// because the request itself goes to the log.
 #[derive(Debug)]
 pub(super) struct TxnShape {
     success: Vec<OpShape>,
@@ -295,11 +305,13 @@ impl TxnShape {
 
 fn op_response(response: &OpResponse, shape: &OpShape) -> pb::ResponseOp {
     use pb::response_op::Response;
+
     // Headers inside a transaction contain only the revision.
     let header = pb::ResponseHeader {
         revision: response.revision,
         ..pb::ResponseHeader::default()
     };
+
     let response = match (&response.result, shape) {
         (OpResult::Range(range), OpShape::Range { keys_only }) => {
             Response::ResponseRange(range_response(header, range, *keys_only))

@@ -13,7 +13,7 @@ use super::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use super::queue::{Caller, NewEntry, QueueEntry, first_of, without_code};
+use super::queue::{Caller, EntryChange, NewEntry, QueueEntry, first_of, without_code};
 use super::service::{Service, needs_leader};
 
 type Leaders = Pin<Box<dyn Stream<Item = Result<LeaderResponse, Status>> + Send>>;
@@ -39,16 +39,20 @@ impl Election for Service {
             value: value.clone(),
             ask_for_first: false,
         };
+
         let finish = |caller: Caller, entry: QueueEntry, _| async move {
             // A candidate that was in the queue already gets the new value.
             if entry.value != value {
-                let proclaimed = caller
-                    .replace(&entry.key, entry.revision, Some((value, entry.lease)))
-                    .await?;
+                let change = EntryChange::Put {
+                    value,
+                    lease: entry.lease,
+                };
+                let proclaimed = caller.replace(&entry.key, entry.revision, change).await?;
                 if !proclaimed.succeeded {
                     return Err(not_leader());
                 }
             }
+
             let QueueEntry {
                 key,
                 revision: rev,
@@ -67,6 +71,7 @@ impl Election for Service {
                 leader,
             })
         };
+
         caller.enqueue(entry, finish).await.map(Response::new)
     }
 
@@ -78,16 +83,19 @@ impl Election for Service {
         let LeaderKey {
             key, rev, lease, ..
         } = leader.ok_or_else(no_leader_key)?;
+
         let proclaim = async {
-            let (lease, _) = caller.session(lease).await?;
-            caller.replace(&key, rev, Some((value, lease))).await
+            let lease = caller.session(lease).await?.lease;
+            caller
+                .replace(&key, rev, EntryChange::Put { value, lease })
+                .await
         };
-        let done = proclaim.await.map_err(|status| without_code(&status))?;
-        if !done.succeeded {
+        let response = proclaim.await.map_err(|status| without_code(&status))?;
+        if !response.succeeded {
             return Err(not_leader());
         }
         Ok(Response::new(ProclaimResponse {
-            header: done.header,
+            header: response.header,
         }))
     }
 
@@ -96,17 +104,17 @@ impl Election for Service {
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
         let (caller, LeaderRequest { name }) = Caller::of(self, request);
-        let found = caller
+        let response = caller
             .range(first_of(&name))
             .await
             .map_err(|status| without_code(&status))?;
-        let kv = found
+        let kv = response
             .kvs
             .into_iter()
             .next()
             .ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse {
-            header: found.header,
+            header: response.header,
             kv: Some(kv),
         }))
     }
@@ -124,7 +132,8 @@ impl Election for Service {
             revisions,
             last_sent: None,
         };
-        // Polled by the connection: while the client does not read, nothing is looked up.
+
+        // The connection polls this stream, so no lookups happen while the client is not reading.
         let leaders = unfold(Some(observer), |observer| async {
             let mut observer = observer?;
             match observer.next().await {
@@ -141,40 +150,42 @@ impl Election for Service {
     ) -> Result<Response<ResignResponse>, Status> {
         let (caller, ResignRequest { leader }) = Caller::of(self, request);
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_leader_key)?;
-        let done = caller
-            .replace(&key, rev, None)
+        let response = caller
+            .replace(&key, rev, EntryChange::Delete)
             .await
             .map_err(|status| without_code(&status))?;
         Ok(Response::new(ResignResponse {
-            header: done.header,
+            header: response.header,
         }))
     }
 }
 
-/// Streams the leader and its value. As etcd promises, it may skip values, but not the latest one.
+/// Streams an election's leader and its value. As in etcd, intermediate values may be skipped, but
+/// the latest value is always sent.
 struct Observer {
     caller: Caller,
     name: bytes::Bytes,
     needs_leader: bool,
     revisions: watch::Receiver<i64>,
-    /// Creation and modification revision of the key that was sent last.
-    last_sent: Option<(i64, i64)>,
+    /// The version of the leader key that was sent last.
+    last_sent: Option<KeyVersion>,
 }
 
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             self.revisions.borrow_and_update();
-            let found = self.caller.range(first_of(&self.name)).await?;
-            if let Some(kv) = found.kvs.into_iter().next()
+            let response = self.caller.range(first_of(&self.name)).await?;
+            if let Some(kv) = response.kvs.into_iter().next()
                 && self.last_sent != Some(version(&kv))
             {
                 self.last_sent = Some(version(&kv));
                 return Ok(LeaderResponse {
-                    header: found.header,
+                    header: response.header,
                     kv: Some(kv),
                 });
             }
+
             tokio::select! {
                 end = self.caller.service().stream_end(self.needs_leader) => return Err(end),
                 Ok(()) = self.revisions.changed() => {}
@@ -183,6 +194,15 @@ impl Observer {
     }
 }
 
-fn version(kv: &KeyValue) -> (i64, i64) {
-    (kv.create_revision(), kv.mod_revision())
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct KeyVersion {
+    create_revision: i64,
+    mod_revision: i64,
+}
+
+fn version(kv: &KeyValue) -> KeyVersion {
+    KeyVersion {
+        create_revision: kv.create_revision(),
+        mod_revision: kv.mod_revision(),
+    }
 }

@@ -1,4 +1,5 @@
-//! `mvccpb.KeyValue` in the form in which the store keeps it: encoded, so that replies only copy the bytes.
+//! An `mvccpb.KeyValue` that wraps the store's already encoded record, so that building a response
+//! only copies bytes.
 
 use std::hash::{Hash, Hasher};
 
@@ -19,7 +20,7 @@ mod tag {
     pub(super) const LEASE: u32 = 6;
 }
 
-/// A key and its value in a message. All fields are empty without a record.
+/// A key-value pair in a gRPC message. In the default message, all fields are empty.
 #[derive(Clone, Debug, Default)]
 pub struct KeyValueMessage {
     record: Option<KeyValue>,
@@ -81,7 +82,7 @@ impl KeyValueMessage {
         self.fields().version
     }
 
-    /// The ID of its lease, 0 for none.
+    /// The ID of the key's lease, or 0 if the key has no lease.
     pub fn lease(&self) -> i64 {
         self.fields().lease.map_or(0, LeaseId::get)
     }
@@ -126,6 +127,7 @@ impl Message for KeyValueMessage {
         if !self.without_value {
             return buf.put_slice(self.encoded());
         }
+
         let fields = self.fields();
         encode_bytes(tag::KEY, fields.key, buf);
         encode_number(tag::CREATE_REVISION, fields.create_revision, buf);
@@ -135,16 +137,16 @@ impl Message for KeyValueMessage {
     }
 
     fn encoded_len(&self) -> usize {
-        let whole = self.encoded().len();
-        let value = self
-            .record
-            .as_ref()
-            .filter(|_| self.without_value)
-            .map_or(&[][..], KeyValue::value);
-        if value.is_empty() {
-            return whole;
+        let record_len = self.encoded().len();
+        if !self.without_value {
+            return record_len;
         }
-        whole - key_len(tag::VALUE) - prost::length_delimiter_len(value.len()) - value.len()
+
+        let value = self.record.as_ref().map_or(&[][..], KeyValue::value);
+        if value.is_empty() {
+            return record_len;
+        }
+        record_len - key_len(tag::VALUE) - prost::length_delimiter_len(value.len()) - value.len()
     }
 
     // Only clients decode these messages, so a copy for each field does not matter.
@@ -166,6 +168,7 @@ impl Message for KeyValueMessage {
             }
             _ => return skip_field(wire_type, tag, buf, context),
         }
+
         let mut fields = self.fields();
         match tag {
             tag::KEY => fields.key = &contents,

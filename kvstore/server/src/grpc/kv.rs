@@ -16,11 +16,11 @@ use crate::access::{AccessError, Permissions};
 use crate::buffer_limit::ConnectionBuffers;
 use crate::engine::{Applied, Command, Outcome};
 
-/// How often a command is proposed again after users or roles have changed in between.
+/// How often a command is retried when users or roles change between authorizing and applying it.
 const AUTHORIZATION_RETRIES: usize = 3;
 
 impl Service {
-    /// Proposes a command that needs no permission any more, and waits for its outcome.
+    /// Proposes a command that needs no further authorization, and waits for its outcome.
     pub(super) async fn propose(
         &self,
         command: Command,
@@ -28,10 +28,11 @@ impl Service {
         self.outcome(self.engine().propose_as(command, 0).await?)
     }
 
-    /// Proposes the command of a user that passes `check`, and waits for its outcome.
+    /// Authorizes the user with `check`, proposes the command, and waits for its outcome.
     ///
-    /// If this member was behind, other users and roles may be in force when the command is applied. It is
-    /// refused then, and checked and proposed again: the change need not concern this user.
+    /// If this member was lagging, users or roles may have changed by the time the command is applied,
+    /// and the store rejects the command. The change may not affect this user, so the command is then
+    /// authorized and proposed again.
     pub(super) async fn propose_authorized(
         &self,
         credentials: &Credentials,
@@ -45,6 +46,7 @@ impl Service {
                 .engine()
                 .propose_as(command(&permissions), permissions.version())
                 .await?;
+
             let is_outdated = matches!(applied.outcome, Err(StoreError::AuthOldRevision));
             if !is_outdated || retries.next().is_none() {
                 return self.outcome(applied);
@@ -66,8 +68,8 @@ impl Service {
     }
 
     /// Checks that a change is small enough to be proposed. As in etcd, an invalid token is reported first.
-    fn check_size(&self, credentials: &Credentials, bytes: usize) -> Result<(), Status> {
-        if bytes <= self.settings().max_request_bytes {
+    fn check_size(&self, credentials: &Credentials, request_bytes: usize) -> Result<(), Status> {
+        if request_bytes <= self.settings().max_request_bytes {
             return Ok(());
         }
         self.authorizer().identify(credentials)?;
@@ -76,8 +78,8 @@ impl Service {
 
     /// Checks that the user may attach keys to `leases`.
     ///
-    /// As in etcd, it has to be allowed to delete the keys that are attached already, since keys are deleted
-    /// with their lease.
+    /// As in etcd, the user must be allowed to delete the keys that are already attached, because keys
+    /// are deleted together with their lease.
     fn check_leases(
         &self,
         permissions: &Permissions,
@@ -93,8 +95,8 @@ impl Service {
         })
     }
 
-    /// Makes a read linearizable, unless it is `serializable`: waits until this member has applied everything
-    /// that any client may have seen. Returns the permissions of that moment.
+    /// Makes a read linearizable, unless it is `serializable`, by waiting until this member has applied
+    /// everything that any client may have seen. Returns the user's permissions after the wait.
     pub(super) async fn linearize(
         &self,
         credentials: &Credentials,
@@ -105,6 +107,7 @@ impl Service {
         if serializable {
             return Ok(permissions);
         }
+
         self.engine().read_barrier().await?;
         if self
             .engine()
@@ -113,6 +116,7 @@ impl Service {
         {
             return Ok(permissions);
         }
+
         let permissions = self.permissions(credentials)?;
         check(&permissions)?;
         Ok(permissions)
@@ -141,22 +145,23 @@ impl pb::kv_server::Kv for Service {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
         self.check_learner_range(&request)?;
-        let (credentials, buffers) = (
-            Credentials::of(request.extensions()),
-            buffers(request.extensions()),
-        );
+        let credentials = Credentials::of(request.extensions());
+        let buffers = buffers(request.extensions());
         let request = request.into_inner();
         let serializable = request.serializable;
         let request = convert::range(&request)?;
+
         let check = |permissions: &Permissions| permissions.read(&request.range);
         let permissions = self.authorize(&credentials, check).await?;
         let permissions = self
             .linearize(&credentials, permissions, serializable, check)
             .await?;
+
         wait_for_room(buffers.as_ref()).await;
-        let look = |store: &Store| (store.revision(), store.range(&request));
-        let (revision, response) = self.read_as(&permissions, look)?;
+        let read = |store: &Store| (store.revision(), store.range(&request));
+        let (revision, response) = self.read_as(&permissions, read)?;
         let response = response.map_err(status::refused)?;
+
         self.counters().operations.ranges.add(1);
         Ok(Response::new(convert::range_response(
             self.header(revision),
@@ -178,14 +183,13 @@ impl pb::kv_server::Kv for Service {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let (credentials, buffers) = (
-            Credentials::of(request.extensions()),
-            buffers(request.extensions()),
-        );
+        let credentials = Credentials::of(request.extensions());
+        let buffers = buffers(request.extensions());
         let request = request.into_inner();
-        let bytes = request.encoded_len();
+        let request_bytes = request.encoded_len();
         let request = convert::put(&request)?;
-        self.check_size(&credentials, bytes)?;
+        self.check_size(&credentials, request_bytes)?;
+
         let leases = request.lease.into_iter().collect();
         let check = |permissions: &Permissions| {
             permissions.put(&request)?;
@@ -196,8 +200,9 @@ impl pb::kv_server::Kv for Service {
             .propose_authorized(&credentials, check, command)
             .await?;
         let Outcome::Put(response) = outcome else {
-            return Err(other_outcome(&outcome));
+            return Err(unexpected_outcome(&outcome));
         };
+
         if response.prev_kv.is_some() {
             wait_for_room(buffers.as_ref()).await;
         }
@@ -208,22 +213,22 @@ impl pb::kv_server::Kv for Service {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let (credentials, buffers) = (
-            Credentials::of(request.extensions()),
-            buffers(request.extensions()),
-        );
+        let credentials = Credentials::of(request.extensions());
+        let buffers = buffers(request.extensions());
         let request = request.into_inner();
-        let bytes = request.encoded_len();
+        let request_bytes = request.encoded_len();
         let request = convert::delete(&request)?;
-        self.check_size(&credentials, bytes)?;
+        self.check_size(&credentials, request_bytes)?;
+
         let check = |permissions: &Permissions| permissions.delete(&request.range, request.prev_kv);
         let command = |_: &Permissions| Command::DeleteRange(request.clone());
         let (header, outcome) = self
             .propose_authorized(&credentials, check, command)
             .await?;
         let Outcome::DeleteRange(response) = outcome else {
-            return Err(other_outcome(&outcome));
+            return Err(unexpected_outcome(&outcome));
         };
+
         if !response.prev_kvs.is_empty() {
             wait_for_room(buffers.as_ref()).await;
         }
@@ -234,35 +239,36 @@ impl pb::kv_server::Kv for Service {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let (credentials, buffers) = (
-            Credentials::of(request.extensions()),
-            buffers(request.extensions()),
-        );
+        let credentials = Credentials::of(request.extensions());
+        let buffers = buffers(request.extensions());
         let request = request.into_inner();
-        let bytes = request.encoded_len();
+        let request_bytes = request.encoded_len();
         let serializable = is_serializable(&request);
         let limits = TxnLimits {
             max_ops: self.settings().max_txn_ops,
         };
         let request = convert::txn(request, limits.max_ops)?;
         if !request.is_read_only() {
-            self.check_size(&credentials, bytes)?;
+            self.check_size(&credentials, request_bytes)?;
         }
+
         let mut leases = BTreeSet::new();
         collect_leases(&request, &mut leases);
         let check = |permissions: &Permissions| {
             permissions.txn(&request)?;
             self.check_leases(permissions, &leases)
         };
+
         let shape = TxnShape::of(&request);
         let (header, response) = if request.is_read_only() {
             let permissions = self.authorize(&credentials, check).await?;
             let permissions = self
                 .linearize(&credentials, permissions, serializable, check)
                 .await?;
+
             wait_for_room(buffers.as_ref()).await;
-            let look = |store: &Store| (store.revision(), store.read_txn(&request, limits));
-            let (revision, response) = self.read_as(&permissions, look)?;
+            let read = |store: &Store| (store.revision(), store.read_txn(&request, limits));
+            let (revision, response) = self.read_as(&permissions, read)?;
             let response = response.map_err(status::refused)?;
             self.counters().operations.count_txn(&response);
             (self.header(revision), response)
@@ -272,13 +278,14 @@ impl pb::kv_server::Kv for Service {
                 .propose_authorized(&credentials, check, command)
                 .await?;
             let Outcome::Txn(response) = outcome else {
-                return Err(other_outcome(&outcome));
+                return Err(unexpected_outcome(&outcome));
             };
             // Until the response is built, the result costs little memory: its keys and values belong to the
             // store.
             wait_for_room(buffers.as_ref()).await;
             (header, response)
         };
+
         Ok(Response::new(convert::txn_response(
             header, &response, &shape,
         )))
@@ -290,6 +297,7 @@ impl pb::kv_server::Kv for Service {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         self.authorize(&Credentials::of(request.extensions()), Permissions::root)
             .await?;
+
         let pb::CompactionRequest { revision, physical } = *request.get_ref();
         let (header, _) = self.propose(Command::Compact { revision }).await?;
         if physical {
@@ -306,15 +314,16 @@ pub(super) fn buffers(extensions: &Extensions) -> Option<ConnectionBuffers> {
     extensions.get().cloned()
 }
 
-/// Waits until a response may be built. It must then be returned without waiting for anything else.
+/// Waits until the buffer limit allows another response. The caller must then build and return the
+/// response without awaiting anything else.
 pub(super) async fn wait_for_room(buffers: Option<&ConnectionBuffers>) {
     if let Some(buffers) = buffers {
         buffers.wait_for_room().await;
     }
 }
 
-/// The error if the outcome is of another kind than the command, which is a defect of the engine.
-fn other_outcome(outcome: &Outcome) -> Status {
+/// Returns the error for an outcome that does not match its command, which is a bug in the engine.
+fn unexpected_outcome(outcome: &Outcome) -> Status {
     Status::internal(format!(
         "landbridge: the outcome is of another command: {outcome:?}"
     ))

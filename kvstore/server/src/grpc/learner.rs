@@ -14,7 +14,7 @@ use super::status;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LearnerSupport {
     Always,
-    /// If the request is serializable.
+    /// A learner serves the method only for serializable requests.
     IfSerializable,
     Never,
 }
@@ -28,7 +28,7 @@ impl LearnerSupport {
         match (service, method) {
             ("etcdserverpb.Maintenance", "Status" | "Snapshot") => Self::Always,
             ("etcdserverpb.KV", "Range") => Self::IfSerializable,
-            // Not in etcd. It describes the program, not the member.
+            // etcd has no gRPC reflection. A learner can serve it because it does not depend on member state.
             (service, _) if service.starts_with("grpc.reflection.") => Self::Always,
             _ => Self::Never,
         }
@@ -39,7 +39,7 @@ impl Service {
     /// Checks that this member serves the method at `path`.
     ///
     /// # Errors
-    /// etcd's error, if this member is a learner and does not.
+    /// Returns etcd's learner error if this member is a learner and learners do not serve the method.
     pub(super) fn check_learner(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
         if self.engine().is_learner() && LearnerSupport::of(path) == LearnerSupport::Never {
             return Err(status::not_for_learners(is_since_3_6(headers)));
@@ -50,7 +50,7 @@ impl Service {
     /// Checks that this member serves a range.
     ///
     /// # Errors
-    /// Like [`Self::check_learner`].
+    /// Returns etcd's learner error if this member is a learner and the range is not serializable.
     pub(super) fn check_learner_range(
         &self,
         request: &Request<RangeRequest>,

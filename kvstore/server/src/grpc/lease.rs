@@ -27,21 +27,22 @@ impl Service {
         let lease = LeaseId::new(request.id).ok();
         let check = |permissions: &Permissions| {
             permissions.leases()?;
-            // Renewing the lease keeps its keys.
+            // Renewing a lease keeps its keys alive, so it requires write access to them.
             self.engine()
                 .read(|store| lease.map_or(Ok(()), |lease| permissions.write_lease(store, lease)))
         };
         self.authorize(credentials, check).await?;
-        // Taken before the renewal, as in etcd: the lease existed at this revision.
+
+        // As in etcd, take the header before the renewal, so that the lease existed at its revision.
         let header = self.header_now();
-        let renewed = match lease {
+        let renewed_ttl = match lease {
             Some(id) => self.engine().renew_lease(id).await?,
             None => None,
         };
         Ok(pb::LeaseKeepAliveResponse {
             header: Some(header),
             id: request.id,
-            ttl: renewed.unwrap_or(0),
+            ttl: renewed_ttl.unwrap_or(0),
         })
     }
 }
@@ -55,9 +56,10 @@ impl pb::lease_server::Lease for Service {
         let credentials = Credentials::of(request.extensions());
         let request = request.into_inner();
         self.authorize(&credentials, Permissions::leases).await?;
+
         let ttl =
             granted_ttl_seconds(request.ttl, self.min_lease_seconds()).map_err(status::refused)?;
-        // 0 asks the server for an ID. It is random, since members choose without coordination.
+        // Lease ID 0 asks the server to choose. The ID is random because members do not coordinate.
         let id = LeaseId::new(request.id)
             .unwrap_or_else(|_| LeaseId::new(fastrand::i64(1..)).expect("the range begins at 1"));
         let (header, _) = self
@@ -66,6 +68,7 @@ impl pb::lease_server::Lease for Service {
                 ttl_seconds: ttl,
             })
             .await?;
+
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(header),
             id: id.get(),
@@ -81,18 +84,20 @@ impl pb::lease_server::Lease for Service {
         let id = LeaseId::new(request.get_ref().id);
         let check = |permissions: &Permissions| {
             permissions.leases()?;
-            // Revoking the lease deletes its keys.
+            // Revoking a lease deletes its keys, so it requires write access to them.
             self.engine()
                 .read(|store| id.map_or(Ok(()), |id| permissions.write_lease(store, id)))
         };
+
         let credentials = Credentials::of(request.extensions());
         let Ok(id) = id else {
             self.authorize(&credentials, check).await?;
             return Err(status::refused(StoreError::LeaseNotFound));
         };
-        let command = |by: &Permissions| Command::LeaseRevoke {
+
+        let command = |permissions: &Permissions| Command::LeaseRevoke {
             id,
-            within: by.revocable_keys(),
+            within: permissions.revocable_keys(),
         };
         let (header, _) = self
             .propose_authorized(&credentials, check, command)
@@ -111,7 +116,8 @@ impl pb::lease_server::Lease for Service {
         let credentials = Credentials::of(request.extensions());
         let needs_leader = needs_leader(request.metadata());
         let state = Some((self.clone(), request.into_inner()));
-        // Polled by the connection, so that it needs neither a task nor a queue: one request, one response.
+
+        // The connection polls this stream and each request has one response, so no task or queue is needed.
         let responses = unfold(state, move |state| {
             let credentials = credentials.clone();
             async move {
@@ -144,21 +150,21 @@ impl pb::lease_server::Lease for Service {
             keys: with_keys,
         } = *request.get_ref();
         self.engine().read_barrier().await?;
-        let unknown = || pb::LeaseTimeToLiveResponse {
+
+        let unknown_lease_response = || pb::LeaseTimeToLiveResponse {
             header: Some(self.header_now()),
             id,
             ttl: -1,
             ..pb::LeaseTimeToLiveResponse::default()
         };
         let Ok(lease) = LeaseId::new(id) else {
-            return Ok(Response::new(unknown()));
+            return Ok(Response::new(unknown_lease_response()));
         };
-        let remaining = self.engine().lease_time_left(lease).await?;
-        let look = |store: &Store| {
-            if with_keys {
-                permissions.read_lease(store, lease)?;
-            }
+
+        let time_left = self.engine().lease_time_left(lease).await?;
+        let read = |store: &Store| {
             let keys = if with_keys {
+                permissions.read_lease(store, lease)?;
                 store
                     .lease_keys(lease)
                     .map(Bytes::copy_from_slice)
@@ -168,14 +174,15 @@ impl pb::lease_server::Lease for Service {
             };
             Ok::<_, Status>((store.revision(), store.lease_ttl_seconds(lease), keys))
         };
-        let (revision, granted, keys) = self.read_as(&permissions, look)??;
-        let (Some(remaining), Some(granted_ttl)) = (remaining, granted) else {
-            return Ok(Response::new(unknown()));
+        let (revision, granted_ttl, keys) = self.read_as(&permissions, read)??;
+        let (Some(time_left), Some(granted_ttl)) = (time_left, granted_ttl) else {
+            return Ok(Response::new(unknown_lease_response()));
         };
+
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header: Some(self.header(revision)),
             id,
-            ttl: i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
+            ttl: i64::try_from(time_left.as_secs()).unwrap_or(i64::MAX),
             granted_ttl,
             keys,
         }))
@@ -189,15 +196,17 @@ impl pb::lease_server::Lease for Service {
             .authorize(&Credentials::of(request.extensions()), |_| Ok(()))
             .await?;
         self.engine().read_barrier().await?;
+
         // The list reveals that a lease has keys, so the caller must be allowed to read them.
-        let look = |store: &Store| {
+        let read = |store: &Store| {
             let leases: Vec<LeaseId> = store.leases().collect();
             leases
                 .iter()
                 .try_for_each(|lease| permissions.read_lease(store, *lease))?;
             Ok::<_, AccessError>((store.revision(), leases))
         };
-        let (revision, mut leases) = self.read_as(&permissions, look)??;
+        let (revision, mut leases) = self.read_as(&permissions, read)??;
+
         self.engine().sort_leases(&mut leases);
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(self.header(revision)),

@@ -18,6 +18,7 @@ impl Lock for Service {
             value: bytes::Bytes::new(),
             ask_for_first: true,
         };
+
         let finish = |caller: Caller, entry: QueueEntry, has_waited: bool| async move {
             let mut header = entry.header;
             if has_waited {
@@ -26,17 +27,18 @@ impl Lock for Service {
                     key: entry.key.clone(),
                     ..Default::default()
                 };
-                let found = caller.range(request).await?;
-                if found.kvs.is_empty() {
+                let response = caller.range(request).await?;
+                if response.kvs.is_empty() {
                     return Err(Status::unknown("mutex: session is expired"));
                 }
-                header = found.header.unwrap_or_default();
+                header = response.header.unwrap_or_default();
             }
             Ok(LockResponse {
                 header: Some(header),
                 key: entry.key,
             })
         };
+
         caller.enqueue(entry, finish).await.map(Response::new)
     }
 
@@ -45,12 +47,12 @@ impl Lock for Service {
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
         let (caller, UnlockRequest { key }) = Caller::of(self, request);
-        let deleted = caller
+        let response = caller
             .delete(key)
             .await
             .map_err(|status| without_code(&status))?;
         Ok(Response::new(UnlockResponse {
-            header: deleted.header,
+            header: response.header,
         }))
     }
 }

@@ -22,30 +22,32 @@ type Snapshots = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>>
 
 /// Size of the chunks in which a snapshot is sent.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks that wait to be sent. When the queue is full, the snapshot is read no further.
+/// Maximum number of queued snapshot chunks. Reading the snapshot pauses while the queue is full.
 const QUEUED_CHUNKS: usize = 4;
 
 type Chunk = Result<pb::SnapshotResponse, Status>;
 
-/// Sends a snapshot of the store in chunks, until the client stops reading. Blocks.
-fn send_snapshot(copy: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
-    let failed = |error: io::Error| {
+/// Sends a snapshot of the store in chunks, and stops if the client disconnects. Blocks the thread.
+fn send_snapshot(snapshot: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
+    let to_status = |error: io::Error| {
         Status::internal(format!("landbridge: the store cannot be copied: {error}"))
     };
-    // etcd does not count the checksum, and neither do clients that show progress.
-    let remaining = copy.size_bytes() - backup::HASH_BYTES;
-    let mut out = ChunkWriter {
+
+    // The remaining size excludes the trailing checksum, as in etcd and in clients that show progress.
+    let remaining = snapshot.size_bytes() - backup::HASH_BYTES;
+    let mut writer = ChunkWriter {
         sender: chunks,
         buffer: BytesMut::new(),
         remaining,
     };
-    if let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) {
-        // Fails, too, if the error is that the client has gone.
-        drop(chunks.blocking_send(Err(failed(error))));
+
+    if let Err(error) = snapshot.write(&mut writer).and_then(|()| writer.flush()) {
+        // The error cannot be delivered if it was caused by the client disconnecting.
+        drop(chunks.blocking_send(Err(to_status(error))));
     }
 }
 
-/// Splits what is written into chunks.
+/// A writer that sends its input to the client as snapshot chunks.
 struct ChunkWriter<'a> {
     sender: &'a mpsc::Sender<Chunk>,
     buffer: BytesMut,
@@ -56,12 +58,11 @@ struct ChunkWriter<'a> {
 impl ChunkWriter<'_> {
     fn send(&mut self, blob: Bytes) -> io::Result<()> {
         self.remaining = self.remaining.saturating_sub(blob.len() as u64);
-        let (remaining_bytes, version) = (self.remaining, ETCD_VERSION.to_owned());
         let chunk = pb::SnapshotResponse {
             header: None,
-            remaining_bytes,
+            remaining_bytes: self.remaining,
             blob,
-            version,
+            version: ETCD_VERSION.to_owned(),
         };
         self.sender
             .blocking_send(Ok(chunk))
@@ -72,6 +73,7 @@ impl ChunkWriter<'_> {
 impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.buffer.extend_from_slice(bytes);
+
         // The checksum is a chunk of its own, which `flush` sends.
         loop {
             let len = usize::try_from(self.remaining)
@@ -106,7 +108,8 @@ fn alarm_to_proto(alarm: Alarm) -> pb::AlarmMember {
     }
 }
 
-/// Returns the text form of the message, as in etcd: a space after each field, and no fields that are 0.
+/// Formats an alarm like etcd's protobuf text form: each field is followed by a space, and zero fields
+/// are omitted.
 fn alarm_to_text(alarm: Alarm) -> String {
     let member = if alarm.member_id == 0 {
         String::new()
@@ -117,7 +120,7 @@ fn alarm_to_text(alarm: Alarm) -> String {
 }
 
 impl Service {
-    /// Checks that the caller may maintain the member.
+    /// Checks that the caller has the root permissions that maintenance calls require.
     fn authorize_maintenance<T>(
         &self,
         request: &Request<T>,
@@ -137,6 +140,7 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
         use pb::alarm_request::AlarmAction;
+
         match AlarmAction::try_from(request.get_ref().action) {
             Ok(AlarmAction::Get) => {
                 self.authorize(&Credentials::of(request.extensions()), |_| Ok(()))
@@ -146,6 +150,7 @@ impl pb::maintenance_server::Maintenance for Service {
                 self.authorize_maintenance(&request).await?;
             }
         }
+
         let pb::AlarmRequest {
             action,
             member_id,
@@ -158,6 +163,7 @@ impl pb::maintenance_server::Maintenance for Service {
             Ok(pb::AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
             Err(_) => return Err(Status::invalid_argument("landbridge: no such alarm")),
         };
+
         let (header, alarms) = match (AlarmAction::try_from(action), kind) {
             (Ok(AlarmAction::Get), kind) => {
                 self.engine().read_barrier().await?;
@@ -169,17 +175,16 @@ impl pb::maintenance_server::Maintenance for Service {
                 let alarm = Alarm { kind, member_id };
                 let raised = action == AlarmAction::Activate;
                 let (header, outcome) = self.propose(Command::Alarm { alarm, raised }).await?;
-                (
-                    header,
-                    if matches!(outcome, Outcome::Alarm(true)) {
-                        vec![alarm]
-                    } else {
-                        Vec::new()
-                    },
-                )
+                let alarms = if matches!(outcome, Outcome::Alarm(true)) {
+                    vec![alarm]
+                } else {
+                    Vec::new()
+                };
+                (header, alarms)
             }
             (Ok(_), None) | (Err(_), _) => (self.header_now(), Vec::new()),
         };
+
         let alarms = alarms.into_iter().map(alarm_to_proto).collect();
         Ok(Response::new(pb::AlarmResponse {
             header: Some(header),
@@ -191,25 +196,28 @@ impl pb::maintenance_server::Maintenance for Service {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        // As in etcd since 3.6.
+        // As in etcd 3.6 and later, any authenticated user may read the status.
         self.authorize(&Credentials::of(request.extensions()), |_| Ok(()))
             .await?;
+
         let status = self.engine().status();
         let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let no_leader = status
-            .leader
-            .is_none()
-            .then(|| "etcdserver: no leader".to_owned());
-        let alarms = self.engine().alarms().into_iter().map(alarm_to_text);
-        let errors = no_leader.into_iter().chain(alarms).collect();
-        // The limit for the data, not for files; 0 without a limit.
+
+        let mut errors = Vec::new();
+        if status.leader.is_none() {
+            errors.push("etcdserver: no leader".to_owned());
+        }
+        errors.extend(self.engine().alarms().into_iter().map(alarm_to_text));
+
+        // The quota limits the size of the data, not of the files. 0 means that there is no quota.
         let quota = self.engine().quota_bytes().unwrap_or(0);
         let revision = self.engine().read(Store::revision);
+
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.header_of_term(revision, status.term)),
             version: ETCD_VERSION.to_owned(),
-            // Both are the size that the quota limits: there is no free space that defragmenting could
-            // return.
+            // The total size equals the size in use, because there is no free space for defragmentation to
+            // reclaim. This is the size that the quota limits.
             db_size: bytes(status.store_bytes),
             db_size_in_use: bytes(status.store_bytes),
             leader: status.leader.unwrap_or(0),
@@ -237,11 +245,13 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
         self.authorize_maintenance(&request).await?;
-        let copy = self.engine().backup();
-        let revision = copy.revision();
-        let hashed = tokio::task::spawn_blocking(move || copy.checksum()).await;
-        let hashed = hashed.map_err(|_| Status::aborted("landbridge: the store is stopping"))?;
-        let hash = hashed.map_err(|error| Status::internal(format!("landbridge: {error}")))?;
+
+        let snapshot = self.engine().backup();
+        let revision = snapshot.revision();
+        let hash_result = tokio::task::spawn_blocking(move || snapshot.checksum()).await;
+        let hash_result =
+            hash_result.map_err(|_| Status::aborted("landbridge: the store is stopping"))?;
+        let hash = hash_result.map_err(|error| Status::internal(format!("landbridge: {error}")))?;
         Ok(Response::new(pb::HashResponse {
             header: Some(self.header(revision)),
             hash,
@@ -253,16 +263,17 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
         self.authorize_maintenance(&request).await?;
+
         let revision = request.get_ref().revision;
-        let current = self.engine().read(Store::revision);
-        let hashed = self.engine().hash_kv(revision).await;
+        let current_revision = self.engine().read(Store::revision);
+        let hash_result = self.engine().hash_kv(revision).await;
         let HashKv {
             hash,
             hash_revision,
             compact_revision,
-        } = hashed.map_err(|error| status::refused(error.into()))?;
+        } = hash_result.map_err(|error| status::refused(error.into()))?;
         Ok(Response::new(pb::HashKvResponse {
-            header: Some(self.header(current)),
+            header: Some(self.header(current_revision)),
             hash,
             compact_revision,
             hash_revision,
@@ -277,11 +288,12 @@ impl pb::maintenance_server::Maintenance for Service {
     ) -> Result<Response<Snapshots>, Status> {
         self.authorize_maintenance(&request).await?;
         let permit = self.snapshot_permit()?;
+
         let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
-        let copy = self.engine().backup();
-        // Ends when the receiver is dropped, at the latest when the stream ends.
+        let snapshot = self.engine().backup();
+        // The task ends when the receiver is dropped, which happens at the latest when the stream ends.
         tokio::task::spawn_blocking(move || {
-            send_snapshot(&copy, &sender);
+            send_snapshot(&snapshot, &sender);
             drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
@@ -295,7 +307,7 @@ impl pb::maintenance_server::Maintenance for Service {
         self.engine()
             .move_leader(request.get_ref().target_id)
             .await?;
-        // Without a header, as in etcd.
+        // As in etcd, the `MoveLeader` response has no header.
         Ok(Response::new(pb::MoveLeaderResponse::default()))
     }
 
@@ -304,24 +316,24 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
         use pb::downgrade_request::DowngradeAction;
+
         self.authorize_maintenance(&request).await?;
         let pb::DowngradeRequest { action, version } = request.into_inner();
         match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
                 downgrade_target(&version)?;
-                // etcd would now accept members of that version. No older version of this store can read its
-                // files.
+                // etcd would now accept members of the target version. This store cannot be downgraded, because no
+                // older version can read its files.
                 Err(status::not_capable())
             }
-            // There is never one in progress.
+            // A downgrade is never in progress, so there is nothing to cancel.
             Ok(DowngradeAction::Cancel) => Err(status::no_downgrade()),
             Err(_) => Err(Status::unknown("etcdserver: unknown method")),
         }
     }
 }
 
-/// Checks the target of a downgrade: the previous minor version. As in etcd, the patch version does not
-/// count.
+/// Checks that a downgrade targets the previous minor version. As in etcd, the patch version is ignored.
 fn downgrade_target(version: &str) -> Result<(), Status> {
     let parts: Vec<u64> = version
         .split(['-', '+'])
@@ -331,6 +343,7 @@ fn downgrade_target(version: &str) -> Result<(), Status> {
         .map(str::parse)
         .collect::<Result<_, _>>()
         .map_err(|_| status::wrong_downgrade_format())?;
+
     match parts[..] {
         [major, minor] | [major, minor, _] => {
             if (major, minor) == (3, 4) {

@@ -1,10 +1,12 @@
-//! etcd's services, forwarded to an external etcd. Users get at most the permissions that the embedded store gives them.
+//! Forwards etcd's services to an external etcd. Users get at most the permissions that the embedded
+//! store would give them.
 //!
 //! ```text
 //! request ─► access rules ─► one connection for each user ─► the member of etcd that responds
 //! ```
 //!
-//! etcd sees one user, that of the proxy. So nothing is forwarded without a check, and no header of the client.
+//! etcd sees all requests as coming from the proxy's user. The proxy therefore authorizes every request
+//! itself, and forwards none of the client's headers.
 
 mod etcd;
 mod streams;
@@ -26,7 +28,8 @@ use super::{ServiceSettings, convert, kv, status};
 use crate::access::{AccessError, AccessRules, Authorizer, Credentials, Permissions};
 use crate::engine::ClusterMember;
 
-/// Returns all proxies of the store. Clients get them as its members, and never learn the addresses of etcd.
+/// Returns all proxies of the store. Clients see the proxies as the cluster members, and never learn
+/// the addresses of etcd.
 pub type ProxyMembers = Arc<dyn Fn() -> Vec<ClusterMember> + Send + Sync>;
 
 type Responses<T> = BoxStream<'static, Result<T, Status>>;
@@ -59,12 +62,11 @@ impl ProxyService {
         }
     }
 
-    /// Refuses users without any permission.
+    /// Identifies the client of a request, and rejects users that have no permissions at all.
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
-        let (authorizer, credentials) = (
-            Arc::clone(&self.authorizer),
-            Credentials::of(request.extensions()),
-        );
+        let authorizer = Arc::clone(&self.authorizer);
+        let credentials = Credentials::of(request.extensions());
+
         let identity = authorizer.identify(&credentials)?;
         authorizer.permissions(&identity)?;
         Ok(Caller {
@@ -89,13 +91,15 @@ impl Caller {
         pb::lease_client::LeaseClient::new(self.channel.clone())
     }
 
-    /// As [`Permissions::write_lease`], with the keys that etcd reports.
+    /// Checks that the user may write all keys that etcd reports for a lease. This is the proxy's
+    /// equivalent of [`Permissions::write_lease`].
     async fn check_lease(&self, id: i64) -> Result<(), Status> {
         let permissions = self.permissions()?;
         permissions.leases()?;
         if permissions.root().is_ok() {
             return Ok(());
         }
+
         let request = forwarded(pb::LeaseTimeToLiveRequest { id, keys: true });
         let keys = relayed(self.leases().lease_time_to_live(request).await)?
             .into_inner()
@@ -116,10 +120,12 @@ impl pb::kv_server::Kv for ProxyService {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let (caller, request) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let request = request.into_inner();
         caller
             .permissions()?
             .read(&convert::range(&request)?.range)?;
+
         self.etcd.range(caller.kv(), request).await
     }
 
@@ -136,11 +142,13 @@ impl pb::kv_server::Kv for ProxyService {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let (caller, request) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let request = request.into_inner();
         caller.permissions()?.put(&convert::put(&request)?)?;
         if request.lease != 0 {
             caller.check_lease(request.lease).await?;
         }
+
         relayed(caller.kv().put(forwarded(request)).await)
     }
 
@@ -148,10 +156,12 @@ impl pb::kv_server::Kv for ProxyService {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let (caller, request) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let request = request.into_inner();
         caller
             .permissions()?
             .delete(&convert::delete(&request)?.range, request.prev_kv)?;
+
         relayed(caller.kv().delete_range(forwarded(request)).await)
     }
 
@@ -159,14 +169,17 @@ impl pb::kv_server::Kv for ProxyService {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let (caller, request) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let request = request.into_inner();
         let txn = convert::txn(request.clone(), ServiceSettings::default().max_txn_ops)?;
         caller.permissions()?.txn(&txn)?;
+
         let mut leases = BTreeSet::new();
         kv::collect_leases(&txn, &mut leases);
         for lease in leases {
             caller.check_lease(lease.get()).await?;
         }
+
         relayed(caller.kv().txn(forwarded(request)).await)
     }
 
@@ -258,6 +271,7 @@ impl pb::cluster_server::Cluster for ProxyService {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         self.caller(&request)?;
+
         let member = |member: ClusterMember| pb::Member {
             id: member.id,
             name: member.name,

@@ -7,10 +7,11 @@
 //!
 //! Invariants:
 //! - Requests to the store are made with the credentials of the caller.
-//! - A caller that disconnects while it waits leaves neither a key nor a lease that was made for it. A task
-//!   that outlives the call, and ends with the server, adds its [`QueueEntry`] and removes it when the caller
-//!   is gone.
-//! - When the store changes, a waiter reads one key, and the whole queue only when that key is gone.
+//! - A caller that disconnects while waiting leaves behind neither its key nor a lease that was
+//!   granted for it. A background task adds the [`QueueEntry`] and removes it after the disconnect.
+//!   The task outlives the call, and ends with the server.
+//! - When the store changes, a waiter reads only its predecessor's key. The waiter reads the whole
+//!   queue only after that key is deleted.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -26,9 +27,9 @@ use super::proto::{etcdserverpb as pb, mvccpb};
 use super::service::{Service, needs_leader};
 use super::status;
 
-/// Time to live of a lease that the server grants because the caller has none; that of etcd's sessions.
+/// TTL of the session lease that the server grants to a caller without a lease, as in etcd's sessions.
 const SESSION_TTL_SECONDS: i64 = 60;
-/// How often the server renews such a lease while the caller waits.
+/// How often the server renews a session lease while the caller waits in the queue.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The metadata of a call, to make further requests on its behalf.
@@ -46,11 +47,11 @@ pub(super) struct QueueEntry {
     /// The revision that created the key.
     pub(super) revision: i64,
     pub(super) lease: i64,
-    /// Of the response that created or found the key.
+    /// The header of the response that created or found the key.
     pub(super) header: pb::ResponseHeader,
     /// The value of the key.
     pub(super) value: Bytes,
-    /// Whether the entry was the first one when it was added, if that was asked for.
+    /// Whether the entry was added at the head of the queue. Always false without `ask_for_first`.
     is_first: bool,
     /// Whether this call created the key.
     is_new: bool,
@@ -63,12 +64,25 @@ pub(super) struct QueueEntry {
 pub(super) struct NewEntry {
     /// The name of the queue.
     pub(super) name: Bytes,
-    /// The lease of the key; 0 for a new one.
+    /// The lease to attach the key to, or 0 to have a session lease granted.
     pub(super) lease: i64,
     /// The value of the key.
     pub(super) value: Bytes,
-    /// Whether to find out at once if the entry is the first one.
+    /// Whether the transaction that adds the entry also checks if the entry is at the head of the queue.
     pub(super) ask_for_first: bool,
+}
+
+/// A change to the key of an existing queue entry.
+pub(super) enum EntryChange {
+    Put { value: Bytes, lease: i64 },
+    Delete,
+}
+
+/// The lease that a caller's queue entry is attached to.
+pub(super) struct Session {
+    pub(super) lease: i64,
+    /// Whether the lease was granted for this call.
+    owns_lease: bool,
 }
 
 /// Returns the prefix of the keys of a queue.
@@ -76,7 +90,8 @@ pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// Drops the status code. etcd's server calls itself as a client here, and loses it too.
+/// Replaces the status code with `Unknown`. etcd implements locks and elections with an internal
+/// client, and loses the status code in the same way.
 pub(super) fn without_code(status: &Status) -> Status {
     Status::unknown(status.message())
 }
@@ -132,23 +147,23 @@ impl Caller {
             .into_inner())
     }
 
-    /// Puts a value and lease, or deletes the key if `value` is `None`. Does nothing if the key is no longer
-    /// the one that `revision` created.
+    /// Applies `change` to `key` in a transaction that succeeds only if the key's create revision is
+    /// still `revision`.
     pub(super) async fn replace(
         &self,
         key: &Bytes,
         revision: i64,
-        value: Option<(Bytes, i64)>,
+        change: EntryChange,
     ) -> Result<pb::TxnResponse, Status> {
         use pb::request_op::Request as Op;
-        let op = match value {
-            Some((value, lease)) => Op::RequestPut(pb::PutRequest {
+        let op = match change {
+            EntryChange::Put { value, lease } => Op::RequestPut(pb::PutRequest {
                 key: key.clone(),
                 value,
                 lease,
                 ..Default::default()
             }),
-            None => Op::RequestDeleteRange(pb::DeleteRangeRequest {
+            EntryChange::Delete => Op::RequestDeleteRange(pb::DeleteRangeRequest {
                 key: key.clone(),
                 ..Default::default()
             }),
@@ -161,12 +176,16 @@ impl Caller {
         .await
     }
 
-    /// Returns the given lease, or a new one if it is 0, and whether it is new.
-    pub(super) async fn session(&self, lease: i64) -> Result<(i64, bool), Status> {
+    /// Returns a session with the given lease, or grants a new lease if `lease` is 0.
+    pub(super) async fn session(&self, lease: i64) -> Result<Session, Status> {
         use pb::lease_server::Lease;
         if lease != 0 {
-            return Ok((lease, false));
+            return Ok(Session {
+                lease,
+                owns_lease: false,
+            });
         }
+
         let request = pb::LeaseGrantRequest {
             ttl: SESSION_TTL_SECONDS,
             id: 0,
@@ -176,10 +195,14 @@ impl Caller {
             .lease_grant(self.request(request))
             .await?
             .into_inner();
-        Ok((granted.id, true))
+        Ok(Session {
+            lease: granted.id,
+            owns_lease: true,
+        })
     }
 
-    /// Adds an entry and waits until it is the first one. Then `finish` makes the response.
+    /// Adds an entry, waits until it reaches the head of the queue, and calls `finish` to build the
+    /// response. The last argument of `finish` tells whether the caller had to wait.
     ///
     /// The entry stays if `finish` succeeds and the caller is still connected.
     pub(super) async fn enqueue<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send>(
@@ -188,16 +211,18 @@ impl Caller {
         finish: impl FnOnce(Self, QueueEntry, bool) -> F + Send + 'static,
     ) -> Result<T, Status> {
         let disconnected = CancellationToken::new();
-        let disconnect = disconnected.clone().drop_guard();
+        let disconnect_guard = disconnected.clone().drop_guard();
         let tracker = self.service.tracker().clone();
-        let (response, received) = tokio::sync::oneshot::channel();
+        let (outcome_sender, outcome_receiver) = tokio::sync::oneshot::channel();
+
         tracker.spawn(async move {
             let name = new_entry.name.clone();
             let entry = match self.add(new_entry).await {
                 Ok(entry) => entry,
-                Err(error) => return drop(response.send(Err(error))),
+                Err(error) => return drop(outcome_sender.send(Err(error))),
             };
             let created = entry.created();
+
             let outcome = tokio::select! {
                 biased;
                 () = disconnected.cancelled() => Err(Status::cancelled("context canceled")),
@@ -206,19 +231,24 @@ impl Caller {
                     finish(self.clone(), entry, has_waited).await
                 } => outcome,
             };
+
             let has_succeeded = outcome.is_ok();
-            if response.send(outcome).is_err() || !has_succeeded {
+            if outcome_sender.send(outcome).is_err() || !has_succeeded {
                 self.delete_created(created).await;
             }
         });
-        let outcome = received.await.unwrap_or_else(|_| Err(status::stopped()));
-        drop(disconnect.disarm());
+
+        let outcome = outcome_receiver
+            .await
+            .unwrap_or_else(|_| Err(status::stopped()));
+        drop(disconnect_guard.disarm());
         outcome.map_err(|status| without_code(&status))
     }
 
+    /// Creates the key `<name>/<lease>`, or reads the key if it already exists.
     async fn add(&self, new_entry: NewEntry) -> Result<QueueEntry, Status> {
-        use pb::request_op::Request as Op;
         use pb::response_op::Response;
+
         let NewEntry {
             name,
             lease,
@@ -228,38 +258,30 @@ impl Caller {
         if lease < 0 {
             return Err(Status::not_found("etcdserver: requested lease not found"));
         }
-        let (lease, owns_lease) = self.session(lease).await?;
+
+        let Session { lease, owns_lease } = self.session(lease).await?;
         let mut key = name.to_vec();
         let mut suffix = String::new();
         write!(suffix, "/{lease:x}").map_err(|error| Status::internal(error.to_string()))?;
         key.extend_from_slice(suffix.as_bytes());
         let key = Bytes::from(key);
-        let put = pb::PutRequest {
-            key: key.clone(),
-            value: value.clone(),
-            lease,
-            ..Default::default()
-        };
-        let get = pb::RangeRequest {
-            key: key.clone(),
-            ..Default::default()
-        };
-        let mut ops = [Op::RequestPut(put), Op::RequestRange(get)].map(|op| {
-            let first = ask_for_first.then(|| Op::RequestRange(first_of(&name)));
-            let ops = std::iter::once(op).chain(first);
-            ops.map(|op| pb::RequestOp { request: Some(op) })
-                .collect::<Vec<_>>()
-        });
-        let request = pb::TxnRequest {
-            compare: vec![is_created_at(key.clone(), 0)],
-            success: std::mem::take(&mut ops[0]),
-            failure: std::mem::take(&mut ops[1]),
-        };
+
+        let mut request = put_or_get(&key, value.clone(), lease);
+        if ask_for_first {
+            for branch in [&mut request.success, &mut request.failure] {
+                let read_first = pb::request_op::Request::RequestRange(first_of(&name));
+                branch.push(pb::RequestOp {
+                    request: Some(read_first),
+                });
+            }
+        }
         let response = self.txn(request).await;
         if owns_lease && response.is_err() {
             self.revoke(lease).await;
         }
         let response = response?;
+
+        // The range responses hold the existing key, if there was one, and then the head of the queue.
         let header = response.header.unwrap_or_default();
         let mut ranges =
             response
@@ -272,19 +294,20 @@ impl Caller {
         let (revision, value) = if response.succeeded {
             (header.revision, value)
         } else {
-            let found = ranges
+            let existing_kv = ranges
                 .next()
                 .flatten()
                 .ok_or_else(|| Status::internal("landbridge: no key"))?;
             (
-                found.create_revision(),
-                Bytes::copy_from_slice(found.value()),
+                existing_kv.create_revision(),
+                Bytes::copy_from_slice(existing_kv.value()),
             )
         };
         let is_first = match ranges.next() {
-            Some(first) => first.is_none_or(|first| first.create_revision() == revision),
+            Some(head) => head.is_none_or(|head| head.create_revision() == revision),
             None => false,
         };
+
         Ok(QueueEntry {
             key,
             revision,
@@ -297,21 +320,23 @@ impl Caller {
         })
     }
 
-    /// Waits until there is no entry before this one. Returns whether there was one.
+    /// Waits until `entry` is at the head of the queue. Returns whether it had to wait.
     async fn wait_until_first(&self, name: &[u8], entry: &QueueEntry) -> Result<bool, Status> {
         if entry.is_first {
             return Ok(false);
         }
+
         let mut revisions = self.service.engine().revisions();
         let mut has_waited = false;
         let mut renewals = interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
         loop {
             revisions.borrow_and_update();
-            let Some(before) = self.last_before(name, entry.revision).await? else {
+            let Some(predecessor) = self.last_before(name, entry.revision).await? else {
                 return Ok(has_waited);
             };
             has_waited = true;
-            let key = KeyRange::Single(Bytes::copy_from_slice(before.key()));
+
+            let key = KeyRange::Single(Bytes::copy_from_slice(predecessor.key()));
             loop {
                 tokio::select! {
                     end = self.service.stream_end(needs_leader(&self.metadata)) => return Err(end),
@@ -323,7 +348,7 @@ impl Caller {
                         continue;
                     }
                 }
-                if !self.service.has_key(&key, before.create_revision()) {
+                if !self.service.has_key(&key, predecessor.create_revision()) {
                     break;
                 }
             }
@@ -353,7 +378,7 @@ impl Caller {
         // Errors are ignored: the key is deleted with its lease at the latest.
         match (key, lease) {
             (_, Some(lease)) => self.revoke(lease).await,
-            (Some(key), None) => drop(self.replace(&key, revision, None).await),
+            (Some(key), None) => drop(self.replace(&key, revision, EntryChange::Delete).await),
             (None, None) => {}
         }
     }
@@ -378,7 +403,7 @@ impl QueueEntry {
     }
 }
 
-/// What a call has created, to be deleted if it fails.
+/// The key and lease that a call has created. They are deleted if the call fails.
 #[derive(Debug)]
 struct Created {
     key: Option<Bytes>,
@@ -387,13 +412,13 @@ struct Created {
 }
 
 impl Service {
-    /// Whether a key exists and is still the one that `revision` created.
+    /// Whether `key` exists and has the create revision `revision`.
     pub(super) fn has_key(&self, key: &KeyRange, revision: i64) -> bool {
         let request = landbridge_kvstore_store::RangeRequest::new(key.clone());
         self.engine().read(|store| {
-            let found = store.range(&request);
-            found.is_ok_and(|found| {
-                found
+            let response = store.range(&request);
+            response.is_ok_and(|response| {
+                response
                     .kvs
                     .first()
                     .is_some_and(|kv| kv.create_revision() == revision)
@@ -417,6 +442,27 @@ pub(super) fn first_of(name: &[u8]) -> pb::RangeRequest {
         sort_order: pb::range_request::SortOrder::Ascend.into(),
         sort_target: pb::range_request::SortTarget::Create.into(),
         ..Default::default()
+    }
+}
+
+/// Returns a transaction that creates `key` if it does not exist, and reads it otherwise.
+fn put_or_get(key: &Bytes, value: Bytes, lease: i64) -> pb::TxnRequest {
+    use pb::request_op::Request as Op;
+
+    let put = Op::RequestPut(pb::PutRequest {
+        key: key.clone(),
+        value,
+        lease,
+        ..Default::default()
+    });
+    let get = Op::RequestRange(pb::RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    });
+    pb::TxnRequest {
+        compare: vec![is_created_at(key.clone(), 0)],
+        success: vec![pb::RequestOp { request: Some(put) }],
+        failure: vec![pb::RequestOp { request: Some(get) }],
     }
 }
 

@@ -1,4 +1,5 @@
-//! Streams a range in parts of one revision, so that only one part is in memory, however large the range is.
+//! Streams a range in parts that are all read at the same revision. Only one part is in memory at a
+//! time, however large the range is.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,10 +25,10 @@ use crate::buffer_limit::ConnectionBuffers;
 pub(super) type RangeParts =
     Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
-/// Number of keys in the first part. The next ones grow until they are about as large as a request may be, as in
-/// etcd.
+/// Number of keys in the first part of a streamed range. As in etcd, later parts grow until they
+/// approach the maximum request size.
 const FIRST_KEYS: i64 = 10;
-/// Bytes of a key's revisions, version and lease, at most.
+/// Upper bound for the encoded size of a key's revisions, version and lease.
 const FIELD_BYTES: usize = 64;
 
 impl Service {
@@ -35,13 +36,13 @@ impl Service {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<RangeParts>, Status> {
-        let (credentials, buffers) = (
-            Credentials::of(request.extensions()),
-            buffers(request.extensions()),
-        );
+        let credentials = Credentials::of(request.extensions());
+        let buffers = buffers(request.extensions());
         let request = request.into_inner();
-        let (serializable, keys_only) = (request.serializable, request.keys_only);
-        // Without an order, etcd ignores what to sort by.
+        let serializable = request.serializable;
+        let keys_only = request.keys_only;
+
+        // etcd ignores the sort target if no sort order is given.
         let is_sorted = request.sort_order != i32::from(SortOrder::None)
             && (request.sort_target, request.sort_order)
                 != (SortTarget::Key.into(), SortOrder::Ascend.into());
@@ -60,16 +61,18 @@ impl Service {
                 "RangeStream does not support revision filters",
             ));
         }
+
         let check = |permissions: &Permissions| permissions.read(&request.range);
         let permissions = self.authorize(&credentials, check).await?;
         let permissions = self
             .linearize(&credentials, permissions, serializable, check)
             .await?;
+
         let state = PartialRange {
             service: self.clone(),
             buffers,
             permissions,
-            left: if request.limit > 0 {
+            remaining_keys: if request.limit > 0 {
                 request.limit
             } else {
                 i64::MAX
@@ -84,7 +87,14 @@ impl Service {
             let mut state = state?;
             wait_for_room(state.buffers.as_ref()).await;
             match state.next() {
-                Ok((part, is_last)) => Some((Ok(part), (!is_last).then_some(state))),
+                Ok(Part {
+                    response,
+                    is_last: true,
+                }) => Some((Ok(response), None)),
+                Ok(Part {
+                    response,
+                    is_last: false,
+                }) => Some((Ok(response), Some(state))),
                 Err(error) => Some((Err(error), None)),
             }
         });
@@ -92,58 +102,76 @@ impl Service {
     }
 }
 
-/// A range of which some parts were sent.
+/// One response of a streamed range.
+struct Part {
+    response: pb::RangeStreamResponse,
+    is_last: bool,
+}
+
+/// The state of a range that is being streamed.
 struct PartialRange {
     service: Service,
     buffers: Option<ConnectionBuffers>,
     permissions: Arc<Permissions>,
-    /// The range begins after the last key that was sent.
+    /// The request for the next part. Its range begins after the last key that was sent.
     request: RangeRequest,
     keys_only: bool,
     /// How many keys may still be sent.
-    left: i64,
+    remaining_keys: i64,
+    /// The number of keys to read for the next part.
     next_keys: i64,
     /// Number of keys in the whole range.
     count: i64,
-    /// The header of the first part.
+    /// The response header, which is taken when the first part is read and sent with the last part.
     header: Option<pb::ResponseHeader>,
 }
 
 impl PartialRange {
-    /// Returns the next part, and whether it is the last one.
-    fn next(&mut self) -> Result<(pb::RangeStreamResponse, bool), Status> {
-        self.request.limit = self.next_keys.min(self.left);
-        let look = |store: &Store| (store.revision(), store.range(&self.request));
-        let (revision, found) = self.service.read_as(&self.permissions, look)?;
-        let mut found = found.map_err(status::refused)?;
-        let target = self.service.settings().max_request_bytes;
+    /// Reads the next part of the range from the store.
+    fn next(&mut self) -> Result<Part, Status> {
+        self.request.limit = self.next_keys.min(self.remaining_keys);
+        let read = |store: &Store| (store.revision(), store.range(&self.request));
+        let (revision, page) = self.service.read_as(&self.permissions, read)?;
+        let mut page = page.map_err(status::refused)?;
+
+        let target_bytes = self.service.settings().max_request_bytes;
         let mut bytes = 0;
-        let fitting = found.kvs.iter().take_while(|kv| {
-            bytes +=
-                FIELD_BYTES + kv.key().len() + if self.keys_only { 0 } else { kv.value().len() };
-            bytes <= target
-        });
-        // At least one, however large it is.
-        let fitting = fitting.count().max(1);
-        found.more |= fitting < found.kvs.len();
-        found.kvs.truncate(fitting);
+        let mut fitting_keys = 0_usize;
+        for kv in &page.kvs {
+            let value_bytes = if self.keys_only { 0 } else { kv.value().len() };
+            bytes += FIELD_BYTES + kv.key().len() + value_bytes;
+            if bytes > target_bytes {
+                break;
+            }
+            fitting_keys += 1;
+        }
+        // Send at least one key, however large it is.
+        let fitting_keys = fitting_keys.max(1);
+        page.more |= fitting_keys < page.kvs.len();
+        page.kvs.truncate(fitting_keys);
         self.service.counters().operations.ranges.add(1);
+
+        // The first part fixes the revision at which all later parts are read.
         if self.header.is_none() {
             self.header = Some(self.service.header(revision));
-            self.count = found.count;
+            self.count = page.count;
             if self.request.revision <= 0 {
                 self.request.revision = revision;
             }
         }
-        let last = found.kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
-        self.left -= i64::try_from(found.kvs.len()).unwrap_or(i64::MAX);
-        let part = convert::range_response(pb::ResponseHeader::default(), &found, self.keys_only);
-        let is_last = !found.more || self.left == 0;
-        if bytes < target / 2 {
+
+        let last_key = page.kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
+        self.remaining_keys -= i64::try_from(page.kvs.len()).unwrap_or(i64::MAX);
+        let part = convert::range_response(pb::ResponseHeader::default(), &page, self.keys_only);
+        let is_last = !page.more || self.remaining_keys == 0;
+
+        // Adjust the number of keys so that the next part comes close to the target size.
+        if bytes < target_bytes / 2 {
             self.next_keys = self.next_keys.saturating_mul(2);
-        } else if bytes > target {
-            self.next_keys = i64::try_from(fitting).unwrap_or(i64::MAX);
+        } else if bytes > target_bytes {
+            self.next_keys = i64::try_from(fitting_keys).unwrap_or(i64::MAX);
         }
+
         let part = if is_last {
             pb::RangeResponse {
                 header: self.header,
@@ -158,19 +186,20 @@ impl PartialRange {
                 ..part
             }
         };
-        if let Some(last) = last {
-            self.request.range = after(&self.request.range, &last);
+
+        if let Some(last_key) = last_key {
+            self.request.range = after(&self.request.range, &last_key);
         }
-        Ok((
-            pb::RangeStreamResponse {
+        Ok(Part {
+            response: pb::RangeStreamResponse {
                 range_response: Some(part),
             },
             is_last,
-        ))
+        })
     }
 }
 
-/// Returns the part of a range that follows one of its keys.
+/// Returns the part of `range` that comes after `key`.
 fn after(range: &KeyRange, key: &[u8]) -> KeyRange {
     let next = Bytes::from([key, &[0]].concat());
     match range {

@@ -20,7 +20,7 @@ use crate::compaction::CompactionMode;
 use crate::engine::Engine;
 use crate::open_files;
 
-/// Snapshots that can be sent at a time: each needs a thread.
+/// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread.
 const MAX_SNAPSHOTS: usize = 16;
 
 /// Header with the API version of the client.
@@ -28,7 +28,7 @@ const CLIENT_VERSION: &str = "client-api-version";
 
 /// Whether the client of a request states that it has the API of etcd 3.6 or newer.
 ///
-/// A client can state anything. So this may choose the form of an error, but never a check.
+/// A client can claim any version, so use the result only to format errors, never to skip a check.
 pub(super) fn is_since_3_6(headers: &HeaderMap) -> bool {
     let version = headers
         .get(CLIENT_VERSION)
@@ -53,21 +53,22 @@ pub struct ServiceSettings {
     /// How much history is kept; etcd's `--auto-compaction-mode` and `--auto-compaction-retention`. One hour
     /// by default, as Cilium sets it for its cluster mesh. etcd's default keeps everything.
     pub compaction: CompactionMode,
-    /// How long a client may take to send its first bytes, and with HTTP/1 the head of each request.
+    /// Timeout for a client's first bytes and, with HTTP/1, for the head of each request.
     pub head_timeout: Duration,
-    /// Limit for open connections, of which one user gets seven eighths. Further ones are closed.
+    /// Maximum number of open connections. A single user may hold seven eighths of them. Connections
+    /// beyond the limit are closed.
     ///
-    /// By default, what the limit of open files allows when these settings are created, minus a reserve for
-    /// the log and other members. See [`crate::raise_open_files`].
+    /// The default is the open file limit at the time these settings are created, minus a reserve for the
+    /// log and for peer connections. See [`crate::raise_open_files`].
     pub max_connections: usize,
     /// Limit for the streams of one connection; etcd's `--max-concurrent-streams`.
     ///
     /// Each watch is a stream, so a low limit blocks clients with many watches. Without a limit, as in etcd,
     /// one connection could use up all memory, since every stream may buffer a request.
     pub max_streams: u32,
-    /// Limit in bytes for responses that clients have not read, and for large unfinished requests each.
-    /// Beyond it, reads wait and requests are refused. One connection gets an eighth of the first and half of
-    /// the second.
+    /// Buffer limit in bytes. It applies separately to responses that clients have not read, and to large
+    /// requests that are still arriving. At the limit, reads wait and requests are rejected. One connection
+    /// may use an eighth of the response limit and half of the request limit.
     pub max_buffered_bytes: usize,
     /// Time without traffic after which the server sends an HTTP/2 ping; etcd's `--grpc-keepalive-interval`.
     /// `None` sends none.
@@ -111,7 +112,7 @@ struct Shared {
     settings: ServiceSettings,
     authorizer: Authorizer,
     passwords: Passwords,
-    /// Changes when streams that require a leader have to end.
+    /// Signals a loss of the leader, which ends the streams that require a leader.
     leader_losses: watch::Receiver<()>,
     stop: CancellationToken,
     advertise: Vec<String>,
@@ -135,9 +136,9 @@ impl Service {
         min_lease_seconds: i64,
     ) -> Self {
         let status = engine.status();
-        let (cluster_id, member_id) = (status.cluster_id, status.member_id);
         let authorizer = Authorizer::new(access, engine.clone());
         let watch_hub = Hub::new(engine.change_feed(), fastrand::u64(..));
+
         Self(Arc::new(Shared {
             engine,
             watch_hub,
@@ -149,8 +150,8 @@ impl Service {
             advertise,
             min_lease_seconds,
             snapshot_permits: Arc::new(Semaphore::new(MAX_SNAPSHOTS)),
-            cluster_id,
-            member_id,
+            cluster_id: status.cluster_id,
+            member_id: status.member_id,
             tracker: TaskTracker::new(),
         }))
     }
@@ -192,7 +193,7 @@ impl Service {
     /// Returns a permit to send a snapshot.
     ///
     /// # Errors
-    /// If too many are being sent.
+    /// Fails if too many snapshots are already being sent.
     pub(super) fn snapshot_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
         let permit = Arc::clone(&self.0.snapshot_permits).try_acquire_owned();
         permit.map_err(|_| status::too_many_requests())
@@ -222,8 +223,9 @@ impl Service {
 
     /// Returns the permissions of a client if they pass `check`.
     ///
-    /// If they do not, checks again after a read barrier: another member may have granted a role or issued
-    /// the token a moment ago. Permissions that were revoked elsewhere are caught later, by their version.
+    /// A failed check is repeated after a read barrier, because another member may have granted a role or
+    /// issued the token a moment ago. Permissions that were revoked on another member are detected later,
+    /// by their version.
     pub(super) async fn authorize(
         &self,
         credentials: &Credentials,
@@ -264,12 +266,13 @@ impl Service {
         }
     }
 
-    /// Checks the headers of a request that concern the API itself.
+    /// Checks the `client-api-version` and `hasleader` headers of a request.
     pub(super) fn check_headers(&self, headers: &HeaderMap) -> Result<(), Status> {
         let version = headers.get(CLIENT_VERSION);
         if version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err()) {
             return Err(status::invalid_client_api_version());
         }
+
         let needs_leader = headers
             .get("hasleader")
             .is_some_and(|value| value == "true");
@@ -282,7 +285,7 @@ impl Service {
     /// Waits until a stream has to end, and returns the reason.
     pub(super) async fn stream_end(&self, needs_leader: bool) -> Status {
         let mut losses = self.0.leader_losses.clone();
-        // Only a leader that is lost from now on concerns this stream.
+        // Ignore leader losses that happened before this call.
         losses.mark_unchanged();
         tokio::select! {
             biased;

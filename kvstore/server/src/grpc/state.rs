@@ -18,7 +18,7 @@ impl Service {
         self.engine().has_leader()
     }
 
-    /// Whether this member accepts no writes for lack of disk space.
+    /// Whether this member rejects writes because its disk is full.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.engine().is_disk_full()
     }
@@ -27,7 +27,7 @@ impl Service {
         self.engine().status()
     }
 
-    /// Reads the store while it does not change.
+    /// Runs `read` on the store, which does not change during the call.
     pub(crate) fn read_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
         self.engine().read(read)
     }
@@ -45,7 +45,8 @@ impl Service {
         Ok(())
     }
 
-    /// The active alarms by etcd's names, `NOSPACE` and `CORRUPT`; once for each member that raised one.
+    /// Returns the names of the active alarms (etcd's `NOSPACE` and `CORRUPT`). A name appears once for
+    /// each member that raised the alarm.
     pub(crate) fn active_alarms(&self) -> Vec<&'static str> {
         self.engine()
             .alarms()
@@ -58,7 +59,7 @@ impl Service {
         self.engine().counters()
     }
 
-    /// Traffic with each other member.
+    /// Returns the peer traffic counters, by member ID.
     pub(crate) fn traffic(&self) -> BTreeMap<u64, Arc<Traffic>> {
         self.engine().traffic()
     }

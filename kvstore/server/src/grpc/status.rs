@@ -1,4 +1,4 @@
-//! gRPC status codes and texts of errors, as in etcd.
+//! gRPC status codes and error messages that match etcd's.
 
 use landbridge_kvstore_store::auth::AuthError;
 use landbridge_kvstore_store::{RangeError, StoreError};
@@ -53,15 +53,15 @@ pub(super) fn stopped() -> Status {
     Status::unavailable("etcdserver: server stopped")
 }
 
-/// The member has failed. The reason is in its log only: clients compare the text, and must not see file
-/// paths.
+/// Returns the error for a failed member. The cause is only logged, because clients compare the error
+/// message and must not see file paths.
 fn unhealthy() -> Status {
     Status::unavailable("etcdserver: unhealthy cluster")
 }
 
-/// Replaces tonic's error for a message that is too large by that of etcd's gRPC.
+/// Replaces tonic's error for an oversized message with the error that etcd returns.
 ///
-/// tonic's code is `OUT_OF_RANGE`, which etcd's clients take for an error about revisions.
+/// tonic uses the code `OUT_OF_RANGE`, which etcd clients mistake for a revision error.
 pub(crate) fn message_too_large(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
     let text = headers
@@ -71,6 +71,7 @@ pub(crate) fn message_too_large(response: Response<Body>) -> Response<Body> {
     if !text.starts_with("Error,%20decoded%20message%20length%20too%20large") {
         return response;
     }
+
     let text = text.replace("%20", " ");
     let mut numbers = text
         .split(|c: char| !c.is_ascii_digit())
@@ -111,7 +112,8 @@ fn timed_out() -> Status {
 
 /// The error for requests that a learner does not serve.
 ///
-/// etcd's clients try another member only after the code that they know, which has changed with 3.6.
+/// etcd clients retry on another member only for the status code that they expect, which changed in
+/// etcd 3.6.
 pub(super) fn not_for_learners(is_since_3_6: bool) -> Status {
     let code = if is_since_3_6 {
         Code::FailedPrecondition

@@ -4,8 +4,8 @@
 //! body ─► flag, length, message ─► the call ─► one buffer of the right size ─► body, then trailers
 //! ```
 //!
-//! tonic allocates 8 KiB for each message that it sends or receives, and treats it as a stream of one
-//! element. For calls of a few hundred bytes, that costs more than the call.
+//! tonic allocates 8 KiB for each message that it sends or receives, and treats the message as a stream
+//! of one element. For messages of a few hundred bytes, that overhead costs more than handling the call.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,7 +29,7 @@ const PREFIX_LEN: usize = 5;
 /// Reads a request with a single message of up to `max_message` bytes.
 ///
 /// # Errors
-/// That of the body, or if it does not contain one valid message.
+/// Fails if the body cannot be read, or does not contain exactly one valid message.
 pub(super) async fn receive<B, M>(
     request: Request<B>,
     max_message: usize,
@@ -57,7 +57,8 @@ where
 {
     let mut body = std::pin::pin!(body);
     let mut received = Bytes::new();
-    let mut expected = None;
+    let mut total_len = None;
+
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Status::from_error(error.into()))?;
         let Ok(data) = frame.into_data() else {
@@ -66,19 +67,21 @@ where
         received = if received.is_empty() {
             data
         } else {
-            join(received, &data, expected)
+            join(received, &data, total_len)
         };
-        if expected.is_none() {
-            expected = expected_len(&received, max_message)?;
+
+        if total_len.is_none() {
+            total_len = expected_len(&received, max_message)?;
         }
-        if expected.is_some_and(|len| received.len() > len) {
+        if total_len.is_some_and(|len| received.len() > len) {
             return Err(Status::internal(
                 "a unary call received more than one message",
             ));
         }
     }
-    if expected != Some(received.len()) {
-        // etcd's text; it has no status code for this.
+
+    if total_len != Some(received.len()) {
+        // This matches etcd's error message, which has no specific status code.
         return Err(Status::unknown("unexpected EOF"));
     }
     received.advance(PREFIX_LEN);
@@ -86,20 +89,20 @@ where
 }
 
 /// Appends a chunk. Most messages arrive in one chunk, and are never copied here.
-fn join(before: Bytes, data: &[u8], expected: Option<usize>) -> Bytes {
-    let mut all = before
+fn join(received: Bytes, data: &[u8], total_len: Option<usize>) -> Bytes {
+    let mut buffer = received
         .try_into_mut()
-        .unwrap_or_else(|before| BytesMut::from(&before[..]));
-    all.reserve(expected.map_or(data.len(), |len| {
-        len.saturating_sub(all.len()).max(data.len())
+        .unwrap_or_else(|received| BytesMut::from(&received[..]));
+    buffer.reserve(total_len.map_or(data.len(), |len| {
+        len.saturating_sub(buffer.len()).max(data.len())
     }));
-    all.extend_from_slice(data);
-    all.freeze()
+    buffer.extend_from_slice(data);
+    buffer.freeze()
 }
 
 /// Returns the length of message and prefix, once the prefix has arrived.
 fn expected_len(received: &[u8], max_message: usize) -> Result<Option<usize>, Status> {
-    let Some(&[flag, a, b, c, d]) = received.first_chunk::<PREFIX_LEN>() else {
+    let Some(&[flag, len_bytes @ ..]) = received.first_chunk::<PREFIX_LEN>() else {
         return Ok(None);
     };
     if flag != 0 {
@@ -107,7 +110,8 @@ fn expected_len(received: &[u8], max_message: usize) -> Result<Option<usize>, St
             "unexpected compression flag {flag}"
         )));
     }
-    let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+
+    let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
     if len > max_message {
         return Err(status::message_larger_than(len, max_message));
     }
@@ -120,6 +124,7 @@ pub(super) fn respond<M: Message>(outcome: Result<tonic::Response<M>, Status>) -
         Ok(response) => response.into_parts(),
         Err(status) => return status.into_http(),
     };
+
     let len = message.encoded_len();
     let Ok(prefix_len) = u32::try_from(len) else {
         return Status::resource_exhausted(format!(
@@ -127,10 +132,12 @@ pub(super) fn respond<M: Message>(outcome: Result<tonic::Response<M>, Status>) -
         ))
         .into_http();
     };
+
     let mut bytes = BytesMut::with_capacity(PREFIX_LEN + len);
     bytes.put_u8(0);
     bytes.put_u32(prefix_len);
     message.encode_raw(&mut bytes);
+
     let mut response = Response::new(Body::new(UnaryBody::Message(bytes.freeze())));
     *response.headers_mut() = metadata.into_headers();
     *response.extensions_mut() = extensions;

@@ -8,12 +8,12 @@
 //! ```
 //!
 //! Invariants:
-//! - A stream is polled by its connection, which asks for the next response when there is room for it. So
-//!   there is no task to own, and no queue that could block a writer: a slow client fills its inbox, and then
-//!   reads the rest from the history.
+//! - The connection polls the stream, and asks for the next response only when it can send it. There
+//!   is no task per stream and no queue that could block a writer: a slow client fills its inbox,
+//!   and then reads the remaining events from the history.
 //! - A write costs time only for the streams with a matching watch.
-//! - While a response is being sent, nothing else is decided: no event follows the message that a watch has
-//!   ended, and a progress notification follows the events that it covers.
+//! - A session makes no other decision while it sends a response. So no event follows the
+//!   cancellation of a watch, and a progress notification follows the events that it covers.
 //! - Changed permissions take effect before the next response.
 
 mod counters;
@@ -62,30 +62,38 @@ impl pb::watch_server::Watch for Service {
     }
 }
 
-/// One stream of watches.
+/// The state of one gRPC watch stream, which can carry many watches.
 struct Session {
     service: Service,
     credentials: Credentials,
-    /// The user when the last watch was created. Watches outlive the token, but not the permissions.
+    /// The client's identity when its latest watch was created. A watch continues after the auth token
+    /// expires, but is canceled when the user loses the permission to read its keys.
     identity: Option<Identity>,
-    /// Events that are rare. They share one future, so that frequent wake-ups do not poll each of them.
+    /// The sources of rare events. They share one future so that frequent wake-ups do not poll them all.
     rare_events: FuturesUnordered<Pin<Box<dyn Future<Output = RareEvent> + Send>>>,
     permission_changes: PermissionChanges,
     watches: Watches,
-    /// Events that are being sent.
+    /// The batch of watch events that is currently being sent.
     delivery: Option<Delivery>,
-    /// Responses to send after that, at most one for each watch.
-    messages: VecDeque<(i64, pb::WatchResponse)>,
+    /// Responses without events, to be sent after `delivery`. There is at most one for each watch.
+    messages: VecDeque<QueuedMessage>,
     progress_timer: Pin<Box<Sleep>>,
 }
 
+/// A watch response that gets its header when it is sent.
+struct QueuedMessage {
+    /// The revision for the response header.
+    revision: i64,
+    response: pb::WatchResponse,
+}
+
 enum RareEvent {
-    /// The stream has to end.
+    /// The watch stream must end with this status.
     End(Status),
     PermissionsChanged(PermissionChanges),
-    /// The client sent a request. Contains the stream of further requests, too.
+    /// The client sent a request. The request stream is handed back for reading the next request.
     Request(Box<(pb::WatchRequest, Streaming<pb::WatchRequest>)>),
-    /// The client sends no more requests; its watches go on.
+    /// The client has closed its side of the stream. Its watches keep running.
     NoMoreRequests,
 }
 
@@ -101,15 +109,18 @@ enum Wakeup {
 impl Session {
     fn new(service: Service, request: Request<Streaming<pb::WatchRequest>>) -> Self {
         let progress_timer = Box::pin(sleep(jittered_progress_interval(&service)));
-        let (ending, needs_leader) = (service.clone(), needs_leader(request.metadata()));
+        let service_handle = service.clone();
+        let needs_leader = needs_leader(request.metadata());
         let credentials = Credentials::of(request.extensions());
+
         let rare_events =
             FuturesUnordered::<Pin<Box<dyn Future<Output = RareEvent> + Send>>>::new();
         rare_events.push(Box::pin(async move {
-            RareEvent::End(ending.stream_end(needs_leader).await)
+            RareEvent::End(service_handle.stream_end(needs_leader).await)
         }));
         rare_events.push(Box::pin(permissions_changed(service.permission_changes())));
         rare_events.push(Box::pin(next_request(request.into_inner())));
+
         Self {
             credentials,
             rare_events,
@@ -132,6 +143,7 @@ impl Session {
             if let Some(response) = self.next_ready() {
                 return Ok(response);
             }
+
             match self.wait().await {
                 Wakeup::Rare(RareEvent::End(status)) => return Err(status),
                 Wakeup::Rare(RareEvent::PermissionsChanged(changes)) => {
@@ -172,14 +184,16 @@ impl Session {
             Some(identity) => self.service.authorizer().permissions_by_name(identity),
             None => self.service.permissions(&self.credentials),
         };
-        let ended = self
+        let cancellations = self
             .watches
             .cancel_forbidden(self.service.engine(), &permissions);
-        self.delivery = self
-            .delivery
-            .take()
-            .filter(|delivery| self.watches.contains(delivery.watch_id));
-        self.enqueue(ended);
+
+        if let Some(delivery) = &self.delivery
+            && !self.watches.contains(delivery.watch_id)
+        {
+            self.delivery = None;
+        }
+        self.enqueue(cancellations);
     }
 
     /// Returns the next response that can be sent without waiting.
@@ -197,7 +211,8 @@ impl Session {
             }
             self.delivery = None;
         }
-        let (revision, response) = self.messages.pop_front()?;
+
+        let QueuedMessage { revision, response } = self.messages.pop_front()?;
         Some(pb::WatchResponse {
             header: Some(self.service.header(revision)),
             ..response
@@ -207,7 +222,7 @@ impl Session {
     async fn wait(&mut self) -> Wakeup {
         tokio::select! {
             biased;
-            // Never empty, since it always contains the end of the stream.
+            // `rare_events` is never empty: it always holds the future for the end of the stream.
             Some(event) = self.rare_events.next() => Wakeup::Rare(event),
             () = std::future::ready(()), if self.watches.is_due() => Wakeup::Due,
             () = self.watches.hub_stream().woken() => Wakeup::Inbox,
@@ -250,7 +265,8 @@ impl Session {
             match output {
                 Output::Events(delivery) => self.delivery = Some(delivery),
                 Output::Message(revision, response) => {
-                    self.messages.push_back((revision, response));
+                    self.messages
+                        .push_back(QueuedMessage { revision, response });
                 }
             }
         }

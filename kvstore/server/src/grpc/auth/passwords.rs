@@ -1,7 +1,7 @@
 //! Hashes and checks passwords with bcrypt.
 //!
-//! Both are slow on purpose. They run on blocking threads, and only a few at a time, so that many attempts
-//! slow down only each other.
+//! bcrypt is slow on purpose. It runs on blocking threads with limited concurrency, so that a flood of
+//! login attempts slows down only other login attempts.
 
 use std::thread::available_parallelism;
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-/// Limit for a password in bytes. bcrypt ignores what follows, and Go's implementation refuses it.
+/// Maximum password length in bytes. bcrypt ignores further bytes, and Go's bcrypt rejects them.
 const MAX_PASSWORD: usize = 72;
 
 /// Limits how many passwords are processed at a time.
@@ -19,7 +19,7 @@ pub(in crate::grpc) struct Passwords {
 }
 
 impl Default for Passwords {
-    /// One for every two processors.
+    /// Allows one concurrent bcrypt operation for every two CPUs.
     fn default() -> Self {
         let processors = available_parallelism().map_or(1, std::num::NonZero::get);
         Self {
@@ -32,7 +32,7 @@ impl Passwords {
     /// Hashes a password.
     ///
     /// # Errors
-    /// If it is too long.
+    /// Fails if the password is longer than [`MAX_PASSWORD`] bytes.
     pub(super) async fn hash(&self, password: String, cost: u32) -> Result<Bytes, Status> {
         if password.len() > MAX_PASSWORD {
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));

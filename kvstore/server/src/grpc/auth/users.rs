@@ -1,5 +1,5 @@
-//! Users and roles in the store: identifies the caller, and proposes its changes. The store checks them
-//! again.
+//! Manages the users and roles in the store. This module identifies the caller and proposes the
+//! change. The store checks the change again when it applies it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +18,7 @@ use crate::access::Credentials;
 use crate::auth_token::{AuthToken, random_secret};
 use crate::engine::{Command, Outcome};
 
-/// The error where the program sets the rules.
+/// Returns the error for auth management calls when the embedding program configures the access rules.
 pub(super) fn configured() -> Status {
     status::unimplemented(
         "users and their permissions are configured, and cannot be changed through this API",
@@ -26,8 +26,11 @@ pub(super) fn configured() -> Status {
 }
 
 impl Service {
-    /// Returns the options for users in the store. Fails where the program sets the rules, and says so to
-    /// users with all permissions.
+    /// Returns the options for users that are kept in the store.
+    ///
+    /// # Errors
+    /// Fails if the embedding program configures the access rules. Only users with root permissions are
+    /// told that reason.
     pub(super) fn auth_options<T>(&self, request: &Request<T>) -> Result<&AuthOptions, Status> {
         if let Some(options) = self.authorizer().options() {
             return Ok(options);
@@ -57,17 +60,19 @@ impl Service {
         change: impl AsyncFnOnce(T, &AuthOptions) -> Result<AuthChange, Status>,
     ) -> Result<pb::ResponseHeader, Status> {
         let options = self.auth_options(&request)?;
-        let by = self.name_of(&Credentials::of(request.extensions())).await?;
-        let is_root = || self.engine().auth().borrow().check_root(&by);
-        // Refused here, so that hashing a password for it costs others nothing. After a read barrier, so that
-        // a recently granted role is known.
-        if is_root().is_err() {
+        let caller = self.name_of(&Credentials::of(request.extensions())).await?;
+
+        let check_root = || self.engine().auth().borrow().check_root(&caller);
+        // Reject unauthorized callers early, so that they cannot make the server hash passwords. Check again
+        // after a read barrier, because the root role may have been granted a moment ago.
+        if check_root().is_err() {
             self.engine().read_barrier().await?;
-            is_root().map_err(status::auth_refused)?;
+            check_root().map_err(status::auth_refused)?;
         }
+
         let change = change(request.into_inner(), options).await?;
         let (header, _) = self
-            .propose(Command::Auth(AuthCommand { by, change }))
+            .propose(Command::Auth(AuthCommand { by: caller, change }))
             .await?;
         Ok(header)
     }
@@ -78,12 +83,13 @@ impl Service {
         request: &Request<T>,
         read: impl FnOnce(&AuthStore, &str) -> Result<R, AuthError>,
     ) -> Result<(pb::ResponseHeader, R), Status> {
-        let by = self.name_of(&Credentials::of(request.extensions())).await?;
+        let caller = self.name_of(&Credentials::of(request.extensions())).await?;
         self.engine().read_barrier().await?;
-        let (revision, found) = self
+
+        let (revision, result) = self
             .engine()
-            .read_state(|store, auth| (Store::revision(store), read(auth, &by)));
-        Ok((self.header(revision), found.map_err(status::auth_refused)?))
+            .read_state(|store, auth| (Store::revision(store), read(auth, &caller)));
+        Ok((self.header(revision), result.map_err(status::auth_refused)?))
     }
 
     /// Hashes the password of a new user.
@@ -121,8 +127,9 @@ impl Service {
             if !auth.is_enabled() {
                 return Err(status::auth_refused(AuthError::NotEnabled));
             }
-            let failed = || status::auth_refused(AuthError::AuthenticationFailed);
-            let user = auth.user(&name).ok_or_else(failed)?;
+
+            let authentication_failed = || status::auth_refused(AuthError::AuthenticationFailed);
+            let user = auth.user(&name).ok_or_else(authentication_failed)?;
             if user.no_password {
                 return Err(status::auth_refused(AuthError::NoPasswordUser));
             }
@@ -131,12 +138,13 @@ impl Service {
                 .verify(password.clone(), user.password_hash.clone())
                 .await?
             {
-                return Err(failed());
+                return Err(authentication_failed());
             }
+
             let response = match &options.token {
-                AuthToken::None => return Err(failed()),
+                AuthToken::None => return Err(authentication_failed()),
                 AuthToken::Jwt(jwt) => {
-                    // This member has only the public key; etcd's text.
+                    // Signing fails if this member has only the public key. The error message matches etcd's.
                     let token = jwt.sign(&name, auth.revision()).ok_or_else(|| {
                         Status::unknown("auth: token signing attempted with verify-only key")
                     })?;
@@ -144,7 +152,8 @@ impl Service {
                 }
                 AuthToken::Simple => self.simple_token(&name).await?,
             };
-            // The password may have changed while it was checked.
+
+            // Start over if users or roles changed during the check, because the password may have changed.
             if self.engine().auth().borrow().revision() == auth.revision() {
                 return Ok(response);
             }
@@ -161,6 +170,7 @@ impl Service {
             by: String::new(),
             change,
         });
+
         match self.propose(command).await? {
             (header, Outcome::Auth(AuthOutcome::Authenticated { token, .. })) => {
                 Ok((header, token))

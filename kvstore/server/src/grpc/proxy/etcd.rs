@@ -1,4 +1,4 @@
-//! The connections to etcd. One task selects the member that all of them use.
+//! Manages the connections to an external etcd. One task selects the etcd member that they all use.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -20,24 +20,27 @@ use crate::error_chain::chain;
 use crate::tls_settings::TlsFiles;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Longer than an election.
+/// Timeout of an etcd health check. It is longer than a leader election.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the next member is tried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The check reads this key, which need not exist.
+/// The key that the etcd health check reads. The key does not have to exist.
 const CHECKED_KEY: &str = "cilium/.heartbeat";
-/// A client that does not read a watch holds up to the first of its user's second, in bytes.
+/// HTTP/2 flow control window of a stream, in bytes. A client that stops reading a watch ties up at
+/// most this much of its user's connection window.
 const STREAM_WINDOW: u32 = 256 << 10;
+/// HTTP/2 flow control window of one user's connection, in bytes.
 const CONNECTION_WINDOW: u32 = 64 << 20;
-/// Beyond it, the connections of former users are dropped with all others.
+/// Maximum number of cached per-user connections. At this limit the whole cache is cleared, which
+/// drops the connections of former users.
 const MAX_USERS: usize = 8192;
 
-/// An external etcd.
+/// How to connect to an external etcd.
 #[derive(Clone, Debug)]
 pub struct EtcdOptions {
-    /// `https://<host>:<port>` of its members; at least one.
+    /// The URLs of the etcd members, as `https://<host>:<port>`. At least one is required.
     pub endpoints: Vec<String>,
-    /// They are read again whenever a member is selected.
+    /// The client's TLS files. They are read again whenever an etcd member is selected.
     pub tls: TlsFiles,
 }
 
@@ -45,9 +48,10 @@ pub struct EtcdOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     Responds,
-    /// With the error of the last member that was tried.
+    /// No etcd member responds. Contains the error from the last member that was tried.
     Unreachable(String),
-    /// Its revision went back, or it is another cluster. Readers would delete what it lacks, so nothing is forwarded any more.
+    /// etcd's revision went backwards, or its cluster ID changed. Readers would treat the missing keys as
+    /// deleted, so the proxy stops forwarding requests.
     LostData,
 }
 
@@ -55,22 +59,22 @@ pub enum Health {
 pub(crate) struct Etcd {
     options: EtcdOptions,
     health: watch::Sender<Health>,
-    /// Replaced whenever a member fails.
+    /// The etcd member in use. It is replaced whenever its health check fails.
     member: watch::Sender<Endpoint>,
     channels: Mutex<HashMap<String, Channel>>,
-    /// That with the highest revision.
+    /// The response header with the highest revision seen so far.
     header: Mutex<pb::ResponseHeader>,
 }
 
 impl Etcd {
     pub(crate) fn new(mut options: EtcdOptions) -> io::Result<Self> {
         fastrand::shuffle(&mut options.endpoints);
-        let first = options
+        let first_url = options
             .endpoints
             .first()
             .ok_or_else(|| io::Error::other("there is no endpoint"))?;
         Ok(Self {
-            member: watch::Sender::new(endpoint(first, &options.tls)?),
+            member: watch::Sender::new(endpoint(first_url, &options.tls)?),
             options,
             health: watch::Sender::new(Health::Unreachable("it was not asked yet".to_owned())),
             channels: Mutex::default(),
@@ -86,7 +90,8 @@ impl Etcd {
         *lock(&self.header)
     }
 
-    /// Checks the member in use, and selects the next one if it fails. Runs until the future is dropped.
+    /// Health-checks the etcd member in use, and fails over to the next member when a check fails. Runs
+    /// until the future is dropped.
     pub(crate) async fn select_members(self: Arc<Self>) {
         let mut failures = 0;
         for url in self.options.endpoints.iter().cycle() {
@@ -107,6 +112,7 @@ impl Etcd {
                 }
                 Err(error) => chain(&error),
             };
+
             failures += 1;
             if failures <= self.options.endpoints.len() {
                 warn!(url, error, "a member of etcd does not respond");
@@ -128,24 +134,28 @@ impl Etcd {
             self.range(pb::kv_client::KvClient::new(self.channel("")?), request)
                 .await
         };
+
         match timeout(CHECK_TIMEOUT, read).await {
             Ok(read) => read.map(drop).map_err(|status| status.message().to_owned()),
             Err(_) => Err(format!("no response within {CHECK_TIMEOUT:?}")),
         }
     }
 
-    /// Returns whether it has changed.
-    fn set_health(&self, new: &Health) -> bool {
+    /// Updates the health, and returns whether it changed. [`Health::LostData`] is final.
+    fn set_health(&self, new_health: &Health) -> bool {
         self.health.send_if_modified(|health| {
-            *health != Health::LostData && std::mem::replace(health, new.clone()) != *new
+            *health != Health::LostData
+                && std::mem::replace(health, new_health.clone()) != *new_health
         })
     }
 
-    /// Returns the connection of a user. With a shared one, a user that does not read its responses would block all others.
+    /// Returns a user's connection to etcd. On a shared connection, a user that does not read its responses
+    /// would block all other users.
     pub(super) fn channel(&self, user: &str) -> Result<Channel, Status> {
         if *self.health.borrow() == Health::LostData {
             return Err(lost_data());
         }
+
         let mut channels = lock(&self.channels);
         if channels.len() >= MAX_USERS {
             channels.clear();
@@ -162,41 +172,48 @@ impl Etcd {
         mut client: pb::kv_client::KvClient<Channel>,
         request: pb::RangeRequest,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let before = self.header();
-        // Only then is a lower revision a proof.
+        let previous_header = self.header();
+
+        // A lower revision proves data loss only if the read is linearizable.
         let request = pb::RangeRequest {
             serializable: false,
             ..request
         };
         let response = relayed(client.range(forwarded(request)).await)?;
+
         let header = response.get_ref().header.unwrap_or_default();
-        if header.revision < before.revision || ![0, header.cluster_id].contains(&before.cluster_id)
-        {
+        let is_other_cluster =
+            previous_header.cluster_id != 0 && previous_header.cluster_id != header.cluster_id;
+        if header.revision < previous_header.revision || is_other_cluster {
             self.set_health(&Health::LostData);
             return Err(lost_data());
         }
-        let mut newest = lock(&self.header);
-        if header.revision > newest.revision {
-            *newest = header;
+
+        let mut newest_header = lock(&self.header);
+        if header.revision > newest_header.revision {
+            *newest_header = header;
         }
         Ok(response)
     }
 
-    /// Ends a stream with an error when another member is selected. A member that is cut off would keep it open and silent.
+    /// Ends a stream with an error when the proxy fails over to another etcd member. A partitioned member
+    /// would otherwise keep the stream open without sending anything.
     pub(super) fn until_member_fails<T: Send + 'static>(
         &self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Responses<T> {
         let mut member = self.member.subscribe();
-        let failed = async move {
+        let failover = async move {
             let _ = member.changed().await;
             Some(Err(Status::unavailable(
                 "the member of etcd does not respond",
             )))
         };
+
+        // A final `None` marks the end of the responses, so that the merged stream ends with them.
         let responses = responses.map(Some).chain(stream::iter([None]));
         tokio_stream::StreamExt::map_while(
-            stream::select(responses, stream::once(failed)),
+            stream::select(responses, stream::once(failover)),
             |response| response,
         )
         .boxed()
@@ -212,6 +229,7 @@ fn endpoint(url: &str, files: &TlsFiles) -> io::Result<Endpoint> {
     let tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(read(&files.ca)?))
         .identity(identity);
+
     let endpoint = Endpoint::from_shared(url.to_owned())
         .and_then(|endpoint| endpoint.tls_config(tls))
         .map_err(io::Error::other)?;
@@ -221,7 +239,8 @@ fn endpoint(url: &str, files: &TlsFiles) -> io::Result<Endpoint> {
         .initial_connection_window_size(CONNECTION_WINDOW))
 }
 
-/// A request for etcd. It fails at a member without a leader, which would serve outdated watches.
+/// Wraps a message in a request for etcd. The request requires a leader, because a member without a
+/// leader would serve stale watches.
 pub(super) fn forwarded<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
@@ -230,14 +249,15 @@ pub(super) fn forwarded<T>(message: T) -> Request<T> {
     request
 }
 
-/// The answer of etcd, without its headers.
+/// Converts etcd's response for the client, dropping its gRPC metadata.
 pub(super) fn relayed<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
     answer
         .map(|response| Response::new(response.into_inner()))
         .map_err(broken)
 }
 
-/// Passes on an error of etcd. After one of the connection, the client should try again.
+/// Converts an etcd error for the client. Connection errors become `Unavailable`, so that the client
+/// retries.
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 pub(super) fn broken(status: Status) -> Status {
     match status.source() {

@@ -1,4 +1,4 @@
-//! Calls with streams. A request that is not allowed ends its whole stream.
+//! Proxies streaming calls to etcd. A request that is not allowed ends its whole stream.
 
 use futures_util::stream::{self, try_unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
@@ -11,7 +11,7 @@ use super::etcd::{broken, forwarded, relayed};
 use super::{Caller, pb, status};
 use crate::access::PermissionChanges;
 
-/// Watches that one stream may create. Its client then opens another one.
+/// Maximum number of watches that one stream may create. The client then has to open a new stream.
 const MAX_WATCHES: usize = 1024;
 
 /// Renews one lease for each request.
@@ -47,15 +47,17 @@ pub(super) fn watch(
     let (to_etcd, queue) = mpsc::channel(1);
     let mut client = pb::watch_client::WatchClient::new(caller.channel.clone())
         .max_decoding_message_size(usize::MAX);
+
     // etcd may send its headers only with the first response.
-    let opened = async move {
+    let open_stream = async move {
         Ok::<_, Status>(
             relayed(client.watch(forwarded(ReceiverStream::new(queue))).await)?
                 .into_inner()
                 .map_err(broken),
         )
     };
-    let responses = stream::once(opened).try_flatten().boxed();
+    let responses = stream::once(open_stream).try_flatten().boxed();
+
     let session = Session {
         changes: caller.authorizer.changes(),
         caller,
@@ -72,9 +74,9 @@ pub(super) fn watch(
 struct Session {
     caller: Caller,
     changes: PermissionChanges,
-    /// Of all watches that were created.
+    /// The key ranges of all watches that were created on this stream.
     ranges: Vec<KeyRange>,
-    /// `None` after the last one. The watches go on.
+    /// The client's requests, or `None` after the client has closed its side. The watches keep running.
     requests: Option<Streaming<pb::WatchRequest>>,
     to_etcd: mpsc::Sender<pb::WatchRequest>,
     responses: super::Responses<pb::WatchResponse>,
@@ -83,21 +85,23 @@ struct Session {
 impl Session {
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
-            let (to_etcd, requests) = (self.to_etcd.clone(), self.requests.as_mut());
+            let to_etcd = self.to_etcd.clone();
+            let requests = self.requests.as_mut();
+            // Read the client's next request only when there is room to forward it.
             let request = async {
-                Some((
-                    to_etcd.reserve_owned().await.ok()?,
-                    requests?.message().await,
-                ))
+                let permit = to_etcd.reserve_owned().await.ok()?;
+                let message = requests?.message().await;
+                Some((permit, message))
             };
+
             tokio::select! {
                 // Changed permissions take effect before the next response.
                 biased;
                 () = self.changes.changed() => self.check(0)?,
-                Some((room, request)) = request => match request? {
+                Some((permit, request)) = request => match request? {
                     Some(request) => {
                         self.admit(&request)?;
-                        room.send(request);
+                        permit.send(request);
                     }
                     None => self.requests = None,
                 },
@@ -114,7 +118,8 @@ impl Session {
         if self.ranges.len() >= MAX_WATCHES {
             return Err(status::too_many_requests());
         }
-        // An empty key means the first one.
+
+        // An empty key stands for the smallest possible key.
         let key = if create.key.is_empty() {
             [0].as_slice().into()
         } else {
@@ -125,10 +130,10 @@ impl Session {
         self.check(self.ranges.len() - 1)
     }
 
-    /// Checks the watches from number `first` on.
-    fn check(&self, first: usize) -> Result<(), Status> {
+    /// Checks that the user may read the watched ranges, starting at `first_index`.
+    fn check(&self, first_index: usize) -> Result<(), Status> {
         let permissions = self.caller.permissions()?;
-        Ok(self.ranges[first..]
+        Ok(self.ranges[first_index..]
             .iter()
             .try_for_each(|range| permissions.read(range))?)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-/// Counters of watches. Each one is exact, but they are not read at the same moment.
+/// Watch metrics. Each counter is exact, but the counters are not read as a consistent snapshot.
 #[derive(Debug, Default)]
 pub struct WatchCounters {
     streams: AtomicI64,
@@ -14,9 +14,9 @@ pub struct WatchCounters {
     wakes: AtomicU64,
 }
 
-/// The gauges among the counters.
+/// Selects a gauge of [`WatchCounters`].
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Kind {
+pub(super) enum Gauge {
     Stream,
     Watcher,
     SlowWatcher,
@@ -26,7 +26,7 @@ pub(super) enum Kind {
 #[derive(Debug)]
 pub(super) struct Counted {
     counters: Arc<WatchCounters>,
-    kind: Kind,
+    kind: Gauge,
 }
 
 impl WatchCounters {
@@ -35,7 +35,7 @@ impl WatchCounters {
         self.streams.load(Ordering::Relaxed)
     }
 
-    /// Watches; etcd's `etcd_debugging_mvcc_watcher_total`.
+    /// The number of active watches, exported as etcd's `etcd_debugging_mvcc_watcher_total`.
     pub fn watchers(&self) -> i64 {
         self.watchers.load(Ordering::Relaxed)
     }
@@ -63,7 +63,7 @@ impl WatchCounters {
 
 impl WatchCounters {
     /// Increments a gauge until the returned value is dropped.
-    pub(super) fn count(self: &Arc<Self>, kind: Kind) -> Counted {
+    pub(super) fn count(self: &Arc<Self>, kind: Gauge) -> Counted {
         self.gauge(kind).fetch_add(1, Ordering::Relaxed);
         Counted {
             counters: Arc::clone(self),
@@ -71,16 +71,16 @@ impl WatchCounters {
         }
     }
 
-    fn gauge(&self, kind: Kind) -> &AtomicI64 {
+    fn gauge(&self, kind: Gauge) -> &AtomicI64 {
         match kind {
-            Kind::Stream => &self.streams,
-            Kind::Watcher => &self.watchers,
-            Kind::SlowWatcher => &self.slow_watchers,
+            Gauge::Stream => &self.streams,
+            Gauge::Watcher => &self.watchers,
+            Gauge::SlowWatcher => &self.slow_watchers,
         }
     }
 
-    pub(super) fn add_pending(&self, more: i64) {
-        self.pending_events.fetch_add(more, Ordering::Relaxed);
+    pub(super) fn add_pending(&self, delta: i64) {
+        self.pending_events.fetch_add(delta, Ordering::Relaxed);
     }
 
     pub(super) fn sent(&self, events: usize) {

@@ -9,7 +9,7 @@ use super::super::convert;
 use super::super::proto::mvccpb;
 use crate::planted::{PlantedBug, planted};
 
-/// Approximate size of an event without key and value: numbers, tags and lengths.
+/// Approximate encoded size of an event's numbers, tags and lengths, excluding its key and value.
 const EVENT_BYTES: usize = 64;
 
 /// Events of complete revisions that are being sent to one watch.
@@ -45,11 +45,12 @@ impl Delivery {
         }
     }
 
-    /// Returns the next part, of about `limit` bytes where that is possible.
+    /// Returns the events for the next response, limited to about `limit` bytes where possible.
     pub(super) fn next_part(&mut self, limit: usize) -> Option<Part> {
         let mut events = Vec::new();
         let mut last_revision = 0;
         let mut bytes = 0;
+
         while let Some((event, previous)) = self.events.peek() {
             let same_revision = event.revision() == last_revision;
             let size = size(event, previous.as_ref());
@@ -63,6 +64,7 @@ impl Delivery {
                     fragment: false,
                 });
             }
+
             bytes += size;
             last_revision = event.revision();
             events.push(convert::event(event, previous.as_ref()));
@@ -71,6 +73,7 @@ impl Delivery {
         if events.is_empty() {
             return None;
         }
+
         let (revision, fragment) = match self.events.peek() {
             None => (self.revision, false),
             Some((next, _)) => (last_revision, next.revision() == last_revision),

@@ -1,4 +1,4 @@
-//! Dispatches changes to the streams with a matching watch, and wakes only those.
+//! Dispatches store changes to watch streams, and wakes only the streams with a matching watch.
 //!
 //! ```text
 //! change feed ─► advance: WatchIndex ─► inbox of a stream ─► its watches
@@ -6,13 +6,13 @@
 //! ```
 //!
 //! Invariants:
-//! - A stream that reads the position, and then its inbox, has all events up to the position for its watches,
-//!   from the revision on at which they were registered.
-//! - A stream is woken only when the position has passed its events, so that it never sees a part of a
+//! - A stream that reads the position and then its inbox has all events for its watches, from their
+//!   registration up to that position.
+//! - A stream is woken only after the position has passed its events, so it never sees a partial
 //!   revision.
-//! - After the feed has lost changes, all watches read the history from the position on.
-//! - A watch is registered first and reads the store then. So it misses nothing: a change that is not in the
-//!   store yet will be in the inbox.
+//! - If the change feed loses changes, all watches read the history, starting after the position.
+//! - A watch registers before it reads the store, so it cannot miss a change: any change that is not
+//!   yet in the store will arrive in the inbox.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -21,14 +21,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use landbridge_kvstore_store::{KeyRange, WatchFilter, WatchIndex, WatcherId};
 use tokio::sync::watch;
 
-use super::counters::{Counted, Kind, WatchCounters};
+use super::counters::{Counted, Gauge, WatchCounters};
 use super::inbox::{Inbox, InboxContents};
 use crate::engine::{ChangeFeed, NextChanges};
 
-/// Revisions that are dispatched before streams are woken for them.
+/// Maximum number of revisions that the hub dispatches before it wakes the affected streams.
 const REVISIONS_PER_TURN: usize = 256;
 
-/// Dispatches changes to streams; see the module.
+/// Dispatches store changes to the inboxes of the streams with a matching watch.
 #[derive(Debug)]
 pub(crate) struct Hub {
     feed: Arc<ChangeFeed>,
@@ -42,7 +42,7 @@ struct Registry {
     index: WatchIndex<RegisteredWatch>,
     streams: BTreeMap<u64, Arc<Inbox>>,
     next_stream: u64,
-    /// Revisions that streams wait for, with the number of the stream.
+    /// Pairs of an awaited revision and the ID of the waiting stream, ordered by revision.
     awaited: BTreeSet<(i64, u64)>,
 }
 
@@ -54,7 +54,7 @@ struct RegisteredWatch {
 }
 
 impl Hub {
-    /// Dispatches what `feed` contains from now on. `seed` should be random.
+    /// Creates a hub that dispatches all future changes from `feed`. `seed` should be random.
     pub(crate) fn new(feed: Arc<ChangeFeed>, seed: u64) -> Arc<Self> {
         let position = AtomicI64::new(feed.subscribe());
         let registry = Registry {
@@ -79,7 +79,7 @@ impl Hub {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All changes up to this revision are in the inboxes.
+    /// Returns the revision up to which all changes have been dispatched to the inboxes.
     fn position(&self) -> i64 {
         self.position.load(Ordering::Acquire)
     }
@@ -87,7 +87,7 @@ impl Hub {
     /// Dispatches new revisions until the store stops.
     pub(crate) async fn run(self: Arc<Self>, mut revisions: watch::Receiver<i64>) {
         while revisions.changed().await.is_ok() {
-            // No yield after the last revision: that would wake another thread for each write.
+            // Do not yield after the last revision, because that would wake another thread for each write.
             while self.advance() && self.position() < *revisions.borrow() {
                 tokio::task::yield_now().await;
             }
@@ -96,7 +96,7 @@ impl Hub {
 
     /// Dispatches the next revisions. Returns whether there were any.
     pub(super) fn advance(&self) -> bool {
-        // Locked until the position is stored: changes are dispatched by one task at a time.
+        // Hold the lock until the position is stored, so that only one task dispatches changes at a time.
         let mut registry = self.registry();
         let Registry {
             index,
@@ -104,48 +104,47 @@ impl Hub {
             awaited,
             ..
         } = &mut *registry;
-        let mut to_wake = Vec::new();
+
+        let mut inboxes_to_wake = Vec::new();
         let position = match self.feed.take(REVISIONS_PER_TURN) {
             NextChanges::Changes(revisions) => {
-                let Some(last) = revisions.last().and_then(|changes| changes.last()) else {
+                let Some(last_event) = revisions.last().and_then(|changes| changes.last()) else {
                     return false;
                 };
                 for event in revisions.iter().flat_map(|changes| changes.iter()) {
                     index.matching(event.key(), |watch: &RegisteredWatch| {
                         if watch.filter.accepts(event) && watch.inbox.push(watch.id, event) {
-                            to_wake.push(Arc::clone(&watch.inbox));
+                            inboxes_to_wake.push(Arc::clone(&watch.inbox));
                         }
                     });
                 }
-                last.revision()
+                last_event.revision()
             }
-            NextChanges::Lost(newest) => {
-                let first = self.position() + 1;
-                to_wake.extend(
-                    streams
-                        .values()
-                        .filter(|inbox| inbox.invalidate(first))
-                        .cloned(),
-                );
-                newest
+            NextChanges::Lost(newest_revision) => {
+                let first_lost_revision = self.position() + 1;
+                for inbox in streams.values() {
+                    if inbox.invalidate(first_lost_revision) {
+                        inboxes_to_wake.push(Arc::clone(inbox));
+                    }
+                }
+                newest_revision
             }
         };
         self.position.store(position, Ordering::Release);
-        while let Some((_, stream)) = awaited
-            .first()
-            .copied()
-            .filter(|(revision, _)| *revision <= position)
+
+        while let Some((revision, stream)) = awaited.first().copied()
+            && revision <= position
         {
             awaited.pop_first();
-            to_wake.extend(
-                streams
-                    .get(&stream)
-                    .filter(|inbox| inbox.request_wake())
-                    .cloned(),
-            );
+            if let Some(inbox) = streams.get(&stream)
+                && inbox.request_wake()
+            {
+                inboxes_to_wake.push(Arc::clone(inbox));
+            }
         }
-        // Still locked: events of later revisions are followed by a wake-up of their own.
-        for inbox in to_wake {
+
+        // Wake the streams under the lock, so that events of later revisions get their own wake-up.
+        for inbox in inboxes_to_wake {
             inbox.wake();
         }
         true
@@ -156,24 +155,25 @@ impl Hub {
         while self.position() < revision && self.advance() {}
     }
 
-    /// Adds a stream.
+    /// Registers a new watch stream with an empty inbox.
     pub(super) fn add_stream(self: &Arc<Self>) -> HubStream {
         let inbox = Arc::new(Inbox::new(Arc::clone(&self.counters)));
         let mut registry = self.registry();
         let stream = registry.next_stream;
         registry.next_stream += 1;
         registry.streams.insert(stream, Arc::clone(&inbox));
+
         HubStream {
             hub: Arc::clone(self),
             inbox,
             stream,
             awaited: None,
-            _counted: self.counters.count(Kind::Stream),
+            _counted: self.counters.count(Gauge::Stream),
         }
     }
 }
 
-/// A stream of the hub. The hub forgets it when this is dropped.
+/// A watch stream's handle to the hub. Dropping the handle unregisters the stream.
 #[derive(Debug)]
 pub(super) struct HubStream {
     hub: Arc<Hub>,
@@ -184,7 +184,7 @@ pub(super) struct HubStream {
 }
 
 impl HubStream {
-    /// Registers a watch for changes of `range`, from the next revision on that the hub dispatches.
+    /// Registers a watch for changes to `range`, starting with the next revision that the hub dispatches.
     pub(super) fn register(
         &self,
         watch_id: i64,
@@ -200,13 +200,13 @@ impl HubStream {
         Registration {
             hub: Arc::clone(&self.hub),
             id,
-            _counted: self.hub.counters.count(Kind::Watcher),
+            _counted: self.hub.counters.count(Gauge::Watcher),
         }
     }
 
     /// Takes the contents of the inbox. They are complete up to the returned revision.
     pub(super) fn take(&self) -> (i64, InboxContents) {
-        // The position first: events that arrive in between are of later revisions.
+        // Read the position before the inbox. Events that arrive in between belong to later revisions.
         let position = self.hub.position();
         (position, self.inbox.take(position))
     }
@@ -216,15 +216,16 @@ impl HubStream {
         self.hub.advance_to(revision);
     }
 
-    /// Wakes the stream when all changes up to `revision` are dispatched. It can wait for one revision at a
-    /// time.
+    /// Wakes the stream when all changes up to `revision` are dispatched. A stream waits for only one
+    /// revision at a time, so this replaces any earlier request.
     pub(super) fn wake_at(&mut self, revision: i64) {
         if self.awaited == Some(revision) && self.hub.position() < revision {
             return;
         }
+
         let mut registry = self.hub.registry();
-        if let Some(before) = self.awaited.replace(revision) {
-            registry.awaited.remove(&(before, self.stream));
+        if let Some(previous_revision) = self.awaited.replace(revision) {
+            registry.awaited.remove(&(previous_revision, self.stream));
         }
         registry.awaited.insert((revision, self.stream));
         if self.hub.position() >= revision {

@@ -1,10 +1,10 @@
-//! Events that the hub has found for the watches of one stream.
+//! Buffers the events that the hub has dispatched to the watches of one stream.
 //!
 //! Invariants:
-//! - Events are in order. What a stream takes ends with a complete revision, even while the hub adds the next
-//!   one.
-//! - The size is bounded, however slow the stream is. A full inbox drops its events, and keeps for each watch
-//!   the revision from which it has to read the history.
+//! - Events are in order. A stream takes only complete revisions, even while the hub is adding the
+//!   events of the next revision.
+//! - The inbox is bounded, however slow the stream is. A full inbox drops its events, and records
+//!   for each watch the revision from which the watch has to read the history.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 
 use super::counters::WatchCounters;
 
-/// Limit for the number of events; low in tests, so that they reach it.
+/// Maximum number of events in an inbox. The limit is low in tests so that they reach it.
 const MAX_EVENTS: usize = if cfg!(test) { 8 } else { 1_024 };
-/// Limit for the size of the events, unless there is only one.
+/// Maximum total size of the events in an inbox. A single event may exceed it.
 const MAX_BYTES: usize = 1 << 20;
 
-/// Events for the watches of one stream; see the module.
+/// A bounded buffer of events for the watches of one stream.
 #[derive(Debug)]
 pub(super) struct Inbox {
     state: Mutex<State>,
@@ -31,22 +31,24 @@ pub(super) struct Inbox {
 struct State {
     events: VecDeque<(i64, Event)>,
     bytes: usize,
-    /// By watch, the first revision to read from the history. Such a watch has no events here.
+    /// Maps the ID of a watch whose events were dropped to the first revision that it must read from the
+    /// history. The inbox holds no events for such a watch.
     unsynced: BTreeMap<i64, i64>,
-    /// The same for all other watches.
+    /// If set, every watch that is not in `unsynced` must read the history from this revision.
     all_unsynced: Option<i64>,
     /// Whether the hub is going to wake the stream.
     wake_pending: bool,
 }
 
-/// What a stream takes from its inbox.
+/// The events and resync instructions that a stream takes from its inbox.
 #[derive(Debug, Default)]
 pub(super) struct InboxContents {
-    /// With the ID of their watch.
+    /// The events, each with the ID of its watch.
     pub(super) events: VecDeque<(i64, Event)>,
-    /// By watch, the first revision to read from the history. The watch has received everything before.
+    /// Maps a watch ID to the first revision that the watch must read from the history. The watch has
+    /// received all earlier events.
     pub(super) unsynced: BTreeMap<i64, i64>,
-    /// The same for all other watches.
+    /// If set, every watch that is not in `unsynced` must read the history from this revision.
     pub(super) all_unsynced: Option<i64>,
 }
 
@@ -63,12 +65,14 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an event for a watch. Returns whether the hub has to wake the stream, and does not know it yet.
+    /// Adds an event for a watch. Returns true if the caller must wake the stream, which is the case if
+    /// the event was accepted and no wake-up is pending yet.
     pub(super) fn push(&self, watch: i64, event: &Event) -> bool {
         let mut state = self.state();
         if state.all_unsynced.is_some() || state.unsynced.contains_key(&watch) {
             return false;
         }
+
         let bytes = event.key_value().encoded().len();
         state.events.push_back((watch, event.clone()));
         state.bytes += bytes;
@@ -79,8 +83,8 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Makes all watches read the history from `revision` on, which is after all events here. Returns the
-    /// same as [`Self::push`].
+    /// Drops all events and makes all watches read the history. `revision` is the first lost revision,
+    /// and is later than all buffered events. Returns true if no wake-up was pending yet.
     pub(super) fn invalidate(&self, revision: i64) -> bool {
         let mut state = self.state();
         self.drop_events(&mut state);
@@ -88,7 +92,7 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Requests a wake-up without an event. Returns the same as [`Self::push`].
+    /// Requests a wake-up without an event. Returns true if no wake-up was pending yet.
     pub(super) fn request_wake(&self) -> bool {
         !std::mem::replace(&mut self.state().wake_pending, true)
     }
@@ -101,7 +105,7 @@ impl Inbox {
         }
     }
 
-    /// Wakes the stream. The hub's position must have reached its events.
+    /// Wakes the stream. The hub's position must already cover all events in the inbox.
     pub(super) fn wake(&self) {
         self.state().wake_pending = false;
         self.counters.woken();
@@ -130,18 +134,18 @@ impl Inbox {
         if count_taken == 0 && state.unsynced.is_empty() && state.all_unsynced.is_none() {
             return InboxContents::default();
         }
-        let rest = state.events.split_off(count_taken);
-        let events = std::mem::replace(&mut state.events, rest);
+
+        let later_events = state.events.split_off(count_taken);
+        let events = std::mem::replace(&mut state.events, later_events);
         state.bytes = state
             .events
             .iter()
             .map(|(_, event)| event.key_value().encoded().len())
             .sum();
         self.counters.add_pending(-count(events.len()));
-        let (unsynced, all_unsynced) = (
-            std::mem::take(&mut state.unsynced),
-            state.all_unsynced.take(),
-        );
+
+        let unsynced = std::mem::take(&mut state.unsynced);
+        let all_unsynced = state.all_unsynced.take();
         InboxContents {
             events,
             unsynced,

@@ -1,4 +1,4 @@
-//! The watches of one stream, and how far each is. Decides what to send next, but sends nothing itself.
+//! Tracks the watches of one stream and their progress, and decides which response to send next.
 //!
 //! ```text
 //! create ─► unsynced ── step ─► events ─► unsynced or synced
@@ -8,11 +8,12 @@
 //! ```
 //!
 //! Invariants:
-//! - Of the events that a watch has not received, those that the hub has found are kept, within bounds. All
-//!   others are in the history of the store.
-//! - A synced watch without pending events has received everything up to the hub's position at the last read
-//!   of the inbox. It costs nothing until the hub finds an event.
-//! - Progress covers only events that were sent before: no watch steps while events are being sent.
+//! - A bounded number of undelivered events that the hub has dispatched are buffered. A watch reads
+//!   all other undelivered events from the store's history.
+//! - A synced watch without pending events has received everything up to the hub's position at the
+//!   last read of the inbox. Such a watch costs nothing until the hub dispatches an event to it.
+//! - A progress notification covers only events that were already sent, because no watch advances
+//!   while events are being sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use landbridge_kvstore_store::{Event, KeyRange, Store, WatchFilter, WatchStep, Watcher};
 
 use super::super::proto::etcdserverpb as pb;
-use super::counters::{Counted, Kind};
+use super::counters::{Counted, Gauge};
 use super::delivery::Delivery;
 use super::hub::{HubStream, Registration};
 use crate::access::{AccessError, Permissions};
@@ -31,10 +32,10 @@ use crate::planted::{PlantedBug, planted};
 /// The watch ID in responses about the whole stream, or about a watch that was not created.
 pub(super) const NO_WATCH: i64 = -1;
 
-/// Watches that are checked before other streams get their turn.
+/// Maximum number of watches that a stream advances before it yields to other streams.
 const WATCHES_PER_TURN: usize = 128;
 
-/// Short reads of the store.
+/// Gives read access to the store for the duration of a short closure.
 pub(super) trait ReadStore {
     fn read<R>(&self, read: impl FnOnce(&Store) -> R) -> R;
 }
@@ -50,11 +51,12 @@ impl ReadStore for Engine {
 pub(super) struct Watches {
     by_id: BTreeMap<i64, Watch>,
     next_id: i64,
-    /// Watches that may have something to send, each once. Some may have ended since.
+    /// IDs of the watches that may have something to send, without duplicates. A watch may have been
+    /// canceled since it was queued.
     due: VecDeque<i64>,
     /// Number of synced watches with pending events.
     with_pending: usize,
-    /// The hub's position when the inbox was read last.
+    /// The revision that the hub had dispatched when the inbox was last read.
     position: i64,
     /// A request for progress waits until all watches have received this revision.
     requested_progress: Option<i64>,
@@ -65,43 +67,59 @@ pub(super) struct Watches {
 struct Watch {
     watcher: Watcher,
     range: KeyRange,
-    /// The first revision that the client wants to receive; 0 if it named none.
+    /// The start revision that the client requested, or 0 if the client did not specify one.
     start: i64,
     fragment: bool,
-    /// Whether events were sent since the last progress notification; `None` if the client wants none.
-    sent_since_progress: Option<bool>,
+    progress_notify: ProgressNotify,
     sync_state: SyncState,
-    /// Whether it is in [`Watches::due`].
+    /// Whether the watch is queued in [`Watches::due`].
     due: bool,
     _registration: Registration,
 }
 
+/// The state of a watch's periodic progress notifications.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ProgressNotify {
+    /// The client did not ask for progress notifications.
+    Disabled,
+    /// No event was sent in the current interval, so the watch is due a progress notification.
+    Idle,
+    /// Events were sent in the current interval, so the next progress notification is skipped.
+    EventsSent,
+}
+
+struct CreatedWatch {
+    id: i64,
+    /// The store's revision when the watch was created.
+    revision: i64,
+}
+
 #[derive(Debug)]
 enum SyncState {
-    /// The watch reads the history.
+    /// The watch is behind, and catches up by reading the store's history.
     Unsynced { _slow: Counted },
-    /// The watch has received everything but these events, which the hub has found.
+    /// The watch is up to date, except for these pending events from the hub.
     Synced(Vec<Event>),
 }
 
-/// What to send next.
+/// The next item to send on a watch stream.
 #[derive(Debug)]
 pub(super) enum Output {
     /// Events for one watch.
     Events(Delivery),
-    /// A response without events, with the revision of the store.
+    /// A response without events, and the revision to put in its header.
     Message(i64, pb::WatchResponse),
 }
 
 impl Watch {
-    /// Returns the revision up to which the watch has received everything, if a progress notification may
-    /// name it.
+    /// Returns the revision up to which the watch has received all events, or `None` if the watch may
+    /// not get a progress notification yet.
     fn progress(&self, position: i64) -> Option<i64> {
         let SyncState::Synced(pending) = &self.sync_state else {
             return None;
         };
         let received = position.max(self.watcher.next_revision() - 1);
-        // As in etcd's newer versions, a watch of the future receives no progress before its start.
+        // As in newer etcd versions, a watch gets no progress notification before its start revision.
         (pending.is_empty() && received >= self.start).then_some(received)
     }
 }
@@ -123,7 +141,7 @@ impl Watches {
         &self.hub_stream
     }
 
-    /// Whether there may be something to send.
+    /// Whether the stream may have events or a progress response to send.
     pub(super) fn is_due(&self) -> bool {
         !self.due.is_empty() || self.progress().is_some()
     }
@@ -136,7 +154,7 @@ impl Watches {
     pub(super) fn want_progress(&self) -> bool {
         self.by_id
             .values()
-            .any(|watch| watch.sent_since_progress.is_some())
+            .any(|watch| watch.progress_notify != ProgressNotify::Disabled)
     }
 
     /// Creates a watch. The response contains the error if that fails.
@@ -151,7 +169,7 @@ impl Watches {
             ..pb::WatchResponse::default()
         };
         let revision = match self.try_create(store, request, permissions) {
-            Ok((id, revision)) => {
+            Ok(CreatedWatch { id, revision }) => {
                 response.watch_id = id;
                 revision
             }
@@ -165,20 +183,23 @@ impl Watches {
         Output::Message(revision, response)
     }
 
+    /// Validates the request and creates the watch. The error is the cancel reason for the client.
     fn try_create(
         &mut self,
         store: &impl ReadStore,
         request: pb::WatchCreateRequest,
         permissions: Result<Arc<Permissions>, AccessError>,
-    ) -> Result<(i64, i64), String> {
+    ) -> Result<CreatedWatch, String> {
         use pb::watch_create_request::FilterType;
-        // An empty key means the first one.
+
+        // An empty key stands for the smallest possible key.
         let key = if request.key.is_empty() {
             Bytes::from_static(b"\0")
         } else {
             request.key
         };
         let range = KeyRange::new(key, request.range_end);
+
         permissions
             .and_then(|permissions| permissions.read(&range))
             .map_err(refusal)?;
@@ -188,6 +209,7 @@ impl Watches {
         if request.start_revision < 0 {
             return Err("mvcc: required revision has been compacted".to_owned());
         }
+
         let id = match request.watch_id {
             0 => self.free_id(),
             id if self.by_id.contains_key(&id) => {
@@ -195,12 +217,13 @@ impl Watches {
             }
             id => id,
         };
-        let filters = |filter: FilterType| request.filters.contains(&filter.into());
+        let has_filter = |filter: FilterType| request.filters.contains(&filter.into());
         let filter = WatchFilter {
-            no_put: filters(FilterType::Noput),
-            no_delete: filters(FilterType::Nodelete),
+            no_put: has_filter(FilterType::Noput),
+            no_delete: has_filter(FilterType::Nodelete),
         };
-        // Registered before the store is read: the hub will find every later change.
+
+        // Register the watch before reading the store, so that the hub dispatches every later change.
         let registration = self.hub_stream.register(id, range.clone(), filter);
         let (revision, watcher) = store.read(|store| {
             let watcher = Watcher::new(
@@ -212,6 +235,7 @@ impl Watches {
             );
             (store.revision(), watcher)
         });
+
         let is_unsynced = watcher.next_revision() <= revision;
         let sync_state = if is_unsynced {
             self.unsynced()
@@ -223,21 +247,26 @@ impl Watches {
             range,
             start: request.start_revision,
             fragment: request.fragment,
-            sent_since_progress: request.progress_notify.then_some(false),
+            progress_notify: if request.progress_notify {
+                ProgressNotify::Idle
+            } else {
+                ProgressNotify::Disabled
+            },
             sync_state,
             due: is_unsynced,
             _registration: registration,
         };
+
         self.by_id.insert(id, watch);
         if is_unsynced {
             self.due.push_back(id);
         }
-        Ok((id, revision))
+        Ok(CreatedWatch { id, revision })
     }
 
     fn unsynced(&self) -> SyncState {
         SyncState::Unsynced {
-            _slow: self.hub_stream.counters().count(Kind::SlowWatcher),
+            _slow: self.hub_stream.counters().count(Gauge::SlowWatcher),
         }
     }
 
@@ -257,7 +286,7 @@ impl Watches {
         Some(watch)
     }
 
-    /// Ends a watch on request of the client. An unknown ID is no error.
+    /// Cancels a watch at the client's request. An unknown watch ID is ignored.
     pub(super) fn cancel(&mut self, store: &impl ReadStore, id: i64) -> Option<Output> {
         self.remove(id)?;
         let response = pb::WatchResponse {
@@ -274,20 +303,20 @@ impl Watches {
         store: &impl ReadStore,
         permissions: &Result<Arc<Permissions>, AccessError>,
     ) -> Vec<Output> {
-        let refused = |watch: &Watch| {
-            let allowed = permissions.as_ref().map_err(|error| *error);
-            allowed
-                .and_then(|permissions| permissions.read(&watch.range))
-                .err()
-        };
-        let refused: Vec<(i64, AccessError)> = self
-            .by_id
-            .iter()
-            .filter_map(|(id, watch)| Some((*id, refused(watch)?)))
-            .collect();
+        let mut forbidden_watches = Vec::new();
+        for (id, watch) in &self.by_id {
+            let access = match permissions {
+                Ok(permissions) => permissions.read(&watch.range),
+                Err(error) => Err(*error),
+            };
+            if let Err(error) = access {
+                forbidden_watches.push((*id, error));
+            }
+        }
+
         let revision = store.read(Store::revision);
-        let mut ended = Vec::new();
-        for (id, error) in refused {
+        let mut cancellations = Vec::new();
+        for (id, error) in forbidden_watches {
             self.remove(id);
             let response = pb::WatchResponse {
                 watch_id: id,
@@ -295,33 +324,40 @@ impl Watches {
                 cancel_reason: refusal(error),
                 ..pb::WatchResponse::default()
             };
-            ended.push(Output::Message(revision, response));
+            cancellations.push(Output::Message(revision, response));
         }
-        ended
+        cancellations
     }
 
-    /// Distributes the contents of the inbox, once all earlier events were sent.
+    /// Moves events from the inbox to their watches. Does nothing while earlier events are pending.
     pub(super) fn take_inbox(&mut self) {
         if self.with_pending > 0 {
             return;
         }
+
         let (position, inbox) = self.hub_stream.take();
         self.position = position;
-        if let Some(first) = inbox.all_unsynced {
+        if let Some(first_revision) = inbox.all_unsynced {
             let ids: Vec<i64> = self.by_id.keys().copied().collect();
             for id in ids {
-                self.mark_unsynced(id, inbox.unsynced.get(&id).copied().unwrap_or(first));
+                self.mark_unsynced(
+                    id,
+                    inbox.unsynced.get(&id).copied().unwrap_or(first_revision),
+                );
             }
         } else {
-            for (id, first) in inbox.unsynced {
-                self.mark_unsynced(id, first);
+            for (id, first_revision) in inbox.unsynced {
+                self.mark_unsynced(id, first_revision);
             }
         }
+
         for (id, event) in inbox.events {
             let Some(watch) = self.by_id.get_mut(&id) else {
                 continue;
             };
-            // An unsynced watch reads the event from the history. It has seen those before its next revision.
+
+            // Skip events that the watch has already seen. An unsynced watch skips all events, because it
+            // reads them from the history.
             if event.revision() < watch.watcher.next_revision() {
                 continue;
             }
@@ -331,6 +367,7 @@ impl Watches {
             if planted(PlantedBug::EventDropped) && event.revision() % 3 == 0 {
                 continue;
             }
+
             if pending.is_empty() {
                 self.with_pending += 1;
                 watch.due = true;
@@ -343,26 +380,27 @@ impl Watches {
         }
     }
 
-    /// Makes a watch read the history from revision `first` on.
-    fn mark_unsynced(&mut self, id: i64, first: i64) {
+    /// Makes a synced watch catch up from the store's history, starting at `first_revision`.
+    fn mark_unsynced(&mut self, id: i64, first_revision: i64) {
         let unsynced = self.unsynced();
         let Some(watch) = self.by_id.get_mut(&id) else {
             return;
         };
         if let SyncState::Synced(_) = watch.sync_state {
-            watch.watcher.skip_to(first);
+            watch.watcher.skip_to(first_revision);
             watch.sync_state = unsynced;
             watch.due = true;
             self.due.push_back(id);
         }
     }
 
-    /// Handles a request for progress: a response follows when all watches have received what is in the store
-    /// now. Without a watch there is none, as in etcd.
+    /// Handles a progress request. The response is sent when all watches have reached the store's current
+    /// revision. As in etcd, a stream without watches gets no response.
     pub(super) fn request_progress(&mut self, store: &impl ReadStore) {
         if self.by_id.is_empty() {
             return;
         }
+
         let revision = store.read(Store::revision);
         self.requested_progress = Some(revision);
         self.hub_stream.advance_to(revision);
@@ -370,19 +408,22 @@ impl Watches {
         self.wake_for_progress();
     }
 
-    /// Returns progress notifications for the watches that want them and have received no event since the
-    /// last ones.
+    /// Returns progress notifications for the watches that asked for them and have received no event in
+    /// the past interval.
     pub(super) fn notify_progress(&mut self, store: &impl ReadStore) -> Vec<Output> {
         self.hub_stream.advance_to(store.read(Store::revision));
         self.take_inbox();
+
         let mut outputs = Vec::new();
         for (id, watch) in &mut self.by_id {
             let progress = watch.progress(self.position);
-            let Some(has_sent) = &mut watch.sent_since_progress else {
+            if watch.progress_notify == ProgressNotify::Disabled {
                 continue;
-            };
-            let is_idle = !std::mem::replace(has_sent, false);
-            if let Some(revision) = progress.filter(|_| is_idle) {
+            }
+
+            let is_idle = watch.progress_notify == ProgressNotify::Idle;
+            watch.progress_notify = ProgressNotify::Idle;
+            if is_idle && let Some(revision) = progress {
                 let response = pb::WatchResponse {
                     watch_id: *id,
                     ..pb::WatchResponse::default()
@@ -393,10 +434,11 @@ impl Watches {
         outputs
     }
 
-    /// Advances the watches that are due, until one has something to send or enough were checked for one
-    /// turn.
+    /// Advances the watches that are due, until a watch has something to send or [`WATCHES_PER_TURN`]
+    /// watches were checked.
     pub(super) fn step(&mut self, store: &impl ReadStore) -> Option<Output> {
         self.take_inbox();
+
         for _ in 0..WATCHES_PER_TURN {
             let Some(id) = self.due.pop_front() else {
                 break;
@@ -405,9 +447,11 @@ impl Watches {
                 continue;
             };
             watch.due = false;
+
             let step = match &mut watch.sync_state {
                 SyncState::Synced(pending) => {
-                    let (events, position) = (std::mem::take(pending), self.position);
+                    let events = std::mem::take(pending);
+                    let position = self.position;
                     self.with_pending -= 1;
                     let watcher = &mut watch.watcher;
                     WatchStep::Events(if watcher.wants_previous() {
@@ -417,42 +461,52 @@ impl Watches {
                     })
                 }
                 SyncState::Unsynced { .. } => {
-                    let (step, newest) =
+                    let (step, store_revision) =
                         store.read(|store| (watch.watcher.step(store), store.revision()));
-                    if watch.watcher.next_revision() > newest {
+                    if watch.watcher.next_revision() > store_revision {
                         watch.sync_state = SyncState::Synced(Vec::new());
                     } else {
-                        // Queued again after the others that are due.
+                        // The watch is still behind. Let the other due watches go first.
                         watch.due = true;
                         self.due.push_back(id);
                     }
                     step
                 }
             };
+
             match step {
                 WatchStep::UpToDate(_) | WatchStep::Waiting => {}
-                // It has read as much of the history as one turn may.
+                // The watch has read as much history as is allowed in one turn.
                 WatchStep::Behind => return None,
                 WatchStep::Events(batch) => {
-                    watch.sent_since_progress = watch.sent_since_progress.map(|_| true);
+                    if watch.progress_notify == ProgressNotify::Idle {
+                        watch.progress_notify = ProgressNotify::EventsSent;
+                    }
                     self.hub_stream.counters().sent(batch.events.len());
                     return Some(Output::Events(Delivery::new(id, watch.fragment, batch)));
                 }
-                WatchStep::Compacted(oldest) => {
+                WatchStep::Compacted(oldest_revision) => {
                     self.remove(id);
                     let response = pb::WatchResponse {
                         watch_id: id,
                         canceled: true,
-                        compact_revision: oldest,
+                        compact_revision: oldest_revision,
                         ..pb::WatchResponse::default()
                     };
-                    // As in etcd, without a revision.
+                    // As in etcd, the header of a compaction response carries no revision.
                     return Some(Output::Message(0, response));
                 }
             }
         }
+
+        self.take_progress_response()
+    }
+
+    /// Answers a pending progress request if all watches have reached the requested revision.
+    fn take_progress_response(&mut self) -> Option<Output> {
         let progress = self.progress();
         self.wake_for_progress();
+
         let revision = progress?;
         self.requested_progress = None;
         let response = pb::WatchResponse {
@@ -462,41 +516,53 @@ impl Watches {
         Some(Output::Message(revision, response))
     }
 
-    /// Returns the revision that all watches have received, once that answers the request for progress.
+    /// Returns the revision that all watches have reached, if it satisfies a pending progress request.
     fn progress(&self) -> Option<i64> {
-        let requested = self.requested_progress.filter(|_| self.due.is_empty())?;
-        // `None` is the minimum: an unsynced watch delays the response.
-        let received = self
+        let requested_revision = self.requested_progress?;
+        if !self.due.is_empty() {
+            return None;
+        }
+
+        // `None` sorts before any revision, so a single unsynced watch delays the progress response.
+        let received_revision = self
             .by_id
             .values()
             .map(|watch| watch.progress(self.position))
             .min()?;
-        // A watch of the future must not receive progress from before its start.
-        let started = |revision: i64| self.by_id.values().all(|watch| watch.start <= revision);
-        received.filter(|revision| *revision >= requested && started(*revision))
+
+        // A watch must not get a progress notification for a revision before its start revision.
+        let all_watches_started =
+            |revision: i64| self.by_id.values().all(|watch| watch.start <= revision);
+        received_revision
+            .filter(|revision| *revision >= requested_revision && all_watches_started(*revision))
     }
 
     /// If a requested progress response only waits for the hub, asks the hub to wake the stream.
     fn wake_for_progress(&mut self) {
-        let Some(requested) = self.requested_progress.filter(|_| !self.is_due()) else {
+        let Some(requested_revision) = self.requested_progress else {
             return;
         };
-        let start = self
+        if self.is_due() {
+            return;
+        }
+
+        let latest_start = self
             .by_id
             .values()
             .map(|watch| watch.start)
             .max()
-            .unwrap_or(requested);
-        self.hub_stream.wake_at(requested.max(start));
+            .unwrap_or(requested_revision);
+        self.hub_stream
+            .wake_at(requested_revision.max(latest_start));
     }
 }
 
-/// Returns an error in the form that etcd uses in watch responses: that of its Go client.
+/// Formats an access error as a cancel reason. Like etcd, it uses the Go gRPC client's error format.
 fn refusal(error: AccessError) -> String {
     let code = match error {
         AccessError::Anonymous | AccessError::OldRevision => "InvalidArgument",
         AccessError::InvalidToken => "Unauthenticated",
-        // As in etcd, a deleted user gets the same code.
+        // As in etcd, a deleted user also gets `PermissionDenied`.
         AccessError::Denied | AccessError::UserNotFound => "PermissionDenied",
     };
     format!("rpc error: code = {code} desc = {error}")
