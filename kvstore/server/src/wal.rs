@@ -9,9 +9,10 @@
 //! ```
 //!
 //! Invariants:
-//! - One append writes one frame and syncs it before the next one is written. So only the last frame can be
-//!   incomplete after a crash. It was never acknowledged, and recovery cuts it off. A broken frame before a
-//!   complete one, or one that no crash can explain, is damage: the log refuses to open.
+//! - An append writes one frame and syncs it before the next frame is written. So only the last frame
+//!   can be incomplete after a crash. That frame was never acknowledged, and recovery cuts it off. A
+//!   broken frame that precedes a complete frame, or that no crash can explain, means corruption, and
+//!   the log refuses to open.
 //! - A segment begins with a prologue from the caller, which repeats the state that older segments held.
 //! - A segment has its full length and is filled with zeros before it is used, so that a sync writes data but
 //!   no file metadata. That halves the latency of a single append.
@@ -37,14 +38,16 @@ use std::time::Duration;
 
 use crate::planted::{PlantedBug, planted};
 use disk::{Access, Disk, Lock, RealDisk, create_dirs};
-use segment::{Listed, Segment};
-use spares::{Ready, Spares};
+use segment::{LogFiles, Segment};
+use spares::{Ready, SpareFiles, Spares};
 
-/// Length of the first segment at most: a new log opens at once, and the next segment is prepared meanwhile.
+/// Maximum length of the first segment. It is small so that a new log opens quickly. The next segment
+/// is prepared in the background.
 const FIRST_BYTES: u64 = 1 << 20;
 /// Factor by which segments grow, up to their full length.
 const GROWTH: u64 = 4;
-/// Bytes reserved for writes that were accepted before the disk was full, if a segment has that many.
+/// Bytes reserved for writes that were accepted before the disk filled up. The reserve is capped at a
+/// quarter of the segment size.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +78,7 @@ pub struct Recovered {
 /// Contents of a log when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
-    /// Prologue of the oldest segment. `None`: the log is new.
+    /// The prologue of the oldest segment, or `None` if the log is new.
     pub prologue: Option<Vec<u8>>,
     pub frames: Vec<Recovered>,
     /// Length of an incomplete frame that was cut off. 0 after a clean shutdown.
@@ -85,7 +88,7 @@ pub struct Recovery {
 /// Summary of a log when it was opened; the frames go to the callback of [`Wal::open_on`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opened {
-    /// Prologue of the oldest segment. `None`: the log is new.
+    /// The prologue of the oldest segment, or `None` if the log is new.
     pub prologue: Option<Vec<u8>>,
     /// Number of frames.
     pub frames: u64,
@@ -96,9 +99,9 @@ pub struct Opened {
 /// When segments are created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preallocation {
-    /// By a thread of the log, before they are needed.
+    /// A background thread creates segments before they are needed.
     Background,
-    /// By the append that needs one.
+    /// The append that needs a new segment creates it.
     OnDemand,
 }
 
@@ -122,10 +125,10 @@ impl Wal {
     /// Opens the log in `dir` and returns all frames. Creates a log that begins with `prologue` if there is
     /// none.
     ///
-    /// [`Self::open_on`] does not keep all frames in memory.
+    /// Use [`Self::open_on`] to avoid keeping all frames in memory.
     ///
     /// # Errors
-    /// As for [`Self::open_on`].
+    /// Returns the same errors as [`Self::open_on`].
     pub fn open(
         dir: &Path,
         options: WalOptions,
@@ -146,6 +149,7 @@ impl Wal {
             prologue,
             &mut visit,
         )?;
+
         let Opened {
             prologue,
             torn_bytes,
@@ -166,9 +170,11 @@ impl Wal {
     /// Calls `visit` with every frame, in order, even if an error follows.
     ///
     /// # Errors
-    /// [`WalError::Damaged`] if an acknowledged frame cannot be read. [`WalError::Missing`] if a segment
-    /// between others is gone; a missing newest segment cannot be detected here. [`WalError::InUse`],
-    /// [`WalError::Io`].
+    /// - [`WalError::Damaged`] if an acknowledged frame cannot be read.
+    /// - [`WalError::Missing`] if there is a gap between segments. A missing newest segment cannot be
+    ///   detected here.
+    /// - [`WalError::InUse`] if another process has the log open.
+    /// - [`WalError::Io`] if a file operation fails.
     pub fn open_on(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -179,85 +185,59 @@ impl Wal {
     ) -> Result<(Self, Opened), WalError> {
         create_dirs(&*disk, dir).map_err(WalError::io("create", dir))?;
         let lock = lock(&*disk, dir)?;
+
         // A crash may have happened between a rename and the sync of its directory. Make the names found here
         // durable.
         sync_dir(&*disk, dir)?;
-        let listed = segment::list(&*disk, dir)?;
-        let (ready, raw) = sort_files(&*disk, options, &listed)?;
-        let sequences = listed.sequences;
-        let mut opened = Opened::default();
-        let mut segments = VecDeque::new();
-        let mut next_number = 1;
-        for (position, &sequence) in sequences.iter().enumerate() {
-            if sequence != sequences[0] + position as u64 {
-                return Err(WalError::Missing {
-                    path: segment::path(dir, sequences[0] + position as u64),
-                });
-            }
-            let is_last = position + 1 == sequences.len();
-            let (segment, found) = Segment::recover(&*disk, dir, sequence, is_last, visit)?;
-            if position == 0 {
-                opened.prologue = Some(found.prologue);
-                next_number = segment.first_number();
-            } else if segment.first_number() != next_number {
-                return Err(WalError::Damaged {
-                    path: segment.path().to_owned(),
-                    offset: 0,
-                });
-            }
-            opened.torn_bytes += found.torn_bytes;
-            opened.frames += found.frames;
-            next_number += found.frames;
-            segments.push_back(segment);
-        }
+
+        let files = segment::list(&*disk, dir)?;
+        let spare_files = collect_spare_files(&*disk, options, &files)?;
+        let RecoveredSegments {
+            mut segments,
+            next_number,
+            summary,
+        } = recover_segments(&*disk, dir, &files.sequences, visit)?;
+
         let disk_space = DiskSpace::default();
         disk_space.set_reserve(RESERVE_BYTES.min(options.segment_bytes / 4));
-        let spares = |ahead| {
-            Spares::new(
-                Arc::clone(&disk),
-                dir,
-                options.segment_bytes,
-                disk_space.clone(),
-                ahead,
-                raw,
-                ready,
-            )
-        };
-        let (active, spares) = if let Some(active) = segments.pop_back() {
-            (active, spares(preallocation == Preallocation::Background)?)
+        let spares = Spares::new(
+            Arc::clone(&disk),
+            dir,
+            options.segment_bytes,
+            disk_space.clone(),
+            preallocation,
+            spare_files,
+        )?;
+
+        let active = if let Some(newest_segment) = segments.pop_back() {
+            newest_segment
         } else {
-            let spares = spares(preallocation == Preallocation::Background)?;
-            let least = segment::len_for(prologue.len(), 0);
-            let ready = spares.make_new(options.segment_bytes.min(FIRST_BYTES).max(least))?;
-            (
-                Segment::create(&*disk, dir, 1, next_number, prologue, ready)?,
-                spares,
-            )
+            let min_len = segment::len_for(prologue.len(), 0);
+            let ready = spares.make_new(options.segment_bytes.min(FIRST_BYTES).max(min_len))?;
+            Segment::create(&*disk, dir, 1, next_number, prologue, ready)?
         };
         disk_space.set_left(active.left());
         request_next_segment(&spares, &active, options);
-        let (dir, sealed) = (dir.to_owned(), segments);
-        let failed = false;
-        Ok((
-            Self {
-                disk,
-                dir,
-                options,
-                sealed,
-                active,
-                next_number,
-                spares,
-                disk_space,
-                failed,
-                _lock: lock,
-            },
-            opened,
-        ))
+
+        let wal = Self {
+            disk,
+            dir: dir.to_owned(),
+            options,
+            sealed: segments,
+            active,
+            next_number,
+            spares,
+            disk_space,
+            failed: false,
+            _lock: lock,
+        };
+        Ok((wal, summary))
     }
 
-    /// Whether `dir` has a log. Files without a segment, which an interrupted creation leaves, are no log.
+    /// Whether `dir` contains a log with at least one segment. Files left behind by an interrupted creation
+    /// do not count.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
-        segment::list(disk, dir).is_ok_and(|listed| !listed.sequences.is_empty())
+        segment::list(disk, dir).is_ok_and(|files| !files.sequences.is_empty())
     }
 
     /// Appends a frame and returns its location. The frame is durable when this returns.
@@ -267,7 +247,7 @@ impl Wal {
     /// # Errors
     /// [`WalError::Failed`] after an earlier write or sync failed. [`WalError::NoRoom`] if no segment can be
     /// created, for example because the disk is full: nothing is lost, and the caller may try again.
-    /// [`WalError::Io`].
+    /// [`WalError::Io`] if a file operation fails.
     pub fn append(
         &mut self,
         payload: &[u8],
@@ -276,15 +256,17 @@ impl Wal {
         if self.failed {
             return Err(WalError::Failed);
         }
-        let needed = frame::encoded_len(payload.len());
-        if !self.active.has_room_for(needed) {
+
+        let frame_len = frame::encoded_len(payload.len());
+        if !self.active.has_room_for(frame_len) {
             let prologue = prologue();
-            let bytes =
-                next_len(&self.active, self.options).max(segment::len_for(prologue.len(), needed));
-            let ready = self.spares.take(bytes)?;
+            let segment_len = next_len(&self.active, self.options)
+                .max(segment::len_for(prologue.len(), frame_len));
+            let ready = self.spares.take(segment_len)?;
+
             let sequence = self.active.sequence() + 1;
             // From here on a file may have the segment's name, so a failure is final.
-            let next = Segment::create(
+            let next_segment = Segment::create(
                 &*self.disk,
                 &self.dir,
                 sequence,
@@ -292,15 +274,17 @@ impl Wal {
                 &prologue,
                 ready,
             );
-            let next = next.inspect_err(|_| self.failed = true)?;
+            let next_segment = next_segment.inspect_err(|_| self.failed = true)?;
             self.sealed
-                .push_back(std::mem::replace(&mut self.active, next));
+                .push_back(std::mem::replace(&mut self.active, next_segment));
         }
+
         let number = self.next_number;
         let location = self
             .active
             .append(number, payload)
             .inspect_err(|_| self.failed = true)?;
+
         self.next_number += 1;
         self.disk_space.set_left(self.active.left());
         request_next_segment(&self.spares, &self.active, self.options);
@@ -312,7 +296,7 @@ impl Wal {
         self.active.sync_duration
     }
 
-    /// A handle that reports whether the disk has space for more.
+    /// Returns a handle that reports whether the disk has space for more writes.
     pub fn disk_space(&self) -> DiskSpace {
         self.disk_space.clone()
     }
@@ -320,16 +304,17 @@ impl Wal {
     /// Releases the segments that hold only frames before `number`. Keeps some of their files as spares.
     ///
     /// # Errors
-    /// [`WalError::Io`]. The next call releases the segments that are left.
+    /// [`WalError::Io`] if a file operation fails. The next call releases the remaining segments.
     pub fn release_before(&mut self, number: u64) -> Result<(), WalError> {
         while let Some(oldest) = self.sealed.front() {
             // The frames of a segment end where the next segment begins.
-            let next = self.sealed.get(1).unwrap_or(&self.active);
-            if next.first_number() > number {
+            let next_segment = self.sealed.get(1).unwrap_or(&self.active);
+            if next_segment.first_number() > number {
                 break;
             }
-            // Oldest first, each one durably, so that a crash leaves no gap. A file is reused only after its
-            // old name is durably gone.
+
+            // Release the oldest segment first and sync after each segment, so that a crash leaves no gap. A file
+            // is reused only after the removal of its old name is durable.
             if self.spares.len() < self.options.spares && oldest.len() == self.options.segment_bytes
             {
                 let spare = segment::discard(&*self.disk, &self.dir, oldest.sequence())?;
@@ -353,6 +338,60 @@ impl Wal {
     }
 }
 
+/// The segments that were found when a log was opened.
+struct RecoveredSegments {
+    /// The segments, oldest first. Empty if the log is new.
+    segments: VecDeque<Segment>,
+    /// The number of the next frame to append.
+    next_number: u64,
+    summary: Opened,
+}
+
+/// Opens the segments in order and calls `visit` with each frame. Fails if the sequence numbers or the
+/// frame numbers have a gap.
+fn recover_segments(
+    disk: &dyn Disk,
+    dir: &Path,
+    sequences: &[u64],
+    visit: &mut dyn FnMut(&FrameLocation, &[u8]),
+) -> Result<RecoveredSegments, WalError> {
+    let mut summary = Opened::default();
+    let mut segments = VecDeque::new();
+    let mut next_number = 1;
+
+    for (position, &sequence) in sequences.iter().enumerate() {
+        let expected_sequence = sequences[0] + position as u64;
+        if sequence != expected_sequence {
+            return Err(WalError::Missing {
+                path: segment::path(dir, expected_sequence),
+            });
+        }
+
+        let is_last = position + 1 == sequences.len();
+        let (segment, contents) = Segment::recover(disk, dir, sequence, is_last, visit)?;
+        if position == 0 {
+            summary.prologue = Some(contents.prologue);
+            next_number = segment.first_number();
+        } else if segment.first_number() != next_number {
+            return Err(WalError::Damaged {
+                path: segment.path().to_owned(),
+                offset: 0,
+            });
+        }
+
+        summary.torn_bytes += contents.torn_bytes;
+        summary.frames += contents.frames;
+        next_number += contents.frames;
+        segments.push_back(segment);
+    }
+
+    Ok(RecoveredSegments {
+        segments,
+        next_number,
+        summary,
+    })
+}
+
 /// Length of the segment after `active`. Segments grow, so that a small store has a small log and opens
 /// quickly.
 fn next_len(active: &Segment, options: WalOptions) -> u64 {
@@ -369,23 +408,25 @@ fn request_next_segment(spares: &Spares, active: &Segment, options: WalOptions) 
     }
 }
 
-/// Removes unusable files. Returns a segment of zeros, if there is one, and the files that can be
-/// overwritten.
-fn sort_files(
+/// Returns the reusable spare files of an earlier run. Removes files of the wrong length, and files
+/// beyond the configured number of spares.
+fn collect_spare_files(
     disk: &dyn Disk,
     options: WalOptions,
-    listed: &Listed,
-) -> Result<(Option<Ready>, Vec<PathBuf>), WalError> {
-    let (mut ready, mut raw) = (None, Vec::new());
-    for path in listed.ready.iter().chain(&listed.raw) {
+    files: &LogFiles,
+) -> Result<SpareFiles, WalError> {
+    let mut ready: Option<Ready> = None;
+    let mut raw = Vec::new();
+
+    for path in files.ready.iter().chain(&files.raw) {
         let file = disk
             .open(path, Access::Change)
             .map_err(WalError::io("open", path))?;
         let len = file.len().map_err(WalError::io("look at", path))?;
-        let is_zeros = listed.ready.contains(path);
-        if len != options.segment_bytes
-            || raw.len() + usize::from(ready.is_some()) >= options.spares.max(1)
-        {
+        let is_zeros = files.ready.contains(path);
+        let spare_count = raw.len() + usize::from(ready.is_some());
+
+        if len != options.segment_bytes || spare_count >= options.spares.max(1) {
             disk.remove(path).map_err(WalError::io("remove", path))?;
         } else if is_zeros && ready.is_none() {
             ready = Some(Ready {
@@ -397,7 +438,8 @@ fn sort_files(
             raw.push(path.clone());
         }
     }
-    Ok((ready, raw))
+
+    Ok(SpareFiles { ready, raw })
 }
 
 /// Locks the log against other processes until the returned lock is dropped.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariants:
-//! - Data is durable once its file was synced, and a name once its directory was.
+//! - Data is durable once its file is synced. A file name is durable once its directory is synced.
 //! - All files are readable by their owner only.
 
 #[cfg(test)]
@@ -24,11 +24,11 @@ use rustix::io::Errno;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// For reading. The file must exist.
+    /// Opens an existing file for reading.
     Read,
-    /// For reading and writing. The file must exist and keeps its content.
+    /// Opens an existing file for reading and writing, and keeps its content.
     Change,
-    /// For reading and writing. Creates the file, or truncates it.
+    /// Creates or truncates a file, and opens it for reading and writing.
     Create,
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 /// Fills `bytes` from an offset.
 ///
 /// # Errors
-/// I/O errors; [`io::ErrorKind::UnexpectedEof`] if the file ends before.
+/// Returns [`io::ErrorKind::UnexpectedEof`] if the file ends too early, or any other I/O error.
 pub(crate) fn read_exact_at(file: &dyn DiskFile, bytes: &mut [u8], offset: u64) -> io::Result<()> {
     if fill(file, bytes, offset)? < bytes.len() {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -175,7 +175,7 @@ impl io::Read for Reader<'_> {
     }
 }
 
-/// The operating system's files.
+/// A [`Disk`] that uses the operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -273,7 +273,7 @@ impl DiskFile for RealFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         match fallocate(&self.0, FallocateFlags::empty(), 0, len) {
-            // Not every file system supports it.
+            // Not every file system supports `fallocate`.
             Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(error.into()),
         }

@@ -12,7 +12,7 @@ pub enum WalError {
          others, or restore its data directory from a backup"
     )]
     Damaged { path: PathBuf, offset: u64 },
-    /// A segment between others is gone.
+    /// A segment is missing from the middle of the log.
     #[error(
         "{path} is missing: put it back, or remove this member and add it again, so that it copies the data of the \
          others"

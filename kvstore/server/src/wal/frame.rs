@@ -1,4 +1,4 @@
-//! Encoding of frames in a segment. Pure.
+//! Encodes and decodes the frames of a segment. This module does no I/O.
 //!
 //! ```text
 //! │ len u32 │ crc32c u32 │ number u64 │ payload, len bytes │ zeros up to a multiple of 8 │     little-endian
@@ -12,7 +12,7 @@
 pub(super) const HEADER_LEN: usize = 16;
 /// A disk writes each sector completely or not at all.
 const SECTOR: usize = 512;
-/// Frames begin at multiples of this, so that a frame behind a broken one can be found.
+/// Frames begin at multiples of this many bytes, so that recovery can find a frame after a broken frame.
 const ALIGNMENT: usize = 8;
 
 /// Length in bytes of a frame with this payload.
@@ -30,6 +30,7 @@ pub(super) fn encode(salt: u64, number: u64, payload: &[u8], out: &mut Vec<u8>) 
         .to_le_bytes();
     let crc = checksum(salt, len, number, payload).to_le_bytes();
     let end = out.len() + (HEADER_LEN + payload.len()).next_multiple_of(ALIGNMENT);
+
     out.extend_from_slice(&len);
     out.extend_from_slice(&crc);
     out.extend_from_slice(&number.to_le_bytes());
@@ -57,8 +58,8 @@ fn decode(salt: u64, bytes: &[u8]) -> Option<Frame<'_>> {
     let len = [l0, l1, l2, l3];
     let number = u64::from_le_bytes(number);
     let payload = rest.get(..usize::try_from(u32::from_le_bytes(len)).ok()?)?;
-    let whole = checksum(salt, len, number, payload) == u32::from_le_bytes([c0, c1, c2, c3]);
-    whole.then_some(Frame { number, payload })
+    let is_valid = checksum(salt, len, number, payload) == u32::from_le_bytes([c0, c1, c2, c3]);
+    is_valid.then_some(Frame { number, payload })
 }
 
 /// The payload of the frame at the start of `bytes`, if the frame is complete and has this number.
@@ -73,7 +74,7 @@ pub(super) fn first(salt: u64, number: u64, bytes: &[u8]) -> Option<&[u8]> {
 pub(super) struct Scan<'a> {
     /// The payloads of all complete frames from the start.
     pub(super) payloads: Vec<&'a [u8]>,
-    /// Offset at which they end.
+    /// The offset at which the complete frames end.
     pub(super) end: usize,
     pub(super) rest: Rest,
 }
@@ -89,32 +90,38 @@ pub(super) enum Rest {
     Damaged,
 }
 
-/// Reads the frames of a segment, numbered from `first`. `bytes` begin at `offset` of the file.
-pub(super) fn scan(salt: u64, first: u64, offset: usize, bytes: &[u8]) -> Scan<'_> {
+/// Reads the frames of a segment, numbered from `first_number`. `bytes` begins at `offset` in the file.
+pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) -> Scan<'_> {
     let mut payloads = Vec::new();
     let mut end = 0;
-    let mut expected = first;
-    while let Some(frame) = decode(salt, &bytes[end..]).filter(|frame| frame.number == expected) {
+    let mut expected_number = first_number;
+    while let Some(frame) =
+        decode(salt, &bytes[end..]).filter(|frame| frame.number == expected_number)
+    {
         payloads.push(frame.payload);
         end += (HEADER_LEN + frame.payload.len()).next_multiple_of(ALIGNMENT);
-        expected += 1;
+        expected_number += 1;
         if end >= bytes.len() {
             break;
         }
     }
     let end = end.min(bytes.len());
-    let written = bytes[end..]
+
+    let written_end = bytes[end..]
         .iter()
         .rposition(|byte| *byte != 0)
         .map(|last| end + last + 1);
-    let rest = match written {
+    let rest = match written_end {
         None => Rest::Empty,
-        Some(written) if has_frame(salt, expected, &bytes[end..], written - end) => Rest::Damaged,
-        Some(written) if lacks_a_sector(offset + end, &bytes[end..], written - end) => {
-            Rest::Torn(written)
+        Some(written_end) if has_frame(salt, expected_number, &bytes[end..], written_end - end) => {
+            Rest::Damaged
+        }
+        Some(written_end) if lacks_a_sector(offset + end, &bytes[end..], written_end - end) => {
+            Rest::Torn(written_end)
         }
         Some(_) => Rest::Damaged,
     };
+
     Scan {
         payloads,
         end,
@@ -122,39 +129,45 @@ pub(super) fn scan(salt: u64, first: u64, offset: usize, bytes: &[u8]) -> Scan<'
     }
 }
 
-/// Whether a complete frame numbered `expected` or later begins in the first `written` bytes.
+/// Whether a complete frame numbered `expected_number` or later begins in the first `written_len` bytes.
 ///
-/// `bytes` has zeros behind these, because a frame may end in zeros.
-fn has_frame(salt: u64, expected: u64, bytes: &[u8], written: usize) -> bool {
-    let most = (bytes.len() / HEADER_LEN) as u64;
-    let plausible = |place: &usize| {
+/// `bytes` also includes the zeros after the written part, because a frame may end in zeros.
+fn has_frame(salt: u64, expected_number: u64, bytes: &[u8], written_len: usize) -> bool {
+    let max_frames = (bytes.len() / HEADER_LEN) as u64;
+    let has_plausible_number = |offset: &usize| {
         let number = bytes
-            .get(place + 8..)
+            .get(offset + 8..)
             .and_then(|bytes| bytes.first_chunk())
             .copied()
             .map(u64::from_le_bytes);
-        number.is_some_and(|number| number >= expected && number - expected <= most)
+        number.is_some_and(|number| {
+            number >= expected_number && number - expected_number <= max_frames
+        })
     };
+
     // Compute a checksum only where the frame number is possible.
-    let mut places = (0..written).step_by(ALIGNMENT).filter(plausible);
-    places.any(|place| decode(salt, &bytes[place..]).is_some())
+    let mut offsets = (0..written_len)
+        .step_by(ALIGNMENT)
+        .filter(has_plausible_number);
+    offsets.any(|offset| decode(salt, &bytes[offset..]).is_some())
 }
 
-/// Whether a crash kept a sector of the broken frame at the start of `bytes` from the disk.
+/// Whether the broken frame at the start of `bytes` has a sector that never reached the disk.
 ///
-/// Such a sector still holds the zeros that it had before. `offset` is the position of `bytes` in the file.
-/// The length of the frame is the one in its header, and at least `written`.
-fn lacks_a_sector(offset: usize, bytes: &[u8], written: usize) -> bool {
-    let said = bytes
+/// Such a sector still holds its preallocated zeros. `offset` is the position of `bytes` in the file.
+/// The frame length is taken from the frame header, but is at least `written_len`.
+fn lacks_a_sector(offset: usize, bytes: &[u8], written_len: usize) -> bool {
+    let declared_len = bytes
         .first_chunk()
         .map(|len| u32::from_le_bytes(*len))
         .and_then(|len| usize::try_from(len).ok());
-    let said = said.map_or(0, |len| (HEADER_LEN + len).next_multiple_of(ALIGNMENT));
-    let frame = &bytes[..written.max(said).min(bytes.len())];
-    let (first, others) = frame.split_at((SECTOR - offset % SECTOR).min(frame.len()));
-    [first]
+    let declared_len = declared_len.map_or(0, |len| (HEADER_LEN + len).next_multiple_of(ALIGNMENT));
+    let frame = &bytes[..written_len.max(declared_len).min(bytes.len())];
+
+    let (first_sector, other_sectors) = frame.split_at((SECTOR - offset % SECTOR).min(frame.len()));
+    [first_sector]
         .into_iter()
-        .chain(others.chunks(SECTOR))
+        .chain(other_sectors.chunks(SECTOR))
         .any(|sector| sector.iter().all(|byte| *byte == 0))
 }
 

@@ -47,11 +47,11 @@ impl FrameLocation {
         self.0.number
     }
 
-    /// Reads the payload again. Blocks.
+    /// Reads the frame's payload from disk. Blocks the thread.
     ///
     /// # Errors
     /// [`WalError::Damaged`] if the file is damaged, or if the segment was released and its file reused.
-    /// [`WalError::Io`].
+    /// [`WalError::Io`] if the read fails.
     pub fn read(&self) -> Result<Vec<u8>, WalError> {
         let Inner {
             source,
@@ -62,12 +62,14 @@ impl FrameLocation {
         let mut bytes = vec![0; frame::HEADER_LEN + payload_len];
         read_exact_at(&*source.file, &mut bytes, *offset)
             .map_err(WalError::io("read", &source.path))?;
+
         if frame::first(source.salt, *number, &bytes).is_none() {
             return Err(WalError::Damaged {
                 path: source.path.clone(),
                 offset: *offset,
             });
         }
+
         bytes.drain(..frame::HEADER_LEN);
         Ok(bytes)
     }

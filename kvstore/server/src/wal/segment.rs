@@ -13,7 +13,8 @@ use crate::planted::{PlantedBug, planted};
 
 const MAGIC: [u8; 8] = *b"LBRGWAL\0";
 const FORMAT: u32 = 1;
-/// Magic, format, four zeros, salt, sequence, number of the first frame, checksum of these, zeros.
+/// Length of a segment header. The header holds the magic, the format version, four zero bytes, the
+/// salt, the sequence number, the first frame number, a checksum of these fields, and zero padding.
 const HEADER_LEN: usize = 64;
 /// Frame number of the prologue. Appended frames start at 1.
 const PROLOGUE_NUMBER: u64 = 0;
@@ -26,14 +27,14 @@ pub(super) struct Segment {
     /// Offset of the next frame.
     end: u64,
     len: u64,
-    /// Reused, so that an append allocates nothing.
+    /// The buffer for encoding frames. It is reused so that an append does not have to allocate one.
     buffer: Vec<u8>,
     /// Duration of the last sync.
     pub(super) sync_duration: Duration,
 }
 
 /// Contents of a segment when it was opened.
-pub(super) struct Found {
+pub(super) struct SegmentContents {
     pub(super) prologue: Vec<u8>,
     /// Number of frames.
     pub(super) frames: u64,
@@ -42,10 +43,10 @@ pub(super) struct Found {
 
 /// The files in the directory of a log.
 #[derive(Default)]
-pub(super) struct Listed {
+pub(super) struct LogFiles {
     /// Sequence numbers of all segments, in order.
     pub(super) sequences: Vec<u64>,
-    /// Files of zeros, complete or not.
+    /// Preallocated `ready-` files, which are filled with zeros but may lack the full segment length.
     pub(super) ready: Vec<PathBuf>,
     /// Files with any content, to be overwritten with zeros.
     pub(super) raw: Vec<PathBuf>,
@@ -61,8 +62,8 @@ pub(super) fn len_for(prologue_len: usize, frame_len: u64) -> u64 {
 }
 
 /// Lists the files of a log.
-pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Listed, WalError> {
-    let mut listed = Listed::default();
+pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<LogFiles, WalError> {
+    let mut files = LogFiles::default();
     for path in disk.list(dir).map_err(WalError::io("read", dir))? {
         let Some(name) = path
             .file_name()
@@ -71,32 +72,32 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Listed, WalError> {
             continue;
         };
         if name.starts_with("ready-") {
-            listed.ready.push(path);
+            files.ready.push(path);
         } else if name.starts_with("spare-") {
-            listed.raw.push(path);
+            files.raw.push(path);
         } else if name.len() == 16
             && let Ok(sequence) = u64::from_str_radix(name, 16)
         {
-            listed.sequences.push(sequence);
+            files.sequences.push(sequence);
         }
     }
-    listed.sequences.sort_unstable();
-    Ok(listed)
+
+    files.sequences.sort_unstable();
+    Ok(files)
 }
 
 /// Renames a segment to a spare file and returns its path.
 pub(super) fn discard(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<PathBuf, WalError> {
-    let (from, spare) = (
-        path(dir, sequence),
-        dir.join(format!("spare-{sequence:016x}.wal")),
-    );
-    disk.rename(&from, &spare)
-        .map_err(WalError::io("rename", &from))?;
+    let segment_path = path(dir, sequence);
+    let spare = dir.join(format!("spare-{sequence:016x}.wal"));
+    disk.rename(&segment_path, &spare)
+        .map_err(WalError::io("rename", &segment_path))?;
     Ok(spare)
 }
 
 impl Segment {
-    /// Turns a file of zeros into a segment. It gets its name once header and prologue are durable.
+    /// Turns a zero-filled file into a segment. The file is renamed to the segment's name only after the
+    /// header and the prologue are durable.
     pub(super) fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -107,11 +108,12 @@ impl Segment {
     ) -> Result<Self, WalError> {
         let path = path(dir, sequence);
         let Ready {
-            path: draft,
+            path: draft_path,
             file,
             len,
         } = ready;
-        // Random, so that a client cannot store bytes that pass as a frame.
+
+        // The salt is random so that a client cannot store bytes that pass as a valid frame.
         let salt = fastrand::u64(..);
         let mut segment = Self {
             source: Arc::new(SegmentFile { path, file, salt }),
@@ -122,21 +124,23 @@ impl Segment {
             buffer: Vec::new(),
             sync_duration: Duration::ZERO,
         };
+
         segment
             .source
             .file
             .write_all_at(&segment.header(), 0)
-            .map_err(WalError::io("write", &draft))?;
+            .map_err(WalError::io("write", &draft_path))?;
         segment
             .write(PROLOGUE_NUMBER, prologue)
-            .map_err(WalError::io("write", &draft))?;
+            .map_err(WalError::io("write", &draft_path))?;
         segment
             .source
             .file
             .sync_all()
-            .map_err(WalError::io("sync", &draft))?;
-        disk.rename(&draft, &segment.source.path)
-            .map_err(WalError::io("rename", &draft))?;
+            .map_err(WalError::io("sync", &draft_path))?;
+
+        disk.rename(&draft_path, &segment.source.path)
+            .map_err(WalError::io("rename", &draft_path))?;
         super::sync_dir(disk, dir)?;
         Ok(segment)
     }
@@ -149,7 +153,7 @@ impl Segment {
         sequence: u64,
         is_last: bool,
         visit: &mut dyn FnMut(&FrameLocation, &[u8]),
-    ) -> Result<(Self, Found), WalError> {
+    ) -> Result<(Self, SegmentContents), WalError> {
         let path = path(dir, sequence);
         let damaged = |offset| WalError::Damaged {
             path: path.clone(),
@@ -159,10 +163,13 @@ impl Segment {
             .open(&path, Access::Change)
             .map_err(WalError::io("open", &path))?;
         let bytes = read_all(&*file).map_err(WalError::io("read", &path))?;
+
         let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Err(damaged(0));
         };
-        let (salt, first_number) = match Header::decode(header) {
+        let Header {
+            salt, first_number, ..
+        } = match Header::decode(header) {
             Some(Header { format, .. }) if format != FORMAT => {
                 return Err(WalError::UnknownFormat {
                     path: path.clone(),
@@ -170,25 +177,33 @@ impl Segment {
                     known: FORMAT,
                 });
             }
-            Some(header) if header.sequence == sequence => (header.salt, header.first_number),
+            Some(header) if header.sequence == sequence => header,
             _ => return Err(damaged(0)),
         };
+
         let prologue = frame::first(salt, PROLOGUE_NUMBER, body)
             .ok_or_else(|| damaged(HEADER_LEN as u64))?
             .to_vec();
+
         let start = HEADER_LEN as u64 + frame::encoded_len(prologue.len());
-        let frames = usize::try_from(start)
+        let frame_bytes = usize::try_from(start)
             .ok()
             .and_then(|start| bytes.get(start..))
             .unwrap_or_default();
-        let scan = frame::scan(salt, first_number, bytes.len() - frames.len(), frames);
+        let scan = frame::scan(
+            salt,
+            first_number,
+            bytes.len() - frame_bytes.len(),
+            frame_bytes,
+        );
         let end = start + scan.end as u64;
         let torn_bytes = match scan.rest {
             Rest::Empty => 0,
             Rest::Torn(_) if is_last && planted(PlantedBug::TornTailKept) => 0,
-            Rest::Torn(written) if is_last => (written - scan.end) as u64,
+            Rest::Torn(written_end) if is_last => (written_end - scan.end) as u64,
             Rest::Torn(_) | Rest::Damaged => return Err(damaged(end)),
         };
+
         let len = bytes.len() as u64;
         if torn_bytes > 0 {
             fill_with_zeros(&*file, end, end + torn_bytes).map_err(WalError::io("write", &path))?;
@@ -197,20 +212,21 @@ impl Segment {
             // The process may have died between the write of the last frame and its sync, or after a failed
             // sync. Then the page cache has the frame, but the disk may not. Write it again, because what is
             // recovered must be durable.
-            let last = scan
+            let last_frame_len = scan
                 .payloads
                 .last()
                 .map_or(0, |payload| frame::encoded_len(payload.len()));
-            let written = usize::try_from(end - last)
+            let frame_range = usize::try_from(end - last_frame_len)
                 .ok()
                 .zip(usize::try_from(end).ok());
-            let frame = written
+            let frame = frame_range
                 .and_then(|(from, to)| bytes.get(from..to))
                 .unwrap_or_default();
-            file.write_all_at(frame, end - last)
+            file.write_all_at(frame, end - last_frame_len)
                 .map_err(WalError::io("write", &path))?;
             file.sync_all().map_err(WalError::io("sync", &path))?;
         }
+
         let frames = scan.payloads.len() as u64;
         let source = Arc::new(SegmentFile {
             path: path.clone(),
@@ -225,25 +241,22 @@ impl Segment {
             );
             offset += frame::encoded_len(payload.len());
         }
-        let found = Found {
+
+        let segment = Self {
+            source,
+            sequence,
+            first_number,
+            end,
+            len,
+            buffer: Vec::new(),
+            sync_duration: Duration::ZERO,
+        };
+        let contents = SegmentContents {
             prologue,
             frames,
             torn_bytes,
         };
-        let buffer = Vec::new();
-        let sync_duration = Duration::ZERO;
-        Ok((
-            Self {
-                source,
-                sequence,
-                first_number,
-                end,
-                len,
-                buffer,
-                sync_duration,
-            },
-            found,
-        ))
+        Ok((segment, contents))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -283,14 +296,15 @@ impl Segment {
         let location = FrameLocation::new(&source, number, self.end, payload.len());
         self.write(number, payload)
             .map_err(WalError::io("write", &source.path))?;
-        let began = Instant::now();
+
+        let sync_start = Instant::now();
         if !planted(PlantedBug::ReplyBeforeFsync) {
             source
                 .file
                 .sync_data()
                 .map_err(WalError::io("sync", &source.path))?;
         }
-        self.sync_duration = began.elapsed();
+        self.sync_duration = sync_start.elapsed();
         Ok(location)
     }
 
@@ -340,15 +354,15 @@ impl Header {
     }
 
     fn decode(bytes: &[u8; HEADER_LEN]) -> Option<Self> {
-        let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let short = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let whole = bytes.starts_with(&MAGIC) && short(40)? == crc32c::crc32c(&bytes[..40]);
+        let u64_at = |offset: usize| Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
+        let u32_at = |offset: usize| Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
+        let is_valid = bytes.starts_with(&MAGIC) && u32_at(40)? == crc32c::crc32c(&bytes[..40]);
         let header = Self {
-            format: short(8)?,
-            salt: number(16)?,
-            sequence: number(24)?,
-            first_number: number(32)?,
+            format: u32_at(8)?,
+            salt: u64_at(16)?,
+            sequence: u64_at(24)?,
+            first_number: u64_at(32)?,
         };
-        whole.then_some(header)
+        is_valid.then_some(header)
     }
 }

@@ -21,10 +21,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::WalError;
 use super::disk::{Access, Disk, DiskFile, is_full};
+use super::{Preallocation, WalError};
 
-/// Bytes of zeros between two syncs of the background thread.
+/// How many bytes of zeros the background thread writes between two syncs.
 const PIECE_BYTES: u64 = 1 << 20;
 /// Longest pause of the background thread after a sync.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -40,7 +40,14 @@ pub(super) struct Ready {
     pub(super) len: u64,
 }
 
-/// Reports whether the log has disk space for more.
+/// The reusable files that an earlier run left in the log directory.
+pub(super) struct SpareFiles {
+    pub(super) ready: Option<Ready>,
+    /// Files that must be overwritten with zeros before they are used.
+    pub(super) raw: Vec<PathBuf>,
+}
+
+/// Reports whether the log has disk space for more writes.
 #[derive(Clone, Debug, Default)]
 pub struct DiskSpace(Arc<DiskSpaceState>);
 
@@ -80,11 +87,11 @@ impl DiskSpace {
     }
 }
 
-/// Prepares segments.
+/// Preallocates segment files and recycles released segments.
 #[derive(Debug)]
 pub(super) struct Spares {
     shared: Arc<Shared>,
-    /// `None`: segments are created only when an append needs one.
+    /// The preallocation thread, or `None` if segments are created only when an append needs them.
     helper: Option<JoinHandle<()>>,
 }
 
@@ -102,42 +109,44 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Files that must be overwritten with zeros before they are used.
     raw: Vec<PathBuf>,
     /// Length of the requested segment.
-    wanted: Option<u64>,
+    requested_len: Option<u64>,
     ready: Option<Ready>,
     /// Why the last attempt failed.
-    failed: Option<io::Error>,
+    last_error: Option<io::Error>,
 }
 
 impl Spares {
-    /// Starts with the files `raw` and `ready` of an earlier run. `ahead` starts the background thread.
+    /// Takes over the spare files of an earlier run, and starts the background thread if `preallocation`
+    /// asks for it.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         dir: &Path,
         len: u64,
         disk_space: DiskSpace,
-        ahead: bool,
-        raw: Vec<PathBuf>,
-        ready: Option<Ready>,
+        preallocation: Preallocation,
+        files: SpareFiles,
     ) -> Result<Self, WalError> {
+        let SpareFiles { ready, raw } = files;
         let state = Mutex::new(State {
             raw,
-            wanted: None,
+            requested_len: None,
             ready,
-            failed: None,
+            last_error: None,
         });
-        let (dir, stop, changed) = (dir.to_owned(), AtomicBool::new(false), Condvar::new());
         let shared = Arc::new(Shared {
             disk,
-            dir,
+            dir: dir.to_owned(),
             len,
             disk_space,
-            stop,
+            stop: AtomicBool::new(false),
             state,
-            changed,
+            changed: Condvar::new(),
         });
-        let helper = if ahead {
+
+        let helper = if preallocation == Preallocation::Background {
             let shared = Arc::clone(&shared);
             let thread = std::thread::Builder::new().name("log segments".to_owned());
             let helper = thread.spawn(move || shared.run());
@@ -151,8 +160,8 @@ impl Spares {
     /// Requests that the background thread prepares a segment of `len` bytes.
     pub(super) fn want(&self, len: u64) {
         let mut state = self.shared.state();
-        if self.helper.is_some() && state.wanted != Some(len) {
-            state.wanted = Some(len);
+        if self.helper.is_some() && state.requested_len != Some(len) {
+            state.requested_len = Some(len);
             self.shared.changed.notify_all();
         }
     }
@@ -160,41 +169,43 @@ impl Spares {
     /// Returns a file of at least `len` zeros. Waits for the background thread if it is preparing one.
     ///
     /// # Errors
-    /// [`WalError::NoRoom`]. Nothing is lost.
+    /// [`WalError::NoRoom`] if the file cannot be created. No data is lost.
     pub(super) fn take(&self, len: u64) -> Result<Ready, WalError> {
-        let Shared { dir, changed, .. } = &*self.shared;
         let mut state = self.shared.state();
         if let Some(ready) = state.ready.take_if(|ready| ready.len >= len) {
-            state.wanted = None;
+            state.requested_len = None;
             return Ok(ready);
         }
-        // Create it here if the background thread does not run, or prepares a shorter one.
+
+        // Create the file on this thread unless the background thread is preparing a file that is long enough.
         if self.helper.is_none()
             || state.ready.is_some()
-            || state.wanted.is_none_or(|wanted| wanted < len)
+            || state
+                .requested_len
+                .is_none_or(|requested_len| requested_len < len)
         {
-            let raw = if len == self.shared.len {
-                state.raw.pop()
-            } else {
-                None
-            };
-            let path = raw.unwrap_or_else(|| name(dir));
+            let path = self.shared.next_path(&mut state, len);
             drop(state);
             return self
                 .shared
-                .make(&path, len, false)
+                .make(&path, len, Preallocation::OnDemand)
                 .map_err(|source| self.no_room(source));
         }
+
         loop {
             if let Some(ready) = state.ready.take() {
-                state.wanted = None;
+                state.requested_len = None;
                 return Ok(ready);
             }
-            if let Some(error) = &state.failed {
+            if let Some(error) = &state.last_error {
                 let error = io::Error::new(error.kind(), error.to_string());
                 return Err(self.no_room(error));
             }
-            state = changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self
+                .shared
+                .changed
+                .wait(state)
+                .unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -207,9 +218,9 @@ impl Spares {
 
     /// Creates a new file of `len` zeros.
     pub(super) fn make_new(&self, len: u64) -> Result<Ready, WalError> {
-        let path = name(&self.shared.dir);
+        let path = new_spare_path(&self.shared.dir);
         self.shared
-            .make(&path, len, false)
+            .make(&path, len, Preallocation::OnDemand)
             .map_err(|source| self.no_room(source))
     }
 
@@ -230,19 +241,19 @@ impl Drop for Spares {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         {
-            // The thread has either seen `stop`, or waits and is woken.
+            // Taking the lock ensures that the thread either sees `stop` or is already waiting for the wake-up.
             let _state = self.shared.state();
             self.shared.changed.notify_all();
         }
         if let Some(helper) = self.helper.take() {
-            // It returns nothing, and a panic has been reported.
+            // The thread returns nothing, and a panic in it has already been reported.
             drop(helper.join());
         }
     }
 }
 
-/// A name that no file has, not even one of an earlier run.
-fn name(dir: &Path) -> PathBuf {
+/// Returns a path for a new spare file. The name is random, so it differs from files of earlier runs.
+fn new_spare_path(dir: &Path) -> PathBuf {
     dir.join(format!("spare-new-{:016x}.wal", fastrand::u64(..)))
 }
 
@@ -251,34 +262,47 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps one requested file ready.
+    /// Returns the path at which to prepare a file of `len` bytes. A full-length file reuses a released
+    /// segment if there is one.
+    fn next_path(&self, state: &mut State, len: u64) -> PathBuf {
+        if len == self.len
+            && let Some(path) = state.raw.pop()
+        {
+            return path;
+        }
+        new_spare_path(&self.dir)
+    }
+
+    /// Runs the background thread, which prepares a file whenever one is requested and none is ready.
     fn run(&self) {
         let mut state = self.state();
         while !self.stop.load(Ordering::Relaxed) {
-            let Some(len) = state.wanted.filter(|_| state.ready.is_none()) else {
+            let len_to_prepare = if state.ready.is_none() {
+                state.requested_len
+            } else {
+                None
+            };
+            let Some(len) = len_to_prepare else {
                 state = self
                     .changed
                     .wait(state)
                     .unwrap_or_else(PoisonError::into_inner);
                 continue;
             };
-            let raw = if len == self.len {
-                state.raw.pop()
-            } else {
-                None
-            };
-            let path = raw.unwrap_or_else(|| name(&self.dir));
+
+            let path = self.next_path(&mut state, len);
             drop(state);
-            let made = self.make(&path, len, true);
+
+            let result = self.make(&path, len, Preallocation::Background);
             state = self.state();
-            match made {
+            match result {
                 Ok(ready) => {
                     state.ready = Some(ready);
-                    state.failed = None;
+                    state.last_error = None;
                     self.changed.notify_all();
                 }
                 Err(error) => {
-                    state.failed = Some(error);
+                    state.last_error = Some(error);
                     self.changed.notify_all();
                     let waited = self.changed.wait_timeout(state, RETRY);
                     state = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -287,19 +311,21 @@ impl Shared {
         }
     }
 
-    /// Fills a file with zeros, new or existing.
-    fn make(&self, path: &Path, len: u64, is_ahead: bool) -> io::Result<Ready> {
-        let made = self.fill(path, len, is_ahead);
-        self.disk_space.set_full(made.as_ref().is_err_and(is_full));
+    /// Fills a new or existing file with zeros, and records whether the disk is full.
+    fn make(&self, path: &Path, len: u64, preallocation: Preallocation) -> io::Result<Ready> {
+        let result = self.fill(path, len, preallocation);
+        self.disk_space
+            .set_full(result.as_ref().is_err_and(is_full));
         // Free the space of an incomplete file.
-        made.inspect_err(|_| drop(self.disk.remove(path)))
+        result.inspect_err(|_| drop(self.disk.remove(path)))
     }
 
-    fn fill(&self, path: &Path, len: u64, is_ahead: bool) -> io::Result<Ready> {
-        // Keep an existing file, because its blocks are allocated.
-        let there = self.disk.open(path, Access::Change).ok();
-        let there = there.filter(|file| file.len().is_ok_and(|there| there == len));
-        let file = if let Some(file) = there {
+    fn fill(&self, path: &Path, len: u64, preallocation: Preallocation) -> io::Result<Ready> {
+        // Reuse an existing file of the right length, because its blocks are already allocated.
+        let existing_file = self.disk.open(path, Access::Change).ok();
+        let reusable_file =
+            existing_file.filter(|file| file.len().is_ok_and(|file_len| file_len == len));
+        let file = if let Some(file) = reusable_file {
             file
         } else {
             let file = self.disk.open(path, Access::Create)?;
@@ -307,27 +333,30 @@ impl Shared {
             file.allocate(len)?;
             file
         };
-        let mut at = 0;
-        while at < len {
-            let began = Instant::now();
-            let end = len.min(at + PIECE_BYTES);
-            fill_with_zeros(&*file, at, end)?;
-            at = end;
-            if is_ahead && at < len {
+
+        let mut offset = 0;
+        while offset < len {
+            let piece_start = Instant::now();
+            let end = len.min(offset + PIECE_BYTES);
+            fill_with_zeros(&*file, offset, end)?;
+            offset = end;
+
+            if preallocation == Preallocation::Background && offset < len {
                 if self.stop.load(Ordering::Relaxed) {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
                 file.sync_data()?;
-                // Leave half of the disk's time to the log, unless an append waits for this file.
-                std::thread::sleep(began.elapsed().min(PAUSE));
+                // Pause for as long as this piece took, up to `PAUSE`, to leave half of the disk's time to the log.
+                std::thread::sleep(piece_start.elapsed().min(PAUSE));
             }
         }
         file.sync_all()?;
+
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let ready = self.dir.join(name.replacen("spare-", "ready-", 1));
-        self.disk.rename(path, &ready)?;
+        let ready_path = self.dir.join(name.replacen("spare-", "ready-", 1));
+        self.disk.rename(path, &ready_path)?;
         Ok(Ready {
-            path: ready,
+            path: ready_path,
             file,
             len,
         })
@@ -335,13 +364,13 @@ impl Shared {
 }
 
 pub(super) fn fill_with_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
-    let mut at = from;
-    while at < to {
-        let len = usize::try_from(to - at)
+    let mut offset = from;
+    while offset < to {
+        let len = usize::try_from(to - offset)
             .unwrap_or(usize::MAX)
             .min(ZEROS.len());
-        file.write_all_at(&ZEROS[..len], at)?;
-        at += len as u64;
+        file.write_all_at(&ZEROS[..len], offset)?;
+        offset += len as u64;
     }
     Ok(())
 }
