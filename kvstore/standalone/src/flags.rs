@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - No flag is silently ignored. If a flag of etcd has no effect here, the log contains the reason.
-//! - A flag that protects something is never ignored: it is either supported or refused.
+//! - A flag that provides a safeguard is never ignored: it is either supported or refused.
 
 mod clustering;
 mod config_file;
@@ -27,10 +27,10 @@ pub(crate) use values::Values;
 
 #[derive(Debug)]
 pub(crate) struct Flag {
-    /// Without dashes.
+    /// The flag name without leading dashes.
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
-    /// etcd's default. Empty for none.
+    /// The default value in etcd, or an empty string if the flag has no default.
     pub(crate) default: &'static str,
     pub(crate) effect: Effect,
     /// The description in the help, without a full stop.
@@ -43,13 +43,13 @@ pub(crate) enum Kind {
     Text,
     /// `true` or `false`. The flag without a value means `true`.
     Switch,
-    /// 0 or more.
+    /// A non-negative integer.
     Number,
-    /// Can be negative.
+    /// An integer that may be negative.
     Integer,
-    /// In Go's format, such as `5m` or `1h30m`.
+    /// A duration in Go's format, such as `5m` or `1h30m`.
     Duration,
-    /// One of these words.
+    /// One of the listed keywords.
     Choice(&'static [&'static str]),
     /// An optional value that is not checked.
     Anything,
@@ -58,13 +58,14 @@ pub(crate) enum Kind {
 /// How the store treats a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// The same effect as in etcd.
+    /// The flag has the same effect as in etcd.
     Supported,
-    /// Accepted without effect, for this reason.
+    /// The flag is accepted but has no effect. The string gives the reason.
     Ignored(&'static str),
-    /// Only the default is accepted, for this reason.
+    /// Only the default value is accepted. The string gives the reason.
     Refused(&'static str),
-    /// Refused when a new member starts, for this reason. Later starts ignore the flag, as in etcd.
+    /// The flag is refused on a member's first start, for the given reason. Later starts ignore the
+    /// flag, as in etcd.
     RefusedOnFirstStart(&'static str),
 }
 
@@ -175,7 +176,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Flag> {
 }
 
 /// Older names of etcd's flags, and names that only its configuration file has.
-const OTHER_NAMES: [(&str, &str); 2] = [
+const ALIASES: [(&str, &str); 2] = [
     ("log-output", "log-outputs"),
     (
         "experimental-snapshot-catch-up-entries",
@@ -187,37 +188,41 @@ const OTHER_NAMES: [(&str, &str); 2] = [
 ///
 /// etcd has removed that prefix from most flags.
 pub(crate) fn find(name: &str) -> Option<&'static Flag> {
-    let named = |name: &str| all().find(|flag| flag.name == name);
-    let name = OTHER_NAMES
+    let find_exact = |name: &str| all().find(|flag| flag.name == name);
+    let name = ALIASES
         .iter()
-        .find(|(other, _)| *other == name)
+        .find(|(alias, _)| *alias == name)
         .map_or(name, |(_, name)| name);
-    named(name)
-        .or_else(|| named(name.strip_prefix("experimental-")?))
-        .or_else(|| named(&format!("experimental-{name}")))
+    find_exact(name)
+        .or_else(|| find_exact(name.strip_prefix("experimental-")?))
+        .or_else(|| find_exact(&format!("experimental-{name}")))
 }
 
 /// The flag with the most similar name, for a "did you mean" hint.
 pub(crate) fn nearest(name: &str) -> Option<&'static Flag> {
-    let closest = all()
+    let (edit_count, flag) = all()
         .map(|flag| (distance(flag.name, name), flag))
         .min_by_key(|(distance, _)| *distance)?;
-    (closest.0 <= 1 + name.len() / 4).then_some(closest.1)
+    let max_edits = 1 + name.len() / 4;
+    (edit_count <= max_edits).then_some(flag)
 }
 
-/// The Levenshtein distance.
-fn distance(one: &str, other: &str) -> usize {
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (above, a) in one.bytes().enumerate() {
-        let mut corner = above;
-        row[0] = above + 1;
-        for (left, b) in other.bytes().enumerate() {
-            let replaced = corner + usize::from(a != b);
-            corner = row[left + 1];
-            row[left + 1] = replaced.min(row[left] + 1).min(corner + 1);
+/// Returns the Levenshtein distance between two strings, keeping only one row of the matrix.
+fn distance(source: &str, target: &str) -> usize {
+    let mut row: Vec<usize> = (0..=target.len()).collect();
+    for (row_index, source_byte) in source.bytes().enumerate() {
+        let mut diagonal = row_index;
+        row[0] = row_index + 1;
+        for (column, target_byte) in target.bytes().enumerate() {
+            let substitution = diagonal + usize::from(source_byte != target_byte);
+            let insertion = row[column] + 1;
+            let deletion = row[column + 1] + 1;
+
+            diagonal = row[column + 1];
+            row[column + 1] = substitution.min(insertion).min(deletion);
         }
     }
-    row[other.len()]
+    row[target.len()]
 }
 
 #[cfg(test)]

@@ -32,11 +32,12 @@ pub(crate) fn init(values: &Values) -> Result<()> {
         level => level,
     };
     // openraft logs every step of the protocol, and each failed call to a member that is down.
-    let raft = if level == "debug" { level } else { "error" };
-    // It also reports calls that end because the member stops.
+    let raft_level = if level == "debug" { level } else { "error" };
+    // openraft's `stream_append` also logs calls that fail only because this member is stopping.
     let filter = EnvFilter::new(format!(
-        "{level},openraft={raft},openraft::raft::stream_append=off"
+        "{level},openraft={raft_level},openraft::raft::stream_append=off"
     ));
+
     let (writer, is_terminal) = outputs(values)?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -48,13 +49,14 @@ pub(crate) fn init(values: &Values) -> Result<()> {
     Ok(())
 }
 
-/// Combines all outputs, and returns whether they are a terminal.
+/// Returns a writer for all log outputs, and whether the only output is a terminal.
 fn outputs(values: &Values) -> Result<(BoxMakeWriter, bool)> {
     let names = &values.list("log-outputs")[..];
     ensure!(
         !names.is_empty(),
         "--log-outputs is empty: set it to stderr, stdout or a file"
     );
+
     let is_file = |name: &&str| !["default", "stderr", "systemd/journal", "stdout"].contains(name);
     let rotation = values
         .switch("enable-log-rotation")
@@ -63,33 +65,40 @@ fn outputs(values: &Values) -> Result<(BoxMakeWriter, bool)> {
         rotation.is_none() || names.iter().any(is_file),
         "--enable-log-rotation needs a file in --log-outputs"
     );
-    let mut all: Option<BoxMakeWriter> = None;
+
+    let mut combined_writer: Option<BoxMakeWriter> = None;
     for name in names {
-        let one = match *name {
-            "default" | "stderr" | "systemd/journal" => BoxMakeWriter::new(io::stderr),
-            "stdout" => BoxMakeWriter::new(io::stdout),
-            path if let Some(settings) = rotation => {
-                BoxMakeWriter::new(Mutex::new(rotation::open(Path::new(path), settings)?))
-            }
-            path => {
-                let file = OpenOptions::new().create(true).append(true).open(path);
-                BoxMakeWriter::new(
-                    file.with_context(|| format!("--log-outputs: cannot write to {path}"))?,
-                )
-            }
-        };
-        all = Some(match all {
-            None => one,
-            Some(others) => BoxMakeWriter::new(others.and(one)),
+        let writer = open_output(name, rotation)?;
+        combined_writer = Some(match combined_writer {
+            None => writer,
+            Some(others) => BoxMakeWriter::new(others.and(writer)),
         });
     }
+
     let is_terminal = match names {
         ["stdout"] => io::stdout().is_terminal(),
         ["default" | "stderr"] => io::stderr().is_terminal(),
         _ => false,
     };
-    let writer = all.unwrap_or_else(|| BoxMakeWriter::new(io::stderr));
+    let writer = combined_writer.unwrap_or_else(|| BoxMakeWriter::new(io::stderr));
     Ok((writer, is_terminal))
+}
+
+/// Opens one entry of `--log-outputs`. `rotation` holds the rotation settings as JSON, if enabled.
+fn open_output(name: &str, rotation: Option<&str>) -> Result<BoxMakeWriter> {
+    Ok(match name {
+        "default" | "stderr" | "systemd/journal" => BoxMakeWriter::new(io::stderr),
+        "stdout" => BoxMakeWriter::new(io::stdout),
+        path if let Some(settings) = rotation => {
+            BoxMakeWriter::new(Mutex::new(rotation::open(Path::new(path), settings)?))
+        }
+        path => {
+            let file = OpenOptions::new().create(true).append(true).open(path);
+            BoxMakeWriter::new(
+                file.with_context(|| format!("--log-outputs: cannot write to {path}"))?,
+            )
+        }
+    })
 }
 
 /// One JSON object per line, with etcd's names: `level`, `ts`, `caller`, `msg`, and then the fields.
@@ -117,28 +126,32 @@ where
         SystemTime.format_time(&mut Writer::new(&mut ts))?;
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let text = |text: &str| Value::from(text).to_string();
+
+        let json_string = |text: &str| Value::from(text).to_string();
         write!(
             writer,
             "{{\"level\":\"{level}\",\"ts\":{},\"caller\":{},\"msg\":{}",
-            text(&ts),
-            text(&caller(metadata)),
-            text(&fields.message)
+            json_string(&ts),
+            json_string(&caller(metadata)),
+            json_string(&fields.message)
         )?;
         for (name, value) in &fields.others {
-            write!(writer, ",{}:{value}", text(name))?;
+            write!(writer, ",{}:{value}", json_string(name))?;
         }
         writeln!(writer, "}}")
     }
 }
 
-/// The file with its directory, and the line number.
+/// Formats the source location of a log event as `directory/file:line`.
 fn caller(metadata: &Metadata<'_>) -> String {
     let file = metadata.file().unwrap_or_default();
-    let folder = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
+    let folder_start = file
+        .rmatch_indices('/')
+        .nth(1)
+        .map_or(0, |(index, _)| index + 1);
     format!(
         "{}:{}",
-        &file[folder..],
+        &file[folder_start..],
         metadata.line().unwrap_or_default()
     )
 }

@@ -52,13 +52,14 @@ fn main() -> ExitCode {
             }
         };
     }
+
     match flags::parse(arguments, env::vars()) {
         Ok(Invocation::Help) => print!("{}", flags::help()),
         Ok(Invocation::Version) => print!("{}", flags::version()),
         Ok(Invocation::Serve(values)) => return serve(&values),
         Err(error) => {
             eprintln!("{error}\nrun `landbridge-kvstore --help` for all flags");
-            // As in etcd, an argument that is not a flag has another exit code.
+            // As in etcd, a positional argument exits with code 1 instead of 2.
             let is_flag = !matches!(error, UsageError::NoFlag(_));
             return if is_flag {
                 ExitCode::from(INVALID_FLAGS)
@@ -71,12 +72,14 @@ fn main() -> ExitCode {
 }
 
 fn serve(values: &Values) -> ExitCode {
-    // Before the settings, because the limit of connections depends on it.
+    // Raise the file limit before building the settings, whose connection limit depends on it.
     let open_files = raise_open_files();
-    // The kernel clears a huge page on its first use. That delays writers, mostly on virtual machines that
-    // return free memory to their host, and the whole page counts as used memory. If disabling it fails, the
-    // store still works.
+
+    // Disable transparent huge pages. The kernel zeroes a huge page on first use, which stalls
+    // writes, especially on VMs that return free memory to the host, and the whole page counts as
+    // used memory. The store still works if this call fails.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
+
     if let Err(error) = log::init(values) {
         eprintln!("error: {error:#}");
         return ExitCode::FAILURE;
@@ -85,6 +88,7 @@ fn serve(values: &Values) -> ExitCode {
     for warning in &values.warnings {
         warn!("{warning}");
     }
+
     match Settings::new(values).map(run) {
         Ok(Ok(())) => return ExitCode::SUCCESS,
         Ok(Err(error)) => error!(error = chain(error.as_ref()), "the store has failed"),
@@ -95,11 +99,12 @@ fn serve(values: &Values) -> ExitCode {
 
 #[tokio::main]
 async fn run(settings: Settings) -> Result<()> {
-    // Installed first, so that a signal also stops a store that is still starting.
+    // Install the signal handlers first, so that a signal can also stop the store during startup.
     let mut stop = pin!(shutdown_signal().context("cannot install signal handlers")?);
     for warning in &settings.warnings {
         warn!("{warning}");
     }
+
     let Settings {
         options, service, ..
     } = settings;
@@ -113,6 +118,7 @@ async fn run(settings: Settings) -> Result<()> {
             revision, "imported the data of etcd, whose own files stay in the data directory"
         );
     }
+
     let server = tokio::select! {
         server = Server::start_with(options, service) => server?,
         signal = &mut stop => {
@@ -120,12 +126,13 @@ async fn run(settings: Settings) -> Result<()> {
             return Ok(());
         }
     };
+
     let outcome = run_until(&server, stop).await;
-    let closed = server
+    let shutdown_result = server
         .shutdown()
         .await
         .context("cannot close the store cleanly");
-    outcome.and(closed)
+    outcome.and(shutdown_result)
 }
 
 /// Announces the store when it is ready. Returns after a signal, or if the store stops by itself.
@@ -141,6 +148,7 @@ async fn run_until(server: &Server, stop: impl Future<Output = &'static str>) ->
             }
         }
     });
+
     tokio::select! {
         outcome = &mut ended => return outcome,
         () = server.engine().published() => announce(server),
@@ -148,8 +156,8 @@ async fn run_until(server: &Server, stop: impl Future<Output = &'static str>) ->
     ended.await
 }
 
-/// Logs that clients can use the store, and notifies the service manager. Scripts wait for these messages of
-/// etcd.
+/// Logs that the store is ready and notifies the service manager. The log messages match etcd's,
+/// because scripts wait for them.
 fn announce(server: &Server) {
     let status = server.engine().status();
     info!(
@@ -159,8 +167,10 @@ fn announce(server: &Server) {
         "published local member to cluster through raft"
     );
     info!("ready to serve client requests");
+
     for url in server.listen_urls() {
-        let (traffic, address) = ("grpc+http", url.address.to_string());
+        let traffic = "grpc+http";
+        let address = url.address.to_string();
         if url.tls {
             info!(traffic, address, "serving client traffic securely");
         } else {
@@ -170,6 +180,7 @@ fn announce(server: &Server) {
             );
         }
     }
+
     if let Err(error) = notify::ready() {
         warn!(%error, "cannot notify the service manager that the store is ready");
     }

@@ -37,6 +37,16 @@ const FEATURES: [&str; 11] = [
 /// Maximum election timeout, as in etcd.
 const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(50);
 
+/// Lifetime of auth tokens if `--auth-token-ttl` is 0, as in etcd.
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_mins(5);
+
+/// The paths of a certificate and its private key.
+#[derive(Clone, Debug)]
+struct CertificateFiles {
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
 /// Everything that the store needs to start.
 #[derive(Debug)]
 pub(crate) struct Settings {
@@ -47,21 +57,15 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Builds the server settings from the flags.
+    ///
     /// # Errors
     /// If flags are inconsistent. The message says what to change.
     pub(crate) fn new(values: &Values) -> Result<Self> {
         let mut warnings = Vec::new();
         check_features(values)?;
-        let mut listen = urls(values, "listen-client-urls")?;
-        if values.some("listen-client-http-urls").is_some() {
-            for url in urls(values, "listen-client-http-urls")? {
-                ensure!(
-                    !listen.contains(&url),
-                    "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
-                );
-                listen.push(url);
-            }
-        }
+
+        let listen = client_listen_urls(values)?;
         if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
             bail!(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly"
@@ -72,15 +76,17 @@ impl Settings {
             Some(_) => urls(values, "listen-metrics-urls")?,
             None => Vec::new(),
         };
+
         let data_dir = data_dir(values);
-        let tls = tls::of_clients(values, &listen, &listen_metrics, &data_dir, &mut warnings)?;
-        let access = Access::Store(users(values, &mut warnings)?);
+        let tls = tls::client_tls(values, &listen, &listen_metrics, &data_dir, &mut warnings)?;
+        let access = Access::Store(auth_options(values, &mut warnings)?);
         let engine = engine(values, data_dir, &mut warnings)?;
         let names = |flag| NameList::new(values.list(flag));
         let web_pages = WebPages {
             origins: names("cors"),
             hosts: names("host-whitelist"),
         };
+
         let options = ServerOptions {
             engine,
             listen,
@@ -98,16 +104,31 @@ impl Settings {
     }
 }
 
+/// Returns the URLs of `--listen-client-urls` and `--listen-client-http-urls`, which must differ.
+fn client_listen_urls(values: &Values) -> Result<Vec<ListenUrl>> {
+    let mut listen = urls(values, "listen-client-urls")?;
+    if values.some("listen-client-http-urls").is_some() {
+        for url in urls(values, "listen-client-http-urls")? {
+            ensure!(
+                !listen.contains(&url),
+                "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
+            );
+            listen.push(url);
+        }
+    }
+    Ok(listen)
+}
+
 /// Settings for restoring a snapshot, from the flags that the member will be started with.
 ///
 /// # Errors
 /// If flags are inconsistent.
-pub(crate) fn of_restored_member(values: &Values) -> Result<RestoreOptions> {
+pub(crate) fn restore_options(values: &Values) -> Result<RestoreOptions> {
     Ok(RestoreOptions {
         data_dir: data_dir(values),
         wal_dir: values.some("wal-dir").map(PathBuf::from),
         name: values.text("name").to_owned(),
-        cluster: cluster::of(values)?,
+        cluster: cluster::first_start_options(values)?,
         advertise: advertised(values, "initial-advertise-peer-urls")?,
         bump_revision: 0,
         mark_compacted: false,
@@ -115,31 +136,32 @@ pub(crate) fn of_restored_member(values: &Values) -> Result<RestoreOptions> {
     })
 }
 
-/// Authentication. An invalid bcrypt cost is replaced by the default, as in etcd.
-fn users(values: &Values, warnings: &mut Vec<String>) -> Result<AuthOptions> {
-    let given = values.text("auth-token");
-    let token = given
+/// Builds the authentication options. An invalid bcrypt cost falls back to the default, as in etcd.
+fn auth_options(values: &Values, warnings: &mut Vec<String>) -> Result<AuthOptions> {
+    let token_setting = values.text("auth-token");
+    let token = token_setting
         .parse()
-        .with_context(|| format!("--auth-token={given} is invalid"))?;
-    let default = AuthOptions::default().bcrypt_cost;
+        .with_context(|| format!("--auth-token={token_setting} is invalid"))?;
+
+    let default_cost = AuthOptions::default().bcrypt_cost;
     let cost = values.number("bcrypt-cost");
     let bcrypt_cost = u32::try_from(cost)
         .ok()
         .filter(|cost| (4..=31).contains(cost));
     if bcrypt_cost.is_none() {
         warnings.push(format!(
-            "--bcrypt-cost={cost} is not between 4 and 31, using {default}"
+            "--bcrypt-cost={cost} is not between 4 and 31, using {default_cost}"
         ));
     }
+
     Ok(AuthOptions {
         token,
-        bcrypt_cost: bcrypt_cost.unwrap_or(default),
+        bcrypt_cost: bcrypt_cost.unwrap_or(default_cost),
     })
 }
 
-fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Result<EngineOptions> {
-    let heartbeat = Duration::from_millis(values.number("heartbeat-interval"));
-    let election_timeout = Duration::from_millis(values.number("election-timeout"));
+/// Checks the Raft heartbeat interval and election timeout against etcd's limits.
+fn check_raft_timing(heartbeat: Duration, election_timeout: Duration) -> Result<()> {
     ensure!(
         !heartbeat.is_zero(),
         "--heartbeat-interval must be >0 (set to 0ms)"
@@ -160,11 +182,20 @@ fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Res
         election_timeout.as_millis(),
         MAX_ELECTION_TIMEOUT.as_millis()
     );
+    Ok(())
+}
+
+fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Result<EngineOptions> {
+    let heartbeat = Duration::from_millis(values.number("heartbeat-interval"));
+    let election_timeout = Duration::from_millis(values.number("election-timeout"));
+    check_raft_timing(heartbeat, election_timeout)?;
+
     let snapshot_entries = values.number("snapshot-count");
     ensure!(
         snapshot_entries > 0,
         "--snapshot-count is 0: set it to 1 or more"
     );
+
     let mut options = EngineOptions {
         wal_dir: values.some("wal-dir").map(PathBuf::from),
         name: values.text("name").to_owned(),
@@ -175,34 +206,36 @@ fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Res
         election_timeout,
         heartbeat,
         slow_apply: values.duration("warning-apply-duration"),
-        token_ttl: Duration::from_secs(match values.number("auth-token-ttl") {
-            // As in etcd.
-            0 => 300,
-            seconds => seconds,
-        }),
+        token_ttl: match values.number("auth-token-ttl") {
+            0 => DEFAULT_TOKEN_TTL,
+            seconds => Duration::from_secs(seconds),
+        },
         corrupt_checks: corrupt_checks(values),
         ..EngineOptions::new(data_dir)
     };
+
     if !values.switch("strict-reconfig-check") {
         options.strict_reconfig_check = None;
     }
     options.cluster = if options.has_log() {
-        cluster::of_known(values, warnings)
+        cluster::restart_options(values, warnings)
     } else {
-        cluster::of(values)?
+        cluster::first_start_options(values)?
     };
     Ok(options)
 }
 
-/// The source address for connections to other members, if it has to be the advertised one.
+/// Returns the advertised peer IP if connections to other members must use it as their source.
 fn local_address(values: &Values) -> Option<IpAddr> {
     let is_enabled =
         values.switch("set-member-localaddr") || has_feature(values, "SetMemberLocalAddr");
-    let urls = values
+    if !is_enabled {
+        return None;
+    }
+
+    let mut addresses = values
         .list("initial-advertise-peer-urls")
         .into_iter()
-        .filter(|_| is_enabled);
-    let mut addresses = urls
         .filter_map(|url| url.parse::<ListenUrl>().ok())
         .filter_map(|url| match url.address {
             ListenAddress::Tcp(address) => Some(address.ip()),
@@ -216,7 +249,7 @@ fn has_feature(values: &Values, feature: &str) -> bool {
     values
         .list("feature-gates")
         .into_iter()
-        .any(|given| given.split_once('=') == Some((feature, "true")))
+        .any(|gate| gate.split_once('=') == Some((feature, "true")))
 }
 
 /// Refuses unknown feature gates.
@@ -237,20 +270,24 @@ fn check_features(values: &Values) -> Result<()> {
     Ok(())
 }
 
-/// etcd has two ways to compare running members. This store has one, which detects the same differences.
+/// Builds the corruption check settings. etcd has two periodic checks. This store has a single
+/// check that detects the same differences, and runs it at the shorter of the two intervals.
 fn corrupt_checks(values: &Values) -> CorruptChecks {
-    let time = |name: &str| Some(values.duration(name)).filter(|time| !time.is_zero());
-    let of_compactions = values.switch("experimental-compact-hash-check-enabled")
+    let interval = |name: &str| Some(values.duration(name)).filter(|time| !time.is_zero());
+    let checks_compact_hash = values.switch("experimental-compact-hash-check-enabled")
         || has_feature(values, "CompactHashCheck");
-    let of_compactions = of_compactions
-        .then(|| time("compact-hash-check-time"))
-        .flatten();
+    let compact_hash_interval = if checks_compact_hash {
+        interval("compact-hash-check-time")
+    } else {
+        None
+    };
+
     CorruptChecks {
         at_start: values.switch("experimental-initial-corrupt-check")
             || has_feature(values, "InitialCorruptCheck"),
-        every: time("corrupt-check-time")
+        every: interval("corrupt-check-time")
             .into_iter()
-            .chain(of_compactions)
+            .chain(compact_hash_interval)
             .min(),
     }
 }
@@ -266,26 +303,28 @@ fn service(values: &Values) -> Result<ServiceSettings> {
     let size =
         |name: &str| usize::try_from(values.number(name)).with_context(|| format!("--{name}"));
     let max_request_bytes = size("max-request-bytes")?;
-    let largest = usize::try_from(i32::MAX)? - (1 << 20);
+    let upper_limit = usize::try_from(i32::MAX)? - (1 << 20);
     ensure!(
-        (1..=largest).contains(&max_request_bytes),
-        "--max-request-bytes is {max_request_bytes}: set it to 1 to {largest}"
+        (1..=upper_limit).contains(&max_request_bytes),
+        "--max-request-bytes is {max_request_bytes}: set it to 1 to {upper_limit}"
     );
+
     let max_txn_ops = size("max-txn-ops")?;
     ensure!(max_txn_ops > 0, "--max-txn-ops is 0: set it to 1 or more");
+
     let progress_interval = values.duration("watch-progress-notify-interval");
     ensure!(
         !progress_interval.is_zero(),
         "--watch-progress-notify-interval is 0: set it to 10m"
     );
-    let (ping_interval, ping_timeout) = (
-        values.duration("grpc-keepalive-interval"),
-        values.duration("grpc-keepalive-timeout"),
-    );
+
+    let ping_interval = values.duration("grpc-keepalive-interval");
+    let ping_timeout = values.duration("grpc-keepalive-timeout");
     ensure!(
         !ping_timeout.is_zero(),
         "--grpc-keepalive-timeout is 0: set it to 20s"
     );
+
     let mut settings = ServiceSettings {
         max_request_bytes,
         max_txn_ops,
@@ -297,6 +336,7 @@ fn service(values: &Values) -> Result<ServiceSettings> {
         slow_request: values.duration("warning-unary-request-duration"),
         ..ServiceSettings::default()
     };
+
     if values.is_given("max-concurrent-streams") {
         let streams = values.number("max-concurrent-streams");
         let streams = u32::try_from(streams).ok().filter(|streams| *streams > 0);
@@ -311,21 +351,21 @@ fn service(values: &Values) -> Result<ServiceSettings> {
     Ok(settings)
 }
 
-/// Automatic compaction.
+/// Parses the automatic compaction mode and its retention.
 fn compaction(values: &Values) -> Result<CompactionMode> {
-    let given = values.text("auto-compaction-retention");
+    let retention_text = values.text("auto-compaction-retention");
     match values.text("auto-compaction-mode") {
         "revision" => {
-            let revisions = given
+            let revisions = retention_text
                 .parse::<i64>()
                 .ok()
                 .filter(|revisions| *revisions >= 0);
             let revisions = revisions.with_context(|| {
-                format!("error parsing auto-compaction-retention {given:?}: set a number of revisions, 0 keeps everything")
+                format!("error parsing auto-compaction-retention {retention_text:?}: set a number of revisions, 0 keeps everything")
             })?;
             Ok(CompactionMode::Revision(revisions))
         }
-        _ => Ok(CompactionMode::Periodic(retention(given)?)),
+        _ => Ok(CompactionMode::Periodic(retention(retention_text)?)),
     }
 }
 
@@ -347,13 +387,14 @@ fn retention(text: &str) -> Result<Duration> {
     })
 }
 
-/// The URLs of a flag to listen on.
+/// Parses the listen URLs in the flag `name` and removes duplicates.
 fn urls(values: &Values, name: &str) -> Result<Vec<ListenUrl>> {
     let list = values.list(name);
     ensure!(
         !list.is_empty(),
         "--{name} is empty: set a URL such as http://localhost:2379"
     );
+
     let mut urls: Vec<ListenUrl> = Vec::new();
     for url in list {
         let url = url.parse().with_context(|| format!("--{name}"))?;
@@ -364,7 +405,7 @@ fn urls(values: &Values, name: &str) -> Result<Vec<ListenUrl>> {
     Ok(urls)
 }
 
-/// The URLs of a flag that others use to reach this member. They may contain host names.
+/// Returns the advertised URLs in the flag `name`. These URLs may contain host names.
 fn advertised(values: &Values, name: &str) -> Result<Vec<String>> {
     let list = values.list(name);
     ensure!(

@@ -23,7 +23,7 @@ use crate::flags::Values;
 use crate::settings;
 use crate::snapshot::status::Format;
 
-/// The first argument.
+/// The name of the subcommand, which must be the first argument.
 pub(crate) const COMMAND: &str = "snapshot";
 
 /// The output of `landbridge-kvstore snapshot --help`.
@@ -84,14 +84,29 @@ impl From<anyhow::Error> for Failure {
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug)]
 enum ValueKind {
-    /// The same as for the server's flag with this name.
+    /// The value is validated like the server flag of the same name.
     AsServer,
-    /// 0 or more.
+    /// A non-negative integer.
     Number,
     /// An output format.
     Format,
     /// `true` or `false`. The flag without a value means `true`.
     Switch,
+}
+
+impl ValueKind {
+    /// Checks that `value` is valid for the flag `name`, which has this kind.
+    fn check(self, name: &str, value: &str) -> Result<(), Failure> {
+        let expected = match self {
+            Self::Number if value.parse::<u64>().is_err() => "a number, 0 or more",
+            Self::Switch if !matches!(value, "true" | "false") => "true or false",
+            Self::Format if Format::parse(value).is_none() => "simple, table or json",
+            _ => return Ok(()),
+        };
+        Err(Failure::InvalidArguments(format!(
+            "invalid value {value:?} for --{name}: expected {expected}"
+        )))
+    }
 }
 
 const STATUS_FLAGS: &[(&str, ValueKind)] = &[
@@ -111,7 +126,7 @@ const RESTORE_FLAGS: &[(&str, ValueKind)] = &[
     ("mark-compacted", ValueKind::Switch),
 ];
 
-/// What to do.
+/// A parsed `snapshot` subcommand.
 #[derive(Debug, PartialEq, Eq)]
 enum Task {
     Help,
@@ -130,7 +145,7 @@ enum Task {
     },
 }
 
-/// Runs the command with the arguments after `snapshot`. Blocks.
+/// Runs the subcommand, given the arguments after `snapshot`. This function does blocking I/O.
 ///
 /// # Errors
 /// [`Failure`] if the arguments are invalid, or a file cannot be read or written.
@@ -149,7 +164,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> Result<(), Failure
                 "{file} is complete: {keys} keys at revision {revision} of cluster {cluster_id:x}\n"
             )
         }
-        Task::Status { file, format } => status::of(&read(&file)?, format),
+        Task::Status { file, format } => status::render(&read(&file)?, format),
         Task::Restore {
             file,
             values,
@@ -159,17 +174,20 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> Result<(), Failure
             let options = RestoreOptions {
                 bump_revision,
                 mark_compacted,
-                ..settings::of_restored_member(&values)?
+                ..settings::restore_options(&values)?
             };
             let backup = read(&file)?;
             restore(&backup, &options).with_context(|| format!("cannot restore {file}"))?;
+
             let RestoreOptions { data_dir, name, .. } = options;
-            let (keys, dir) = (backup.keys, data_dir.display());
+            let keys = backup.keys;
+            let dir = data_dir.display();
             format!(
                 "restored {keys} keys from {file} to {dir}, for member {name} of a new cluster\n"
             )
         }
     };
+
     io::stdout()
         .write_all(text.as_bytes())
         .context("cannot write to standard output")?;
@@ -203,7 +221,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
             )));
         }
     };
-    let Some((files, mut given)) = split(arguments, flags)? else {
+
+    let Some(SplitArguments { files, flag_values }) = split(arguments, flags)? else {
         return Ok(Task::Help);
     };
     let Ok([file]) = <[String; 1]>::try_from(files) else {
@@ -211,10 +230,11 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
             "snapshot {command} needs exactly one file"
         )));
     };
+
     Ok(match command.as_str() {
         "verify" => Task::Verify { file },
         "status" => {
-            let format = given.into_values().next();
+            let format = flag_values.into_values().next();
             Task::Status {
                 file,
                 format: format
@@ -223,47 +243,60 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
                     .unwrap_or_default(),
             }
         }
-        _ => {
-            let bump_revision = given
-                .remove("bump-revision")
-                .and_then(|n| n.parse().ok())
-                .unwrap_or(0);
-            let mark_compacted = given
-                .remove("mark-compacted")
-                .is_some_and(|text| text == "true");
-            // All other flags are those of the server.
-            let values =
-                Values::of(given).map_err(|error| Failure::InvalidArguments(error.to_string()))?;
-            Task::Restore {
-                file,
-                values,
-                bump_revision,
-                mark_compacted,
-            }
-        }
+        _ => restore_task(file, flag_values)?,
     })
 }
 
-/// Splits the arguments into words and flags. `None` if there is a help flag. Flags have the same forms as
-/// for the server.
-#[expect(clippy::type_complexity, reason = "it has a single caller")]
+fn restore_task(
+    file: String,
+    mut flag_values: BTreeMap<&'static str, String>,
+) -> Result<Task, Failure> {
+    let bump_revision = flag_values
+        .remove("bump-revision")
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
+    let mark_compacted = flag_values
+        .remove("mark-compacted")
+        .is_some_and(|text| text == "true");
+
+    // The remaining flags are server flags.
+    let values =
+        Values::of(flag_values).map_err(|error| Failure::InvalidArguments(error.to_string()))?;
+    Ok(Task::Restore {
+        file,
+        values,
+        bump_revision,
+        mark_compacted,
+    })
+}
+
+/// The arguments of a subcommand, separated into file names and flags.
+struct SplitArguments {
+    files: Vec<String>,
+    flag_values: BTreeMap<&'static str, String>,
+}
+
+/// Separates file names from flags, which use the same syntax as the server's flags. Returns `None`
+/// if the arguments ask for help.
 fn split(
     mut arguments: impl Iterator<Item = String>,
     flags: &[(&'static str, ValueKind)],
-) -> Result<Option<(Vec<String>, BTreeMap<&'static str, String>)>, Failure> {
-    let (mut words, mut given) = (Vec::new(), BTreeMap::new());
+) -> Result<Option<SplitArguments>, Failure> {
+    let mut files = Vec::new();
+    let mut flag_values = BTreeMap::new();
     while let Some(argument) = arguments.next() {
         let Some(flag) = argument
             .strip_prefix("--")
             .or_else(|| argument.strip_prefix('-'))
         else {
-            words.push(argument);
+            files.push(argument);
             continue;
         };
         if flag.is_empty() {
-            words.extend(arguments.by_ref());
+            files.extend(arguments.by_ref());
             break;
         }
+
         let (name, value) = match flag.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (flag, None),
@@ -271,6 +304,7 @@ fn split(
         if matches!(name, "h" | "help") {
             return Ok(None);
         }
+
         let &(name, kind) = flags
             .iter()
             .find(|(known, _)| *known == name)
@@ -289,22 +323,11 @@ fn split(
                 })?
             }
         };
-        let expected = match kind {
-            ValueKind::Number if value.parse::<u64>().is_err() => Some("a number, 0 or more"),
-            ValueKind::Switch if !matches!(value.as_str(), "true" | "false") => {
-                Some("true or false")
-            }
-            ValueKind::Format if Format::parse(&value).is_none() => Some("simple, table or json"),
-            _ => None,
-        };
-        if let Some(expected) = expected {
-            return Err(Failure::InvalidArguments(format!(
-                "invalid value {value:?} for --{name}: expected {expected}"
-            )));
-        }
-        given.insert(name, value);
+        kind.check(name, &value)?;
+        flag_values.insert(name, value);
     }
-    Ok(Some((words, given)))
+
+    Ok(Some(SplitArguments { files, flag_values }))
 }
 
 #[cfg(test)]

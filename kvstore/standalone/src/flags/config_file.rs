@@ -17,7 +17,7 @@ const SECTIONS: [(&str, &str); 4] = [
     ("discovery-config", "discovery-"),
     ("socket-options", "socket-"),
 ];
-/// Names in the file that are shorter than those of the flags.
+/// Settings whose name in the file is shorter than the flag name, as (setting, flag) pairs.
 const SHORT_NAMES: [(&str, &str); 4] = [
     ("crl-file", "client-crl-file"),
     ("allowed-hostname", "client-cert-allowed-hostname"),
@@ -38,20 +38,23 @@ enum Node {
     Nothing(()),
 }
 
+/// Reads flag values from the configuration file at `path`.
+///
 /// # Errors
 /// [`UsageError::File`] or [`UsageError::Value`] if the file cannot be read or parsed, or has an invalid value.
 pub(super) fn read(path: &Path) -> Result<Values, UsageError> {
-    let failed = |reason: String| UsageError::File {
+    let file_error = |reason: String| UsageError::File {
         path: path.to_owned(),
         reason,
     };
-    let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
-    from_text(&text, failed)
+    let text = fs::read_to_string(path).map_err(|error| file_error(error.to_string()))?;
+    from_text(&text, file_error)
 }
 
-fn from_text(text: &str, failed: impl Fn(String) -> UsageError) -> Result<Values, UsageError> {
+fn from_text(text: &str, file_error: impl Fn(String) -> UsageError) -> Result<Values, UsageError> {
     let nodes: Option<BTreeMap<String, Node>> =
-        serde_saphyr::from_str(text).map_err(|error| failed(error.to_string()))?;
+        serde_saphyr::from_str(text).map_err(|error| file_error(error.to_string()))?;
+
     let mut values = Values::default();
     for (name, node) in nodes.unwrap_or_default() {
         let prefix = SECTIONS
@@ -61,20 +64,21 @@ fn from_text(text: &str, failed: impl Fn(String) -> UsageError) -> Result<Values
         match (prefix, node) {
             (Some(prefix), Node::Section(nodes)) => {
                 for (name, node) in nodes {
-                    set(&mut values, &format!("{prefix}{name}"), &node, &failed)?;
+                    set(&mut values, &format!("{prefix}{name}"), &node, &file_error)?;
                 }
             }
-            (_, node) => set(&mut values, &name, &node, &failed)?,
+            (_, node) => set(&mut values, &name, &node, &file_error)?,
         }
     }
     Ok(values)
 }
 
+/// Stores a setting from the file as the value of the corresponding flag. Skips empty settings.
 fn set(
     values: &mut Values,
     name: &str,
     node: &Node,
-    failed: &impl Fn(String) -> UsageError,
+    file_error: &impl Fn(String) -> UsageError,
 ) -> Result<(), UsageError> {
     let name = SHORT_NAMES
         .iter()
@@ -85,19 +89,21 @@ fn set(
         if is_empty {
             return Ok(());
         }
-        let meant = nearest(name)
+        let suggestion = nearest(name)
             .map(|flag| format!(": did you mean {}?", flag.name))
             .unwrap_or_default();
-        return Err(failed(format!("unknown setting {name}{meant}")));
+        return Err(file_error(format!("unknown setting {name}{suggestion}")));
     };
+
     let value = match node {
         // As in Go, a duration without a unit is in nanoseconds.
         Node::Number(number) if flag.kind == Kind::Duration => Some(format!("{number}ns")),
         node => text_of(node),
     };
     let Some(value) = value else {
-        return Err(failed(format!("{name} must have a single value")));
+        return Err(file_error(format!("{name} must have a single value")));
     };
+
     if value.is_empty() {
         Ok(())
     } else {

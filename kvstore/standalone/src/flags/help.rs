@@ -7,10 +7,10 @@ use landbridge_kvstore_server::ETCD_VERSION;
 
 use super::{Effect, Flag, GROUPS, Kind, all};
 
-/// The version of etcd that the store is compatible with, in etcd's format because scripts parse it. Then our
-/// own version.
+/// Returns the output of `--version`: the compatible etcd version, followed by the Landbridge
+/// version. The format matches etcd's, because scripts parse it.
 pub(crate) fn version() -> String {
-    // Go's names.
+    // etcd reports the architecture by its Go name.
     let arch = match ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -56,10 +56,12 @@ pub(crate) fn help() -> String {
         }
         flags.for_each(|flag| describe(flag, &mut text));
     }
+
     text.push_str("\nNot supported, refused when a new member starts:\n");
     list_by_reason(&mut text, |effect| {
         matches!(effect, Effect::RefusedOnFirstStart(_))
     });
+
     text.push_str("\nAccepted for compatibility with etcd, without effect:\n");
     list_by_reason(&mut text, |effect| matches!(effect, Effect::Ignored(_)));
     text
@@ -72,7 +74,8 @@ fn is_unsupported(flag: &Flag) -> bool {
     )
 }
 
-/// Lists flags with the same reason together. Each starts a line, because scripts search for that.
+/// Lists the selected flags, grouped by reason. Each flag starts its own line, because scripts
+/// search the help for such lines.
 fn list_by_reason(text: &mut String, is_selected: impl Fn(Effect) -> bool) {
     let mut effects: Vec<Effect> = Vec::new();
     for flag in all().filter(|flag| is_selected(flag.effect)) {
@@ -80,6 +83,7 @@ fn list_by_reason(text: &mut String, is_selected: impl Fn(Effect) -> bool) {
             effects.push(flag.effect);
         }
     }
+
     for effect in effects {
         for flag in all().filter(|flag| flag.effect == effect) {
             let _ = writeln!(text, "  --{}", flag.name);
@@ -97,7 +101,7 @@ fn describe(flag: &Flag, text: &mut String) {
     };
     let default = match flag.default {
         "" | "false" => String::new(),
-        // Some flags have another default than in etcd, and mention it themselves.
+        // Some flags have a different default than in etcd, and state it in their description.
         _ if doc.contains("(default") => String::new(),
         default => format!(" (default {default})"),
     };

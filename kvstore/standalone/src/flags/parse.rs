@@ -11,7 +11,7 @@ const PREFIX: &str = "ETCD_";
 const VARIABLES_OF_OTHER_PROGRAMS: [&str; 3] =
     ["ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_VERSION"];
 
-/// What to do.
+/// The action that the command line requests.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Invocation {
     Help,
@@ -20,7 +20,8 @@ pub(crate) enum Invocation {
     Serve(Values),
 }
 
-/// Why the command line, a variable or the configuration file is invalid. Texts are etcd's where it has one.
+/// An error in the command line, an environment variable or the configuration file. The messages
+/// match etcd's wherever etcd has the same error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UsageError {
     #[error("flag provided but not defined: -{flag}{}", meant.map(|meant| format!(": did you mean --{meant}?")).unwrap_or_default())]
@@ -49,8 +50,9 @@ pub(crate) enum UsageError {
 
 /// Parses arguments, without the program's name, and environment variables.
 ///
-/// As in etcd, a flag has one or two dashes. Its value follows after `=` or as the next argument; the value
-/// of a switch only after `=`. A flag takes precedence over its variable. A configuration file replaces both.
+/// As in etcd, a flag starts with one or two dashes. Its value follows `=` or is the next argument,
+/// but a boolean flag takes a value only after `=`. A flag takes precedence over its environment
+/// variable, and a configuration file replaces all flags and variables.
 ///
 /// # Errors
 /// [`UsageError`] if a flag is unknown, or its value is missing or invalid.
@@ -68,12 +70,13 @@ pub(crate) fn parse(
             return Err(UsageError::NoFlag(argument));
         };
         if name.is_empty() {
-            // `--` ends the flags, and there are no other arguments.
+            // `--` ends the flags, and the server accepts no positional arguments.
             match arguments.next() {
                 Some(next) => return Err(UsageError::NoFlag(next)),
                 None => break,
             }
         }
+
         let (name, value) = match name.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (name, None),
@@ -81,27 +84,23 @@ pub(crate) fn parse(
         if name == "h" {
             return Ok(Invocation::Help);
         }
+
         let flag = find(name).ok_or_else(|| unknown(name))?;
         let value = match (flag.kind, value) {
             (_, Some(value)) => value,
             (Kind::Switch | Kind::Anything, None) => "true".to_owned(),
             (_, None) => arguments.next().ok_or(UsageError::NoValue(flag.name))?,
         };
+
         match (flag.name, parse_switch(&value)) {
             ("help", Some(true)) => return Ok(Invocation::Help),
             ("version", Some(true)) => return Ok(Invocation::Version),
             _ => values.set(flag, value)?,
         }
     }
+
     let variables: Vec<(String, String)> = variables.into_iter().collect();
-    let file_variable = variables
-        .iter()
-        .find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
-    let file = values
-        .some("config-file")
-        .or(file_variable.map(|(_, path)| path.as_str()))
-        .map(PathBuf::from);
-    if let Some(path) = file {
+    if let Some(path) = config_file_path(&values, &variables) {
         values = config_file::read(&path)?;
         values.warnings.push(format!(
             "using {} only: flags and environment variables are ignored",
@@ -110,8 +109,21 @@ pub(crate) fn parse(
     } else {
         set_from_variables(&mut values, variables)?;
     }
+
     values.check_effects()?;
     Ok(Invocation::Serve(values))
+}
+
+/// Returns the path in `--config-file`, or else the path in `ETCD_CONFIG_FILE`.
+fn config_file_path(values: &Values, variables: &[(String, String)]) -> Option<PathBuf> {
+    let path_from_variable = variables
+        .iter()
+        .find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty())
+        .map(|(_, path)| path.as_str());
+    values
+        .some("config-file")
+        .or(path_from_variable)
+        .map(PathBuf::from)
 }
 
 fn set_from_variables(
@@ -124,7 +136,7 @@ fn set_from_variables(
         };
         let flag: Option<&'static Flag> = find(&name.to_ascii_lowercase().replace('_', "-"));
         match flag {
-            // Scripts set them for the other programs.
+            // Scripts set these variables for etcd's other tools, so they do not cause a warning.
             _ if VARIABLES_OF_OTHER_PROGRAMS.contains(&variable.as_str()) => {}
             None => values.warnings.push(format!(
                 "unknown environment variable {variable} is ignored"

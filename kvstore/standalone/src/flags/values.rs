@@ -1,4 +1,4 @@
-//! The values of the flags. Each one is checked on its own here.
+//! Stores flag values and validates each value on its own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,10 @@ pub(crate) struct Values {
 }
 
 impl Values {
-    /// Sets these flags, and leaves all others at their defaults.
+    /// Sets the flags in `given`, and leaves all other flags at their defaults.
     ///
     /// # Errors
-    /// Like [`Self::set`], and if a flag does not exist.
+    /// [`UsageError`] if a flag does not exist or does not accept its value.
     pub(crate) fn of(
         given: impl IntoIterator<Item = (&'static str, String)>,
     ) -> Result<Self, UsageError> {
@@ -30,7 +30,7 @@ impl Values {
         Ok(values)
     }
 
-    /// Sets a value, and replaces an earlier one.
+    /// Sets the value of a flag, replacing any earlier value.
     ///
     /// # Errors
     /// [`UsageError::Value`] if the flag does not accept the value.
@@ -48,7 +48,7 @@ impl Values {
         find(name).is_some_and(|flag| self.given.contains_key(flag.name))
     }
 
-    /// The value or the default. `name` may be an older name of the flag.
+    /// Returns the value of a flag, or its default. `name` may be an older name of the flag.
     pub(crate) fn text(&self, name: &str) -> &str {
         let Some(flag) = find(name) else { return "" };
         self.given
@@ -56,7 +56,7 @@ impl Values {
             .map_or(flag.default, String::as_str)
     }
 
-    /// `None` if the value is empty.
+    /// Returns the value of a flag, or `None` if the value is empty.
     pub(crate) fn some(&self, name: &str) -> Option<&str> {
         Some(self.text(name)).filter(|text| !text.is_empty())
     }
@@ -89,27 +89,28 @@ impl Values {
     /// Checks the flags for the first start of a member.
     ///
     /// # Errors
-    /// [`UsageError::Refused`] if they do not describe a cluster with this member.
+    /// [`UsageError::Refused`] if a flag is set that is not supported on the first start.
     pub(crate) fn check_first_start(&self) -> Result<(), UsageError> {
-        let refused = self.changed().find_map(|(flag, _)| match flag.effect {
-            Effect::RefusedOnFirstStart(why) => Some(UsageError::Refused {
-                flag: flag.name,
-                why,
-            }),
-            _ => None,
-        });
-        refused.map_or(Ok(()), Err)
+        for (flag, _) in self.changed() {
+            if let Effect::RefusedOnFirstStart(why) = flag.effect {
+                return Err(UsageError::Refused {
+                    flag: flag.name,
+                    why,
+                });
+            }
+        }
+        Ok(())
     }
 
-    /// Flags that have another value than the default.
+    /// Returns the flags whose value differs from the default, with their values.
     pub(crate) fn changed(&self) -> impl Iterator<Item = (&'static Flag, &str)> {
-        let changed = |flag: &Flag, value: &str| match flag.kind {
+        let differs_from_default = |flag: &Flag, value: &str| match flag.kind {
             Kind::Switch => parse_switch(value) != parse_switch(flag.default),
             _ => value != flag.default,
         };
         all().filter_map(move |flag| {
             let value = self.given.get(flag.name)?;
-            changed(flag, value).then_some((flag, value.as_str()))
+            differs_from_default(flag, value).then_some((flag, value.as_str()))
         })
     }
 

@@ -1,4 +1,4 @@
-//! Log files that are replaced when they are full. The settings are etcd's `--log-rotation-config-json`.
+//! Size-based rotation of log files, configured by etcd's `--log-rotation-config-json`.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -8,15 +8,15 @@ use anyhow::{Context, Result, ensure};
 use logroller::{Compression, LogRoller, LogRollerBuilder, Rotation, RotationSize};
 use serde::Deserialize;
 
-/// As in etcd.
+/// The default size at which a log file is rotated, as in etcd.
 const DEFAULT_MEGABYTES: u64 = 100;
 
 #[derive(Debug, Deserialize)]
 #[serde(default)]
 struct Settings {
-    /// Size at which a file is replaced, in megabytes.
+    /// Size at which a file is rotated, in megabytes.
     maxsize: u64,
-    /// Number of old files to keep. 0: all.
+    /// Number of rotated files to keep. 0 keeps all files.
     maxbackups: u64,
     /// Days after which old files are deleted.
     maxage: u64,
@@ -35,7 +35,7 @@ impl Default for Settings {
     }
 }
 
-/// A log file that is replaced when it is full.
+/// A log file that is rotated when it reaches its size limit.
 pub(super) struct RotatedFile {
     path: PathBuf,
     roller: LogRoller,
@@ -44,7 +44,8 @@ pub(super) struct RotatedFile {
 impl Write for RotatedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.roller.write(bytes).or_else(|_| {
-            // Somebody has moved the file, or a new one could not be created. `LogRoller` needs it to exist.
+            // `LogRoller` fails if the log file is missing, because it was moved or could not be
+            // created. Recreate the file and retry.
             OpenOptions::new()
                 .create(true)
                 .append(true)
@@ -58,7 +59,8 @@ impl Write for RotatedFile {
     }
 }
 
-/// Opens a log file. Old ones are next to it, and end with `.1` (the newest), `.2` and so on.
+/// Opens a rotating log file. Rotated files stay in the same directory, with the suffixes `.1`
+/// (the newest), `.2` and so on.
 ///
 /// # Errors
 /// If the settings are invalid, or if the file cannot be written.
@@ -73,6 +75,7 @@ pub(super) fn open(path: &Path, settings: &str) -> Result<RotatedFile> {
         maxage == 0,
         "--log-rotation-config-json: maxage is not supported, limit the number of files with maxbackups"
     );
+
     let name = path
         .file_name()
         .with_context(|| format!("--log-outputs: {} is not a file", path.display()))?;
@@ -80,21 +83,23 @@ pub(super) fn open(path: &Path, settings: &str) -> Result<RotatedFile> {
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
+
     let size = RotationSize::MB(if maxsize == 0 {
         DEFAULT_MEGABYTES
     } else {
         maxsize
     });
-    let mut file = LogRollerBuilder::new(folder, Path::new(name))
+    let mut builder = LogRollerBuilder::new(folder, Path::new(name))
         .rotation(Rotation::SizeBased(size))
         .graceful_shutdown(true);
     if maxbackups > 0 {
-        file = file.max_keep_files(maxbackups);
+        builder = builder.max_keep_files(maxbackups);
     }
     if compress {
-        file = file.compression(Compression::Gzip);
+        builder = builder.compression(Compression::Gzip);
     }
-    let roller = file
+
+    let roller = builder
         .build()
         .with_context(|| format!("--log-outputs: cannot write to {}", path.display()))?;
     Ok(RotatedFile {

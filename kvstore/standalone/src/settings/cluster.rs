@@ -10,18 +10,19 @@ use super::{advertised, check_url, urls};
 use crate::flags::Values;
 use crate::settings::tls;
 
-/// The cluster that a new member creates or joins.
-pub(super) fn of(values: &Values) -> Result<ClusterOptions> {
+/// Returns the options for the cluster that a new member creates or joins.
+pub(super) fn first_start_options(values: &Values) -> Result<ClusterOptions> {
     values.check_first_start()?;
     let state = match values.text("initial-cluster-state") {
         "existing" => ClusterState::Existing,
         _ => ClusterState::New,
     };
+
     let name = values.text("name");
     let initial = members(&values.list("initial-cluster"))?;
-    if let Some(own) = initial.iter().find(|member| member.name == name) {
+    if let Some(local_member) = initial.iter().find(|member| member.name == name) {
         let advertised = advertised(values, "initial-advertise-peer-urls")?;
-        check_peer_urls(name, &own.peer_urls, &advertised)?;
+        check_peer_urls(name, &local_member.peer_urls, &advertised)?;
     } else if !initial.is_empty() {
         bail!(
             "couldn't find local name \"{name}\" in the initial cluster configuration: add {name}=URL to --initial-cluster"
@@ -31,6 +32,7 @@ pub(super) fn of(values: &Values) -> Result<ClusterOptions> {
             "--initial-cluster-state=existing needs --initial-cluster with all members, as printed by `member add`"
         );
     }
+
     Ok(ClusterOptions {
         initial,
         state,
@@ -39,11 +41,12 @@ pub(super) fn of(values: &Values) -> Result<ClusterOptions> {
     })
 }
 
-/// The cluster of a member that already has a log.
+/// Returns the cluster options for a member that already has a log.
 ///
-/// The log contains the members. The flags are those of the first start, and may be outdated, as in etcd.
-pub(super) fn of_known(values: &Values, warnings: &mut Vec<String>) -> ClusterOptions {
-    of(values).unwrap_or_else(|error| {
+/// The membership comes from the log. As in etcd, the initial cluster flags may be outdated, so an
+/// error in them only causes a warning.
+pub(super) fn restart_options(values: &Values, warnings: &mut Vec<String>) -> ClusterOptions {
+    first_start_options(values).unwrap_or_else(|error| {
         warnings.push(format!(
             "ignoring the flags of the initial cluster, because the member was started before: {error:#}"
         ));
@@ -59,7 +62,7 @@ pub(super) fn of_known(values: &Values, warnings: &mut Vec<String>) -> ClusterOp
 /// Parses `name=URL,name=URL`. A name can occur several times, with different URLs.
 fn members(list: &[&str]) -> Result<Vec<InitialMember>> {
     let mut members: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let mut seen = BTreeSet::new();
+    let mut seen_urls = BTreeSet::new();
     for part in list {
         let (name, url) = part
             .split_once('=')
@@ -67,11 +70,12 @@ fn members(list: &[&str]) -> Result<Vec<InitialMember>> {
             .with_context(|| format!("--initial-cluster: {part:?} is not name=URL"))?;
         check_url(url).context("--initial-cluster")?;
         ensure!(
-            seen.insert(url),
+            seen_urls.insert(url),
             "--initial-cluster: {url} occurs twice, but belongs to one member only"
         );
         members.entry(name).or_default().push(url.to_owned());
     }
+
     Ok(members
         .into_iter()
         .map(|(name, peer_urls)| InitialMember {
@@ -81,7 +85,7 @@ fn members(list: &[&str]) -> Result<Vec<InitialMember>> {
         .collect())
 }
 
-/// Checks that a member has the same URLs in both flags.
+/// Checks that `--initial-cluster` and `--initial-advertise-peer-urls` give a member the same URLs.
 fn check_peer_urls(name: &str, initial: &[String], advertised: &[String]) -> Result<()> {
     if let Some(missing) = initial.iter().find(|url| !advertised.contains(url)) {
         bail!(
@@ -98,7 +102,7 @@ fn check_peer_urls(name: &str, initial: &[String], advertised: &[String]) -> Res
     Ok(())
 }
 
-/// How this member and the others reach each other.
+/// Returns the URLs and TLS settings for connections between members.
 pub(super) fn peers(
     values: &Values,
     data_dir: &Path,
@@ -106,7 +110,7 @@ pub(super) fn peers(
 ) -> Result<PeerOptions> {
     let listen = urls(values, "listen-peer-urls")?;
     let advertise = advertised(values, "initial-advertise-peer-urls")?;
-    let tls = tls::of_peers(values, &listen, data_dir, warnings)?;
+    let tls = tls::peer_tls(values, &listen, data_dir, warnings)?;
     Ok(PeerOptions {
         listen,
         advertise,

@@ -4,26 +4,30 @@
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use landbridge_kvstore_server::{ListenAddress, ListenUrl};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 
+use super::CertificateFiles;
+
 const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// The certificate and key in `dir`. Creates them if they do not exist, valid for `years` and for the hosts
 /// of `urls`.
-pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<(PathBuf, PathBuf)> {
-    let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<CertificateFiles> {
+    let certificate = dir.join("cert.pem");
+    let key = dir.join("key.pem");
     if certificate.exists() && key.exists() {
-        return Ok((certificate, key));
+        return Ok(CertificateFiles { certificate, key });
     }
     ensure!(
         (1..=1000).contains(&years),
         "--self-signed-cert-validity is {years}: set it to 1 to 1000 years"
     );
+
     let hosts = urls.iter().filter_map(|url| match &url.address {
         ListenAddress::Tcp(address) => Some(address.ip().to_string()),
         ListenAddress::Unix(_) => None,
@@ -33,40 +37,44 @@ pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<(PathBu
     params
         .distinguished_name
         .push(DnType::OrganizationName, "landbridge-kvstore");
-    let (now, validity) = (SystemTime::now(), YEAR * u32::try_from(years)?);
-    (params.not_before, params.not_after) = (now.into(), (now + validity).into());
+    let now = SystemTime::now();
+    let validity = YEAR * u32::try_from(years)?;
+    params.not_before = now.into();
+    params.not_after = (now + validity).into();
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let own = KeyPair::generate()?;
-    let signed = params.self_signed(&own)?;
+
+    let key_pair = KeyPair::generate()?;
+    let signed_certificate = params.self_signed(&key_pair)?;
+
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
         .with_context(|| dir.display().to_string())?;
     // The certificate is written last. So if it exists, the key is complete, too.
-    write(&key, &own.serialize_pem())?;
-    write(&certificate, &signed.pem())?;
-    Ok((certificate, key))
+    write(&key, &key_pair.serialize_pem())?;
+    write(&certificate, &signed_certificate.pem())?;
+    Ok(CertificateFiles { certificate, key })
 }
 
 /// Writes a file atomically, readable only by this user.
 fn write(path: &Path, text: &str) -> Result<()> {
-    let unfinished = path.with_extension("new");
-    let written = || {
+    let temporary_path = path.with_extension("new");
+    let write_and_rename = || {
         let mut file = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
-            .open(&unfinished)?;
+            .open(&temporary_path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&unfinished, path)
+        fs::rename(&temporary_path, path)
     };
-    written().with_context(|| format!("cannot write {}", path.display()))
+    write_and_rename().with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -83,7 +91,7 @@ mod tests {
             "https://10.0.0.1:1".parse().unwrap(),
             "unixs://a".parse().unwrap(),
         ];
-        let (certificate, key) = pair(&place, &urls, 1).unwrap();
+        let CertificateFiles { certificate, key } = pair(&place, &urls, 1).unwrap();
         let read = || (fs::read(&certificate).unwrap(), fs::read(&key).unwrap());
         let made = read();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;

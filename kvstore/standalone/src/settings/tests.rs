@@ -150,7 +150,7 @@ fn initial_cluster_is_parsed_like_in_etcd() {
     else {
         panic!("{line}")
     };
-    let cluster = cluster::of(&values).unwrap();
+    let cluster = cluster::first_start_options(&values).unwrap();
     let members: Vec<_> = cluster
         .initial
         .iter()

@@ -8,7 +8,7 @@ use landbridge_kvstore_server::{
     parse_cipher_suites,
 };
 
-use super::{local_address, self_signed};
+use super::{CertificateFiles, local_address, self_signed};
 use crate::flags::Values;
 
 /// Where distributions keep the system's CA certificates.
@@ -18,29 +18,30 @@ const SYSTEM_CA_FILES: [&str; 3] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// TLS for clients and metrics. `None` if no URL uses it.
-pub(super) fn of_clients(
+/// Returns the TLS settings of the client and metrics listeners, or `None` without a certificate.
+pub(super) fn client_tls(
     values: &Values,
     urls: &[ListenUrl],
     metrics_urls: &[ListenUrl],
     data_dir: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Option<ServerTls>> {
-    let given = pair(values, "cert-file", "key-file")?;
-    let secure = urls.iter().chain(metrics_urls).find(|url| url.tls);
-    if given.is_none() && values.switch("auto-tls") && secure.is_some() {
+    let configured_files = certificate_files(values, "cert-file", "key-file")?;
+    let tls_url = urls.iter().chain(metrics_urls).find(|url| url.tls);
+    if configured_files.is_none() && values.switch("auto-tls") && tls_url.is_some() {
         let years = values.number("self-signed-cert-validity");
-        let made = self_signed::pair(&data_dir.join("fixtures/client"), urls, years)
+        let files = self_signed::pair(&data_dir.join("fixtures/client"), urls, years)
             .context("--auto-tls")?;
-        return server(values, made, ClientCertificates::NotRequested).map(Some);
+        return server(values, files, ClientCertificates::NotRequested).map(Some);
     }
-    let Some(pair) = given else {
+
+    let Some(files) = configured_files else {
         if let Some(url) = urls.iter().find(|url| url.tls) {
             bail!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             );
         }
-        if let Some(url) = secure {
+        if let Some(url) = tls_url {
             bail!(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url {url}"
             );
@@ -51,6 +52,7 @@ pub(super) fn of_clients(
         );
         return Ok(None);
     };
+
     for url in urls.iter().filter(|url| !url.tls) {
         warnings.push(format!(
             "{url} does not use TLS: --cert-file and --key-file are ignored for it"
@@ -61,6 +63,13 @@ pub(super) fn of_clients(
             ));
         }
     }
+
+    let clients = client_verification(values)?;
+    server(values, files, clients).map(Some)
+}
+
+/// Returns the certificate requirements for clients.
+fn client_verification(values: &Values) -> Result<ClientCertificates> {
     let names_user = values.switch("client-cert-auth");
     let clients = match values.some("trusted-ca-file") {
         // As in etcd, a CA makes client certificates mandatory.
@@ -87,19 +96,19 @@ pub(super) fn of_clients(
             ClientCertificates::NotRequested
         }
     };
-    server(values, pair, clients).map(Some)
+    Ok(clients)
 }
 
-/// TLS between members. `None` if no URL uses it.
-pub(super) fn of_peers(
+/// Returns the TLS settings for connections between members, or `None` if no peer URL uses TLS.
+pub(super) fn peer_tls(
     values: &Values,
     urls: &[ListenUrl],
     data_dir: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Option<PeerTls>> {
-    let given = pair(values, "peer-cert-file", "peer-key-file")?;
-    let Some(secure) = urls.iter().find(|url| url.tls) else {
-        if given.is_some() {
+    let configured_files = certificate_files(values, "peer-cert-file", "peer-key-file")?;
+    let Some(tls_url) = urls.iter().find(|url| url.tls) else {
+        if configured_files.is_some() {
             warnings.push(
                 "--listen-peer-urls do not use TLS: --peer-cert-file and --peer-key-file are ignored"
                     .to_owned(),
@@ -107,20 +116,18 @@ pub(super) fn of_peers(
         }
         return Ok(None);
     };
+
     let local_address = local_address(values);
-    let Some((certificate, key)) = given else {
+    let Some(files) = configured_files else {
         ensure!(
             values.switch("peer-auto-tls"),
-            "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {secure} with HTTPS scheme"
+            "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {tls_url} with HTTPS scheme"
         );
         let years = values.number("self-signed-cert-validity");
-        let made = self_signed::pair(&data_dir.join("fixtures/peer"), urls, years);
-        let (certificate, key) = made.context("--peer-auto-tls")?;
-        let server = server(
-            values,
-            (certificate.clone(), key.clone()),
-            ClientCertificates::NotRequested,
-        )?;
+        let files = self_signed::pair(&data_dir.join("fixtures/peer"), urls, years)
+            .context("--peer-auto-tls")?;
+        let server = server(values, files.clone(), ClientCertificates::NotRequested)?;
+        let CertificateFiles { certificate, key } = files;
         return Ok(Some(PeerTls {
             server,
             certificate,
@@ -129,10 +136,13 @@ pub(super) fn of_peers(
             local_address,
         }));
     };
-    let (clients, ca) = members(values, warnings)?;
-    let server = server(values, (certificate.clone(), key.clone()), clients)?;
-    let shown = pair(values, "peer-client-cert-file", "peer-client-key-file")?;
-    let (certificate, key) = shown.unwrap_or((certificate, key));
+
+    let (clients, ca) = peer_verification(values, warnings)?;
+    let server = server(values, files.clone(), clients)?;
+
+    // Outgoing connections present the server certificate unless a client certificate is set.
+    let client_files = certificate_files(values, "peer-client-cert-file", "peer-client-key-file")?;
+    let CertificateFiles { certificate, key } = client_files.unwrap_or(files);
     Ok(Some(PeerTls {
         server,
         certificate,
@@ -142,8 +152,12 @@ pub(super) fn of_peers(
     }))
 }
 
-/// The certificates that other members need, and the CA that verifies them on outgoing connections.
-fn members(values: &Values, warnings: &mut Vec<String>) -> Result<(ClientCertificates, PathBuf)> {
+/// Returns the certificate requirements for incoming peer connections, and the CA file that
+/// verifies other members on outgoing connections.
+fn peer_verification(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<(ClientCertificates, PathBuf)> {
     if let Some(ca) = values.some("peer-trusted-ca-file") {
         let common_names = texts(values, "peer-cert-allowed-cn");
         let clients = ClientCertificates::Required {
@@ -155,18 +169,20 @@ fn members(values: &Values, warnings: &mut Vec<String>) -> Result<(ClientCertifi
         };
         return Ok((clients, ca.into()));
     }
-    let needing_ca = [
+
+    let flags_needing_ca = [
         "peer-client-cert-auth",
         "peer-crl-file",
         "peer-cert-allowed-cn",
         "peer-cert-allowed-hostname",
     ];
-    let needing_ca = needing_ca
+    let offending_flag = flags_needing_ca
         .into_iter()
         .find(|flag| values.some(flag).is_some_and(|value| value != "false"));
-    if let Some(flag) = needing_ca {
+    if let Some(flag) = offending_flag {
         bail!("--{flag} needs --peer-trusted-ca-file: set the CA of the other members");
     }
+
     warnings.push(
         "--peer-trusted-ca-file is not set: every client is accepted as a member, without a certificate"
             .to_owned(),
@@ -183,7 +199,7 @@ fn members(values: &Values, warnings: &mut Vec<String>) -> Result<(ClientCertifi
 /// A TLS server with the versions and cipher suites of the flags.
 fn server(
     values: &Values,
-    pair: (PathBuf, PathBuf),
+    files: CertificateFiles,
     clients: ClientCertificates,
 ) -> Result<ServerTls> {
     let versions = versions(values)?;
@@ -193,7 +209,8 @@ fn server(
         "--cipher-suites cannot be configured when only TLS1.3 is enabled: leave it out"
     );
     let cipher_suites = parse_cipher_suites(suites).context("--cipher-suites")?;
-    let (certificate, key) = pair;
+
+    let CertificateFiles { certificate, key } = files;
     Ok(ServerTls {
         certificate,
         key,
@@ -220,12 +237,20 @@ fn allowed(common_names: Vec<String>, hosts: Vec<String>) -> Result<AllowedNames
     })
 }
 
-fn pair(values: &Values, certificate: &str, key: &str) -> Result<Option<(PathBuf, PathBuf)>> {
-    match (values.some(certificate), values.some(key)) {
-        (Some(certificate), Some(key)) => Ok(Some((certificate.into(), key.into()))),
+/// Reads a certificate path and a key path from two flags, which must be set together.
+fn certificate_files(
+    values: &Values,
+    certificate_flag: &str,
+    key_flag: &str,
+) -> Result<Option<CertificateFiles>> {
+    match (values.some(certificate_flag), values.some(key_flag)) {
+        (Some(certificate), Some(key)) => Ok(Some(CertificateFiles {
+            certificate: certificate.into(),
+            key: key.into(),
+        })),
         (None, None) => Ok(None),
-        (Some(_), None) => bail!("--{certificate} needs --{key}: set both"),
-        (None, Some(_)) => bail!("--{key} needs --{certificate}: set both"),
+        (Some(_), None) => bail!("--{certificate_flag} needs --{key_flag}: set both"),
+        (None, Some(_)) => bail!("--{key_flag} needs --{certificate_flag}: set both"),
     }
 }
 

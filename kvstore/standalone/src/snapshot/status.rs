@@ -1,6 +1,8 @@
 //! Formats the content of a snapshot like `etcdctl snapshot status`.
 //!
-//! The hash has 32 bits there, so this prints the first 32 bits of the file's SHA-256.
+//! etcdctl prints a 32-bit hash, so this module prints the first 32 bits of the file's SHA-256.
+
+use std::fmt::Write;
 
 use landbridge_kvstore_server::backup::BackupFile;
 
@@ -25,7 +27,7 @@ impl Format {
     }
 }
 
-pub(super) fn of(backup: &BackupFile, format: Format) -> String {
+pub(super) fn render(backup: &BackupFile, format: Format) -> String {
     let [a, b, c, d, ..] = backup.hash;
     text(
         u32::from_be_bytes([a, b, c, d]),
@@ -54,39 +56,41 @@ fn text(hash: u32, revision: i64, keys: u64, bytes: u64, format: Format) -> Stri
     }
 }
 
-/// Headers are centered, and values are aligned to the right.
+/// Formats a one-row table with centered headers and right-aligned values.
 fn table(headers: [&str; 4], row: &[String; 4]) -> String {
-    let columns: Vec<(&str, &str, usize)> = headers
-        .into_iter()
-        .zip(row)
-        .map(|(header, value)| (header, value.as_str(), header.len().max(value.len())))
-        .collect();
-    let line = |cell: &dyn Fn(&(&str, &str, usize)) -> String| {
-        columns.iter().map(cell).collect::<String>()
-    };
-    let border = line(&|(_, _, width)| format!("+{}", "-".repeat(width + 2))) + "+\n";
-    let headers = line(&|(header, _, width)| {
-        let left = (width - header.len()).div_ceil(2);
-        format!("| {:left$}{header:<rest$} ", "", rest = width - left)
-    }) + "|\n";
-    let values = line(&|(_, value, width)| format!("| {value:>width$} ")) + "|\n";
-    format!("{border}{headers}{border}{values}{border}")
+    let mut border = String::new();
+    let mut header_line = String::new();
+    let mut value_line = String::new();
+    for (header, value) in headers.into_iter().zip(row) {
+        let width = header.len().max(value.len());
+        let padding = (width - header.len()).div_ceil(2);
+        let remaining_width = width - padding;
+
+        // Writing to a string cannot fail.
+        let _ = write!(border, "+{}", "-".repeat(width + 2));
+        let _ = write!(header_line, "| {:padding$}{header:<remaining_width$} ", "");
+        let _ = write!(value_line, "| {value:>width$} ");
+    }
+
+    format!("{border}+\n{header_line}|\n{border}+\n{value_line}|\n{border}+\n")
 }
 
 /// A human-readable size with at least two digits, in units of 1000.
 fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    // Bytes in the unit, and the index of the unit.
-    let (mut one, mut unit) = (1, 0);
-    while bytes / one >= 1000 {
-        one *= 1000;
-        unit += 1;
+
+    let mut unit_bytes = 1;
+    let mut unit_index = 0;
+    while bytes / unit_bytes >= 1000 {
+        unit_bytes *= 1000;
+        unit_index += 1;
     }
-    let tenths = (u128::from(bytes) * 10 + u128::from(one) / 2) / u128::from(one);
-    match (unit, tenths) {
+
+    let tenths = (u128::from(bytes) * 10 + u128::from(unit_bytes) / 2) / u128::from(unit_bytes);
+    match (unit_index, tenths) {
         (0, _) => format!("{bytes} B"),
-        (_, ..100) => format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit]),
-        _ => format!("{} {}", (tenths + 5) / 10, UNITS[unit]),
+        (_, ..100) => format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit_index]),
+        _ => format!("{} {}", (tenths + 5) / 10, UNITS[unit_index]),
     }
 }
 
