@@ -510,8 +510,8 @@ impl KvClient {
 
     /// Like [`KvClient::feed`], but with bounded memory use, for an untrusted store.
     ///
-    /// The feed ends with [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys) if there are more
-    /// than `max_keys` keys, or if their total length exceeds `max_keys` times 256 bytes.
+    /// The feed ends with [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys) if there are
+    /// more than `max_keys` keys, or if their total length exceeds `max_keys` times 256 bytes.
     ///
     /// The feed requests a progress notification after `silence` without events. A longer `silence`
     /// means fewer requests but slower detection of a stalled watch. It does not delay the

@@ -180,7 +180,8 @@ impl Connections {
     /// Whether reconnecting might help after the store has denied permission on `denied`.
     ///
     /// Another replica may have complete records, or a revoked certificate may have been replaced
-    /// on disk. The certificate is read with blocking I/O, because it is small and denials are rare.
+    /// on disk. The certificate is read with blocking I/O, because it is small and denials are
+    /// rare.
     pub(crate) fn has_alternative(&self, denied: &Connection) -> bool {
         let is_replaced = |files: &TlsFiles| {
             std::fs::read(&files.certificate)

@@ -53,7 +53,8 @@ impl LeaseKeeper {
     /// Waits until the lease is lost: the store reports it, or the time to live has passed without a renewal.
     /// Cancel safe.
     ///
-    /// If the time to live has passed, the store may expire the lease slightly later, never earlier.
+    /// If the time to live has passed, the store may expire the lease slightly later, never
+    /// earlier.
     pub async fn lost(&mut self) {
         self.lost.cancelled().await;
     }

@@ -239,8 +239,8 @@ fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> 
         .reduced
         .as_ref()
         .map_or(original.len(), |(reduced, _)| reduced.len());
-    // Re-encoding a reduced record can make it six times as large because of JSON escapes, while the
-    // per-peer limits count only the original size.
+    // Re-encoding a reduced record can make it six times as large because of JSON escapes, while
+    // the per-peer limits count only the original size.
     let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
     if bytes > max_bytes {
         Err(Refusal::LargeCopy { bytes, max_bytes })

@@ -186,7 +186,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Applies an event. If the feed has to be closed, returns the minimum pause before reopening it.
+    /// Applies an event. If the feed has to be closed, returns the minimum pause before reopening
+    /// it.
     fn apply(&mut self, event: FeedEvent) -> Option<Duration> {
         match event {
             FeedEvent::Upsert(record) => self.set(&record.key, Some(&record.value)),

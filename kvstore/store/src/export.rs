@@ -226,7 +226,10 @@ impl StoreBuilder {
 
     /// Moves the current key into the store once all of its versions have been added.
     fn finish_key(&mut self) -> Result<(), BuildError> {
-        let (Some(versions), Some(store)) = (self.last.take(), &mut self.store) else {
+        let Some(versions) = self.last.take() else {
+            return Ok(());
+        };
+        let Some(store) = &mut self.store else {
             return Ok(());
         };
         if store

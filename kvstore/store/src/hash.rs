@@ -63,7 +63,8 @@ impl Store {
 
     /// The checksum at `revision` of a store that is compacted to `compacted`.
     ///
-    /// `includes_superseded` adds the versions up to `compacted` that are not current at `revision`.
+    /// `includes_superseded` adds the versions up to `compacted` that are not current at
+    /// `revision`.
     fn hash(&self, revision: i64, compacted: i64, includes_superseded: bool) -> HashKv {
         let mut entries = Vec::with_capacity(self.keys.count().items);
         for versions in self.keys.iter() {

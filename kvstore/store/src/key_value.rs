@@ -6,8 +6,9 @@
 //! ```
 //!
 //! Invariants:
-//! - The encoding is canonical, like etcd's: fields are in order, zero and empty fields are omitted,
-//!   and numbers use their shortest form. Equal versions thus have equal bytes, here and in etcd.
+//! - The encoding is canonical, like etcd's: fields are in order, zero and empty fields are
+//!   omitted, and numbers use their shortest form. Equal versions thus have equal bytes, here and
+//!   in etcd.
 //! - A deletion is also a version. It has only a key and a mod revision, as in etcd's watch responses.
 
 mod wire;

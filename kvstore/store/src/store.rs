@@ -220,8 +220,8 @@ impl PutRequest {
     /// Checks the parts of a put that do not depend on the state.
     ///
     /// # Errors
-    /// Fails if the key is empty, or if the put combines a value with `ignore_value` or a lease with
-    /// `ignore_lease`.
+    /// Fails if the key is empty, or if the put combines a value with `ignore_value` or a lease
+    /// with `ignore_lease`.
     pub fn validate(&self) -> Result<(), StoreError> {
         if self.key.is_empty() {
             return Err(StoreError::EmptyKey);
@@ -268,7 +268,8 @@ impl DeleteRequest {
 }
 
 impl KeyRange {
-    /// Rejects an empty start key, as etcd does. The range of all keys starts at a single zero byte.
+    /// Rejects an empty start key, as etcd does. The range of all keys starts at a single zero
+    /// byte.
     pub(crate) fn validate(&self) -> Result<(), StoreError> {
         let (Self::Single(start) | Self::Between(start, _) | Self::From(start)) = self;
         if start.is_empty() {

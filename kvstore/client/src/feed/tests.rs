@@ -60,7 +60,8 @@ impl Store {
                 let created = now.get(&key).map_or(revision, |kv| kv.create_revision);
                 // Values of different clusters differ.
                 let value = format!("{} of {}", revision, self.cluster_id).into();
-                let (create_revision, mod_revision) = (created, revision);
+                let create_revision = created;
+                let mod_revision = revision;
                 let kv = KeyValue {
                     key: key.clone(),
                     value,
@@ -450,10 +451,8 @@ fn requested_progress_does_not_move_the_resume_revision() {
 #[test]
 fn repeated_changes_do_not_restore_deleted_keys() {
     let mut world = synced([put(1), put(2), delete(1)]);
-    let (header, changes) = (
-        world.store.header(world.store.revision()),
-        world.store.changes.concat(),
-    );
+    let header = world.store.header(world.store.revision());
+    let changes = world.store.changes.concat();
     assert_eq!(changes.len(), 3);
     world.take(Input::Changes(header, changes));
     assert_eq!(world.received.keys().collect::<Vec<_>>(), ["key/2"]);
@@ -510,7 +509,8 @@ fn a_feed_ends_when_it_has_too_many_keys() {
         feed.handle(page(2..3, None))[..],
         [FeedEvent::Upsert(_), FeedEvent::Synced { .. }]
     ));
-    let (delete, create) = ([(0, false)].into(), [(4, true)].into());
+    let delete = [(0, false)].into();
+    let create = [(4, true)].into();
     store.write(&delete);
     store.write(&create);
     store.write(&[(5, true)].into());

@@ -50,8 +50,8 @@ impl Watch {
         from: i64,
         silence: Duration,
     ) -> Result<Self, ClientError> {
-        // Start one revision early. Our store and newer etcd versions ignore progress requests for a
-        // watch that starts in the future, so a watch on an idle store would look broken.
+        // Start one revision early. Our store and newer etcd versions ignore progress requests for
+        // a watch that starts in the future, so a watch on an idle store would look broken.
         let options = WatchOptions::new()
             .with_range(range.end.clone())
             .with_start_revision((from - 1).max(1))
@@ -101,8 +101,8 @@ impl Watch {
             Ok((input, skipped)) => {
                 requests.note_skipped(&self.prefix, &skipped);
 
-                // Keep requesting progress quickly until the receiver gets an event, because only an
-                // event tells the receiver that an interruption is over.
+                // Keep requesting progress quickly until the receiver gets an event, because only
+                // an event tells the receiver that an interruption is over.
                 let is_event = match &input {
                     Input::Watching(_) => false,
                     Input::Changes(_, changes) => {

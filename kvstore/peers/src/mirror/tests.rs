@@ -238,10 +238,8 @@ fn a_new_node_of_this_cluster_affects_only_records_with_its_address() {
     assert_eq!(mirror.set_rules(with_node_of_paris("172.30.1.9")), []);
     assert_eq!(mirror.node_changes(), checks, "the node was checked again");
 
-    let (node_copy, pod_copy) = (
-        "cilium/cache/nodes/v1/lyon/n1",
-        "cilium/cache/ip/v1/lyon/10.2.1.7",
-    );
+    let node_copy = "cilium/cache/nodes/v1/lyon/n1";
+    let pod_copy = "cilium/cache/ip/v1/lyon/10.2.1.7";
     assert_eq!(
         mirror.set_rules(with_node_of_paris("172.30.2.2")),
         [delete(node_copy)]
@@ -263,7 +261,8 @@ fn a_new_node_of_this_cluster_affects_only_records_with_its_address() {
 
     // A lasting overlap of the pod CIDRs.
     mirror.set_rules(with_node_of_paris("10.2.200.1"));
-    let (checks, mut rules) = (mirror.node_changes(), with_node_of_paris("10.2.200.1"));
+    let checks = mirror.node_changes();
+    let mut rules = with_node_of_paris("10.2.200.1");
     let mut clusters = BTreeMap::clone(&rules.clusters);
     clusters
         .get_mut(&ClusterName::new("paris").unwrap())
@@ -529,7 +528,8 @@ proptest! {
         garbage in prop::collection::vec(any::<u8>(), 0..4),
     ) {
         let mut mirror = mirror();
-        let (mut records, mut copy) = (BTreeMap::new(), BTreeMap::new());
+        let mut records = BTreeMap::new();
+        let mut copy = BTreeMap::new();
         for step in steps {
             let writes = match step {
                 Step::Upsert(key, value) => {

@@ -34,7 +34,8 @@ impl AuthStore {
         Ok(outcome)
     }
 
-    /// Applies a change. Any change with an effect increases the revision or enables authentication.
+    /// Applies a change. Any change with an effect increases the revision or enables
+    /// authentication.
     fn change(&mut self, change: &AuthChange, index: u64) -> Result<AuthOutcome, AuthError> {
         use AuthChange as Change;
         match change {

@@ -20,8 +20,8 @@ impl KeySet {
         self.0.is_empty()
     }
 
-    /// Whether the set contains every possible key in `range`. For an empty range, only the start key
-    /// is checked.
+    /// Whether the set contains every possible key in `range`. For an empty range, only the start
+    /// key is checked.
     pub fn contains_range(&self, range: &KeyRange) -> bool {
         let (KeyRange::Single(start) | KeyRange::Between(start, _) | KeyRange::From(start)) = range;
         let Some(interval) = self.interval_of(start) else {

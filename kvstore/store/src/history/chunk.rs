@@ -16,8 +16,8 @@ pub(super) const CHUNK_REVISIONS: i64 = 256;
 pub(crate) struct Chunk {
     first: i64,
     changes: Vec<Changes>,
-    /// A bitmap of the revisions that create or delete a key. Counting keys at a past revision visits
-    /// only these revisions.
+    /// A bitmap of the revisions that create or delete a key. Counting keys at a past revision
+    /// visits only these revisions.
     count_changes: [u64; CHUNK_LEN / 64],
     /// An index of the revisions in `count_changes`, sorted by key. Only full chunks have an index.
     by_key: Option<ByKey>,

@@ -126,8 +126,8 @@ impl<T: Item> Inner<T> {
         self.children.insert(index + 1, child);
     }
 
-    /// Removes the child at `index` if it is empty, or merges it with a neighbor if both are small. Returns
-    /// whether the number of children has decreased.
+    /// Removes the child at `index` if it is empty, or merges it with a neighbor if both are small.
+    /// Returns whether the number of children has decreased.
     pub(super) fn merge_small(&mut self, index: usize) -> bool {
         let len = |index: usize| {
             self.children

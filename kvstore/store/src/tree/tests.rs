@@ -93,7 +93,8 @@ proptest! {
         steps in prop::collection::vec(any_step(), 0..60),
         bounds in prop::collection::vec((any_bound(), any_bound(), prop::collection::vec(any::<bool>(), 0..30)), 8),
     ) {
-        let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
+        let mut tree = Tree::default();
+        let mut model = BTreeMap::new();
         let mut clones = Vec::new();
         for step in steps {
             match step {
