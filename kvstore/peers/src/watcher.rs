@@ -204,7 +204,7 @@ impl<D: Destination> PeerWatcher<D> {
             self.set_phase(Phase::Syncing { waiting_for });
             match feed.next().await {
                 Some(FeedEvent::Upsert(canary)) => {
-                    missing_canaries.retain(|key| *key != canary.key)
+                    missing_canaries.retain(|key| *key != canary.key);
                 }
                 Some(_) => {}
                 // The feed has ended because the peer has too many canary keys.
