@@ -34,14 +34,15 @@ use landbridge_api::policy_crds::{POLICY_CRDS, lacking_fields};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use serde_json::{Value, json};
 
-use self::chart::MANAGED_BY;
+use self::chart::{MANAGED_BY_CLUSTERCTL, MANAGED_BY_LABEL};
 use self::facts::{Facts, OldPod, VALUES, installation_data};
 pub(crate) use self::from_cilium::FromCilium;
 pub(crate) use self::migrate::Migrate;
 use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
-use self::rollout::{Goal, LeftOut, delete_lost_apiservers, is_stuck, wait_for};
+use self::preflight::RemovableDaemonSet;
+use self::rollout::{Goal, SkippedNodes, delete_lost_apiservers, is_stuck, wait_for};
 pub(crate) use self::uninstall::Uninstall;
-use self::values::Values;
+use self::values::{Normalized, Values};
 use crate::client::kubernetes::{Connection, api_error, connect};
 use crate::runtime;
 
@@ -96,9 +97,12 @@ struct Settings {
 }
 
 impl Settings {
-    /// Reads the values, and names those without effect.
-    fn given(&self) -> anyhow::Result<Value> {
-        let (given, without_effect) = values::normalized(values::read(&self.values, &self.set)?);
+    /// Reads the values from `--values` and `--set`, and warns about values that have no effect.
+    fn user_values(&self) -> anyhow::Result<Value> {
+        let Normalized {
+            values,
+            without_effect,
+        } = values::normalized(values::read(&self.values, &self.set)?);
         if !without_effect.is_empty() {
             eprintln!(
                 "{} these values have no effect in Landbridge: {}",
@@ -106,7 +110,19 @@ impl Settings {
                 without_effect.join(", ")
             );
         }
-        Ok(given)
+        Ok(values)
+    }
+
+    /// Prints the problems, and fails if there are any unless `--ignore-problems` is set.
+    fn fail_on_problems(&self, problems: &[String]) -> anyhow::Result<()> {
+        for problem in problems {
+            print_line(format_args!("{} {}", Mark::Bad, escaped(problem)))?;
+        }
+        ensure!(
+            problems.is_empty() || self.ignore_problems,
+            "nothing was changed; remove what is in the way, or add --ignore-problems"
+        );
+        Ok(())
     }
 }
 
@@ -173,9 +189,10 @@ impl Install {
             return print_line(values::DEFAULTS.trim_end());
         }
         if self.print {
-            let given = self.settings.given()?;
-            return print(&Values::new(&[given])?, &self.target.namespace);
+            let user_values = self.settings.user_values()?;
+            return print(&Values::new(&[user_values])?, &self.target.namespace);
         }
+
         let mode = if self.remove_others {
             Mode::Replace
         } else {
@@ -199,137 +216,157 @@ enum Mode {
     Upgrade,
 }
 
+/// Checks the cluster, and then installs or upgrades Landbridge.
 async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
-    let given = settings.given()?;
+    let user_values = settings.user_values()?;
     let Connection { client, server, .. } = target.connect().await?;
-    let (namespace, deadline) = (&target.namespace, Instant::now() + *settings.timeout);
+    let namespace = &target.namespace;
+    let deadline = Instant::now() + *settings.timeout;
+
     let mut facts = Facts::gather(&client, server, namespace).await?;
     preflight::check_installed(&facts, namespace, settings.ignore_problems)?;
     ensure!(
         mode != Mode::Upgrade || facts.installed.is_some(),
         "clusterctl has not installed Landbridge in namespace {namespace}: use clusterctl install"
     );
-    let others = if mode == Mode::Replace {
+
+    // The preflight checks must not report the DaemonSets that this command is about to delete.
+    let replaced_daemon_sets = if mode == Mode::Replace {
         preflight::removable(&facts)
     } else {
         Vec::new()
     };
-    for (_, name) in &others {
-        facts.daemon_sets.remove(name);
+    for daemon_set in &replaced_daemon_sets {
+        facts.daemon_sets.remove(&daemon_set.name);
     }
-    let values = Values::new(&[facts.values(), facts.installed_layer(), given])?;
+
+    let values = Values::new(&[facts.values(), facts.installed_layer(), user_values])?;
     values.check()?;
     ensure!(
         mode != Mode::Replace || !(values.migration.enabled || values.is_chained()),
         "--remove-others: these values need the present network; leave out the flag"
     );
     if values.migration.enabled {
-        // `clusterctl migrate` replaces them.
+        // In a migration, `clusterctl migrate` restarts the pods of the former CNI.
         facts.old_pods.clear();
     }
     if let Some(installed) = &facts.installed {
         values.check_change(installed)?;
     }
-    let refuse = |problems: &[String]| {
-        for problem in problems {
-            print_line(format_args!("{} {}", Mark::Bad, escaped(problem)))?;
-        }
-        ensure!(
-            problems.is_empty() || settings.ignore_problems,
-            "nothing was changed; remove what is in the way, or add --ignore-problems"
-        );
-        anyhow::Ok(())
-    };
-    let problems = if mode == Mode::Upgrade {
-        preflight::new_problems
-    } else {
-        preflight::problems
-    };
-    refuse(&problems(&facts, &values))?;
 
-    let rendered = facts.with_replicas(values.clone());
-    let mut objects = all_objects([&values, &rendered], namespace, &facts.old_pods)?;
+    let problems = if mode == Mode::Upgrade {
+        preflight::new_problems(&facts, &values)
+    } else {
+        preflight::problems(&facts, &values)
+    };
+    settings.fail_on_problems(&problems)?;
+
+    let chart_values = facts.with_replicas(values.clone());
+    let mut objects = all_objects(&values, &chart_values, namespace, &facts.old_pods)?;
     check_kinds(&client, &objects).await?;
     if !settings.dry_run {
         finish_deletion(&client, namespace, deadline).await?;
     }
     if owner(&client, namespace).await? == Owner::User {
-        objects[0].labels_mut().remove(MANAGED_BY.0);
+        // Without this label, `uninstall` leaves the user's namespace in place.
+        objects[0].labels_mut().remove(MANAGED_BY_LABEL);
     }
     if !settings.dry_run && !settings.ignore_problems {
-        refuse(&node_checks::problems(&client, &facts, &objects, deadline).await?)?;
+        let node_problems = node_checks::problems(&client, &facts, &objects, deadline).await?;
+        settings.fail_on_problems(&node_problems)?;
     }
+
     let rollout = Rollout {
         client: &client,
         namespace,
         dry_run: settings.dry_run,
         deadline,
     };
-    if rendered.shared_crds.enabled {
+    if chart_values.shared_crds.enabled {
         rollout.apply_shared_crds().await?;
     }
     rollout
-        .apply(&objects, rendered.apiserver.replicas, &others)
+        .apply(
+            &objects,
+            chart_values.apiserver.replicas,
+            &replaced_daemon_sets,
+        )
         .await?;
     rollout
-        .delete_former(&objects, facts.installed.as_ref())
+        .delete_obsolete(&objects, facts.installed.as_ref())
         .await?;
     if settings.dry_run {
         return print_line("nothing was changed (--dry-run)");
     }
+
     if settings.wait {
-        let LeftOut {
-            lost,
-            without_agent,
-        } = wait_for(&client, namespace, Goal::Running, deadline).await?;
-        let exceptions = [
-            (lost, "do not respond"),
-            (without_agent, "get no agent because of a taint"),
-        ];
-        let exceptions = exceptions
-            .into_iter()
-            .filter(|(nodes, _)| !nodes.is_empty());
-        let exceptions: Vec<_> = exceptions
-            .map(|(nodes, why)| format!(", except those that {why}: {}", nodes.join(", ")))
-            .collect();
-        let mark = if exceptions.is_empty() {
-            Mark::Good
-        } else {
-            Mark::Warning
-        };
-        print_line(format_args!(
-            "{mark} all nodes are Ready{}",
-            exceptions.concat()
-        ))?;
+        let skipped_nodes = wait_for(&client, namespace, Goal::Running, deadline).await?;
+        print_node_readiness(&skipped_nodes)?;
     }
+
     if facts.old_pods.is_empty() {
         return Ok(());
     }
-    replace_pods(&client, &facts.old_pods, mode == Mode::Replace).await
+    if mode == Mode::Replace {
+        restart_pods(&client, &facts.old_pods).await
+    } else {
+        print_restart_commands(&facts.old_pods)
+    }
 }
 
-/// Deletes pods that have their address from another CNI, or says how to do it. Their controllers create new
-/// ones.
-async fn replace_pods(client: &Client, pods: &[OldPod], delete: bool) -> anyhow::Result<()> {
-    if !delete {
-        print_line(
-            "These pods are older than this installation and need a restart to use Landbridge:",
-        )?;
-        let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for OldPod {
-            namespace, name, ..
-        } in pods
-        {
-            by_namespace.entry(namespace).or_default().push(name);
+/// Reports that all nodes are Ready, and lists the nodes that the command did not wait for.
+fn print_node_readiness(skipped_nodes: &SkippedNodes) -> anyhow::Result<()> {
+    let mut exceptions = Vec::new();
+    for (nodes, reason) in [
+        (&skipped_nodes.lost, "do not respond"),
+        (
+            &skipped_nodes.without_agent,
+            "get no agent because of a taint",
+        ),
+    ] {
+        if !nodes.is_empty() {
+            exceptions.push(format!(
+                ", except those that {reason}: {}",
+                nodes.join(", ")
+            ));
         }
-        for (namespace, names) in by_namespace {
-            print_line(format_args!(
-                "  kubectl delete pod --namespace {namespace} {}",
-                names.join(" ")
-            ))?;
-        }
-        return Ok(());
     }
+
+    let mark = if exceptions.is_empty() {
+        Mark::Good
+    } else {
+        Mark::Warning
+    };
+    print_line(format_args!(
+        "{mark} all nodes are Ready{}",
+        exceptions.concat()
+    ))
+}
+
+/// Prints the `kubectl` commands that restart the pods whose IP comes from another CNI.
+fn print_restart_commands(pods: &[OldPod]) -> anyhow::Result<()> {
+    print_line(
+        "These pods are older than this installation and need a restart to use Landbridge:",
+    )?;
+    let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for OldPod {
+        namespace, name, ..
+    } in pods
+    {
+        by_namespace.entry(namespace).or_default().push(name);
+    }
+    for (namespace, names) in by_namespace {
+        print_line(format_args!(
+            "  kubectl delete pod --namespace {namespace} {}",
+            names.join(" ")
+        ))?;
+    }
+    Ok(())
+}
+
+/// Deletes the pods whose IP comes from another CNI, so that their controllers recreate them. A pod
+/// without a controller is only reported.
+async fn restart_pods(client: &Client, pods: &[OldPod]) -> anyhow::Result<()> {
     for OldPod {
         namespace, name, ..
     } in pods
@@ -369,20 +406,24 @@ struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Applies the CRDs of Cilium and the MCS API, unless the cluster has other ones. `uninstall` leaves them, with their objects.
+    /// Applies the Cilium and MCS API CRDs, except for CRDs that another program has installed.
+    /// `uninstall` deletes neither these CRDs nor their objects.
     async fn apply_shared_crds(&self) -> anyhow::Result<()> {
         const PART_OF: &str = "app.kubernetes.io/part-of";
         for text in POLICY_CRDS.into_iter().chain(chart::MCS_CRDS) {
-            let ours = chart::parse(text)?;
-            let found = objects::get(self.client, &ours).await?;
-            let Some(other) =
-                found.filter(|found| found.labels().get(PART_OF) != ours.labels().get(PART_OF))
+            let bundled_crd = chart::parse(text)?;
+            let existing_crd = objects::get(self.client, &bundled_crd).await?;
+            let Some(foreign_crd) = existing_crd
+                .filter(|crd| crd.labels().get(PART_OF) != bundled_crd.labels().get(PART_OF))
             else {
-                let change = apply(self.client, &ours, self.dry_run).await?;
-                print_line(format_args!("{change:<9}  {}", describe(&ours)))?;
+                let change = apply(self.client, &bundled_crd, self.dry_run).await?;
+                print_line(format_args!("{change:<9}  {}", describe(&bundled_crd)))?;
                 continue;
             };
-            if let Some(lacking) = lacking_fields(&serde_json::to_value(&ours)?, &other.data) {
+
+            if let Some(lacking) =
+                lacking_fields(&serde_json::to_value(&bundled_crd)?, &foreign_crd.data)
+            {
                 print_line(format_args!(
                     "{} {}; it belongs to another program, and stays",
                     Mark::Warning,
@@ -393,12 +434,13 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Applies all objects. Deletes the `DaemonSet`s of `others` as late as possible, when only the agents are missing.
+    /// Applies all objects. The replaced `DaemonSet`s are deleted as late as possible, right before
+    /// the agents are applied.
     async fn apply(
         &self,
         objects: &[DynamicObject],
         replicas: u8,
-        others: &[(String, String)],
+        replaced_daemon_sets: &[RemovableDaemonSet],
     ) -> anyhow::Result<()> {
         let Self {
             client,
@@ -409,6 +451,7 @@ impl Rollout<'_> {
         if !dry_run {
             delete_lost_apiservers(client, namespace, false).await?;
         }
+
         for object in objects {
             if !dry_run
                 && replicas > 1
@@ -417,38 +460,36 @@ impl Rollout<'_> {
                 && apply(client, object, true).await? == Change::Changed
             {
                 delete_lost_apiservers(client, namespace, true).await?;
-                // The data stay on the nodes.
+                // Kubernetes cannot roll out the change without a quorum, so recreate the
+                // Deployment. The data of the store stays on the nodes.
                 delete(client, object, deadline).await?;
             }
-            for (namespace, name) in others.iter().filter(|_| is_kind(object, "DaemonSet")) {
-                let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), namespace);
-                daemon_sets
-                    .delete_opt(name, &DeleteParams::default())
-                    .await
-                    .map_err(api_error)?;
-                print_line(format_args!("deleted    DaemonSet {namespace}/{name}"))?;
+
+            if is_kind(object, "DaemonSet") {
+                delete_daemon_sets(client, replaced_daemon_sets).await?;
             }
+
             let change = apply(client, object, dry_run).await?;
             print_line(format_args!("{change:<9}  {}", describe(object)))?;
         }
         Ok(())
     }
 
-    /// Deletes the objects that only the `installed` values have.
-    async fn delete_former(
+    /// Deletes the objects that the `installed` values produce, but that are not in `objects`.
+    async fn delete_obsolete(
         &self,
         objects: &[DynamicObject],
         installed: Option<&Value>,
     ) -> anyhow::Result<()> {
         let is_current =
             |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
-        // Those of an interrupted installation may be incomplete.
-        let former =
-            installed.and_then(|installed| Values::new(std::slice::from_ref(installed)).ok());
-        let former = former
-            .and_then(|former| chart::objects(&former, self.namespace).ok())
+        // The values of an interrupted installation may be incomplete, so errors are ignored.
+        let previous_objects = installed
+            .and_then(|installed| Values::new(std::slice::from_ref(installed)).ok())
+            .and_then(|values| chart::objects(&values, self.namespace).ok())
             .unwrap_or_default();
-        for object in former.iter().filter(|object| !is_current(object)) {
+
+        for object in previous_objects.iter().filter(|object| !is_current(object)) {
             if self.dry_run || delete(self.client, object, self.deadline).await? {
                 print_line(format_args!("deleted    {}", describe(object)))?;
             }
@@ -457,21 +498,37 @@ impl Rollout<'_> {
     }
 }
 
-/// Returns all objects of an installation. The first one is its namespace.
+async fn delete_daemon_sets(
+    client: &Client,
+    daemon_sets: &[RemovableDaemonSet],
+) -> anyhow::Result<()> {
+    for RemovableDaemonSet { namespace, name } in daemon_sets {
+        let api = Api::<DaemonSet>::namespaced(client.clone(), namespace);
+        api.delete_opt(name, &DeleteParams::default())
+            .await
+            .map_err(api_error)?;
+        print_line(format_args!("deleted    DaemonSet {namespace}/{name}"))?;
+    }
+    Ok(())
+}
+
+/// Returns all objects of an installation, starting with its namespace.
 ///
-/// Later commands continue with the first values. The second ones also have what the cluster decides each time.
+/// `stored_values` are saved in the cluster for later commands. `chart_values` render the chart,
+/// and also contain values that each run derives from the cluster, such as the replica count.
 fn all_objects(
-    [kept, values]: [&Values; 2],
+    stored_values: &Values,
+    chart_values: &Values,
     namespace: &str,
     old_pods: &[OldPod],
 ) -> anyhow::Result<Vec<DynamicObject>> {
     let mut objects = chart::prerequisites(namespace)?;
-    objects.push(values_object(kept, namespace, old_pods)?);
-    objects.extend(chart::objects(values, namespace)?);
+    objects.push(values_object(stored_values, namespace, old_pods)?);
+    objects.extend(chart::objects(chart_values, namespace)?);
     Ok(objects)
 }
 
-/// Returns the `ConfigMap` with which later commands continue.
+/// Returns the `ConfigMap` that stores the values of the installation for later commands.
 fn values_object(
     values: &Values,
     namespace: &str,
@@ -496,37 +553,33 @@ enum Owner {
 }
 
 async fn owner(client: &Client, namespace: &str) -> anyhow::Result<Owner> {
-    let found = Api::<Namespace>::all(client.clone())
+    let object = Api::<Namespace>::all(client.clone())
         .get_opt(namespace)
         .await
         .map_err(api_error)?;
-    Ok(
-        match found.filter(|found| found.metadata.deletion_timestamp.is_none()) {
-            None => Owner::None,
-            Some(found)
-                if found
-                    .labels()
-                    .get(MANAGED_BY.0)
-                    .is_some_and(|by| by == MANAGED_BY.1) =>
-            {
-                Owner::Clusterctl
-            }
-            Some(_) => Owner::User,
-        },
-    )
+    let Some(object) = object.filter(|object| object.metadata.deletion_timestamp.is_none()) else {
+        return Ok(Owner::None);
+    };
+
+    let manager = object.labels().get(MANAGED_BY_LABEL);
+    if manager.is_some_and(|manager| manager == MANAGED_BY_CLUSTERCTL) {
+        Ok(Owner::Clusterctl)
+    } else {
+        Ok(Owner::User)
+    }
 }
 
-/// Waits until the namespace is gone, if it is being deleted. Until then, Kubernetes creates nothing in it.
+/// Waits until a terminating namespace is gone, because Kubernetes creates no objects in it.
 async fn finish_deletion(
     client: &Client,
     namespace: &str,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let found = Api::<Namespace>::all(client.clone())
+    let object = Api::<Namespace>::all(client.clone())
         .get_opt(namespace)
         .await
         .map_err(api_error)?;
-    if found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
+    if object.is_some_and(|object| object.metadata.deletion_timestamp.is_some()) {
         delete(client, &chart::prerequisites(namespace)?[0], deadline).await?;
     }
     Ok(())
@@ -535,7 +588,7 @@ async fn finish_deletion(
 /// Prints all objects as YAML documents.
 fn print(values: &Values, namespace: &str) -> anyhow::Result<()> {
     values.check()?;
-    for object in &all_objects([values; 2], namespace, &[])? {
+    for object in &all_objects(values, values, namespace, &[])? {
         let yaml = serde_saphyr::to_string(object)
             .with_context(|| format!("cannot print {}", describe(object)))?;
         print_line(format_args!("---\n{}", yaml.trim_end()))?;

@@ -41,7 +41,7 @@ const FILES: [(&str, &str); 3] = [
         include_str!("../../../../deploy/chart/monitoring/flows.json"),
     ),
 ];
-/// Those of the MCS API. A cluster may have those of its authors instead.
+/// The CRDs of the MCS API. A cluster may already have the upstream CRDs instead.
 pub(super) const MCS_CRDS: [&str; 2] = [
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceexports.yaml"),
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceimports.yaml"),
@@ -66,6 +66,7 @@ pub(super) fn objects(values: &Values, namespace: &str) -> anyhow::Result<Vec<Dy
         helpers: HELPERS,
         files: &FILES,
     };
+
     let mut objects = Vec::new();
     for (name, template) in TEMPLATES {
         let text = chart
@@ -81,10 +82,13 @@ pub(super) fn objects(values: &Values, namespace: &str) -> anyhow::Result<Vec<Dy
     Ok(objects)
 }
 
-/// Label and value of a namespace that `install` has created, and `uninstall` may delete.
-pub(super) const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "clusterctl");
+/// The label that records which program created a namespace.
+pub(super) const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
+/// The label value for a namespace that `install` has created, and that `uninstall` may delete.
+pub(super) const MANAGED_BY_CLUSTERCTL: &str = "clusterctl";
 
-/// Returns what the chart needs, and Helm installs differently: its namespace, and the CRDs of Landbridge.
+/// Returns the objects that the chart needs but has no templates for: first the namespace, then the
+/// Landbridge CRDs.
 ///
 /// # Errors
 /// If a CRD is invalid.
@@ -94,14 +98,15 @@ pub(super) fn prerequisites(namespace: &str) -> anyhow::Result<Vec<DynamicObject
         "kind": "Namespace",
         "metadata": {
             "name": namespace,
-            // The agents use the network of their node.
+            // The namespace is privileged because the agents use the host network.
             "labels": {
-                (MANAGED_BY.0): MANAGED_BY.1,
+                MANAGED_BY_LABEL: MANAGED_BY_CLUSTERCTL,
                 "app.kubernetes.io/part-of": "landbridge",
                 "pod-security.kubernetes.io/enforce": "privileged",
             },
         },
     });
+
     let crds = CRDS.iter().map(|crd| parse(crd));
     [Ok(serde_json::from_value(namespace)?)]
         .into_iter()

@@ -22,17 +22,20 @@ pub(super) const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
 pub(super) const AGENTS: &str = "landbridge-agent";
 /// The `ConfigMap` with the values of the installation.
 pub(super) const VALUES: &str = "landbridge-values";
-/// Its entry with the values, as JSON.
+/// The `ConfigMap` key that holds the values, as JSON.
 const VALUES_ENTRY: &str = "values.json";
-/// Its entry with the version of `clusterctl` that wrote it.
+/// The `ConfigMap` key that holds the version of the `clusterctl` that wrote the values.
 const VERSION_ENTRY: &str = "version";
-/// Its entry with the UIDs of old pods, one in each line.
+/// The `ConfigMap` key that holds the UIDs of the pods that predate the installation, one per line.
 const OLD_PODS_ENTRY: &str = "old-pods";
-/// An object has at most 1 MiB. If there are more old pods, an interrupted installation forgets the others.
+/// The maximum number of stored pod UIDs, because a `ConfigMap` is limited to 1 MiB. An interrupted
+/// installation forgets any further pods.
 const MAX_OLD_PODS: usize = 25_000;
+/// The default number of apiserver replicas in a cluster that has enough nodes.
+const HIGH_AVAILABILITY_REPLICAS: u8 = 3;
 
-/// Domains of the API servers of EKS and AKS, which change their addresses. Any other name in a kubeconfig may be that
-/// of a proxy, which accepts no token of a pod.
+/// Domains of the EKS and AKS API servers, which are addressed by name because their IPs change.
+/// Any other host name in a kubeconfig may belong to a proxy that does not accept pod tokens.
 const MANAGED_DOMAINS: [&str; 4] = [
     ".eks.amazonaws.com",
     ".eks.amazonaws.com.cn",
@@ -47,7 +50,7 @@ pub(super) struct OldPod {
     pub(super) name: String,
     uid: String,
     node: Option<String>,
-    /// When it got its network.
+    /// The time at which the pod's network was set up.
     network_since: Option<Time>,
 }
 
@@ -56,7 +59,7 @@ pub(super) struct OldPod {
 pub(super) struct Installation {
     pub(super) values: Value,
     version: Option<String>,
-    /// Also those that do not exist any more.
+    /// The UIDs of the pods that predate the installation, including pods that no longer exist.
     old_pods: BTreeSet<String>,
 }
 
@@ -68,9 +71,9 @@ pub(super) struct Facts {
     /// Names of all `DaemonSet`s, with their namespaces.
     pub(super) daemon_sets: BTreeMap<String, String>,
     pub(super) old_pods: Vec<OldPod>,
-    /// Ranges of pod addresses, as the control plane has them.
+    /// The pod CIDRs that are configured in the control plane.
     pub(super) pod_cidrs: Vec<String>,
-    /// Addresses of the Kubernetes API servers, without the service address.
+    /// The IP and port of each Kubernetes API server, not including the service IP.
     pub(super) api_servers: Vec<(String, i32)>,
     /// Host and port of the Kubernetes API in the user's kubeconfig.
     pub(super) server: (String, u16),
@@ -84,6 +87,8 @@ pub(super) struct Facts {
 }
 
 impl Facts {
+    /// Reads the facts from the cluster. `server` is the API host and port from the kubeconfig.
+    ///
     /// # Errors
     /// If the Kubernetes API does not respond, or the user may not read something.
     pub(super) async fn gather(
@@ -94,15 +99,16 @@ impl Facts {
         let version = client.apiserver_version().await.map_err(api_error)?;
         // Some distributions append a plus sign.
         let number = |text: &str| text.trim_end_matches('+').parse().unwrap_or_default();
-        let all = ListParams::default();
+
+        let list_params = ListParams::default();
         let nodes = linux_nodes(client).await?;
         let daemon_sets = Api::<DaemonSet>::all(client.clone())
-            .list(&all)
+            .list(&list_params)
             .await
             .map_err(api_error)?;
         // A tenant can use the same name in another namespace.
-        let agents = daemon_sets.iter().find(|found| {
-            found.name_any() == AGENTS && found.namespace().as_deref() == Some(namespace)
+        let agents = daemon_sets.iter().find(|daemon_set| {
+            daemon_set.name_any() == AGENTS && daemon_set.namespace().as_deref() == Some(namespace)
         });
         let installed_image = agents.and_then(|agents| {
             agents
@@ -116,18 +122,28 @@ impl Facts {
                 .image
                 .clone()
         });
-        let daemon_sets = daemon_sets
-            .iter()
-            .map(|found| (found.name_any(), found.namespace().unwrap_or_default()));
+        let daemon_sets = daemon_sets.iter().map(|daemon_set| {
+            (
+                daemon_set.name_any(),
+                daemon_set.namespace().unwrap_or_default(),
+            )
+        });
+
         let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
         let slices = slices
-            .list(&all.clone().labels("kubernetes.io/service-name=kubernetes"))
+            .list(
+                &list_params
+                    .clone()
+                    .labels("kubernetes.io/service-name=kubernetes"),
+            )
             .await;
+
         let installation = installation(client, namespace).await?;
         let mut old_pods = old_pods(client, installation.as_ref()).await?;
         if installation.is_none() {
             old_pods.retain(|pod| !has_landbridge(pod, &nodes));
         }
+
         Ok(Self {
             version: (number(&version.major), number(&version.minor)),
             nodes,
@@ -162,13 +178,14 @@ impl Facts {
         installed
     }
 
-    /// Returns the values that follow from the cluster.
+    /// Returns the chart values that can be detected from the cluster.
     pub(super) fn values(&self) -> Value {
         let (v4, v6): (Vec<_>, Vec<_>) =
             self.pod_cidrs.iter().partition(|cidr| !cidr.contains(':'));
         let mut values = json!({
             "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}},
         });
+
         // The service address of the API server works only after Landbridge has started.
         let (name, port) = &self.server;
         let control_plane: Vec<_> = self
@@ -179,15 +196,21 @@ impl Facts {
         let is_api_server = |node: &&Node| {
             self.api_servers
                 .iter()
-                .any(|(server, _)| addresses(node).any(|own| own == server))
+                .any(|(server, _)| addresses(node).any(|node_ip| node_ip == server))
         };
         if MANAGED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
             values["k8sServiceHost"] = name.clone().into();
             values["k8sServicePort"] = (*port).into();
         } else if let Some((address, port)) = self.api_servers.first() {
             // The loss of one API server must not stop all replicas.
-            let is_on_each = control_plane.len() >= 3 && control_plane.iter().all(is_api_server);
-            values["k8sServiceHost"] = if is_on_each { HOST_IP } else { address }.into();
+            let has_local_api_servers =
+                control_plane.len() >= 3 && control_plane.iter().all(is_api_server);
+            values["k8sServiceHost"] = if has_local_api_servers {
+                HOST_IP
+            } else {
+                address
+            }
+            .into();
             values["k8sServicePort"] = (*port).into();
         }
         values
@@ -209,11 +232,12 @@ impl Facts {
             .count()
     }
 
-    /// Returns the values for the chart, which cannot count the nodes itself.
+    /// Fills in the default number of apiserver replicas. The chart cannot count the nodes itself.
     pub(super) fn with_replicas(&self, mut values: Values) -> Values {
         if values.apiserver.replicas == 0 {
-            values.apiserver.replicas = if self.nodes_for_apiservers(&values) >= 3 {
-                3
+            let node_count = self.nodes_for_apiservers(&values);
+            values.apiserver.replicas = if node_count >= usize::from(HIGH_AVAILABILITY_REPLICAS) {
+                HIGH_AVAILABILITY_REPLICAS
             } else {
                 1
             };
@@ -230,7 +254,8 @@ fn is_control_plane(node: &Node) -> bool {
         .contains_key("node-role.kubernetes.io/control-plane")
 }
 
-/// Returns the address of a node in the cluster's network. Prefers IPv4, because the apiserver of a dual-stack cluster listens there.
+/// Returns the internal IP of a node. Prefers IPv4, because the apiserver listens on IPv4 in a
+/// dual-stack cluster.
 pub(super) fn address(node: &Node) -> Option<&str> {
     let addresses = node.status.as_ref()?.addresses.iter().flatten();
     let internal = addresses
@@ -260,8 +285,8 @@ pub(super) async fn helm_release(
         .get_opt("landbridge-apiserver")
         .await
         .map_err(api_error)?;
-    Ok(deployment.and_then(|found| {
-        found
+    Ok(deployment.and_then(|deployment| {
+        deployment
             .annotations()
             .get("meta.helm.sh/release-name")
             .cloned()
@@ -271,7 +296,7 @@ pub(super) async fn helm_release(
 /// Reads what `clusterctl` has stored about the installation in a namespace.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the `ConfigMap` cannot be read or parsed.
 pub(super) async fn installation(
     client: &Client,
     namespace: &str,
@@ -279,9 +304,13 @@ pub(super) async fn installation(
     let config_map = Api::<ConfigMap>::namespaced(client.clone(), namespace)
         .get_opt(VALUES)
         .await;
-    let Some(data) = config_map.map_err(api_error)?.and_then(|found| found.data) else {
+    let Some(data) = config_map
+        .map_err(api_error)?
+        .and_then(|config_map| config_map.data)
+    else {
         return Ok(None);
     };
+
     let values = data
         .get(VALUES_ENTRY)
         .map(String::as_str)
@@ -302,13 +331,13 @@ pub(super) async fn installation(
     }))
 }
 
-/// Renames the values that had another name in an earlier version.
+/// Converts values that an earlier version has stored to the current names and defaults.
 fn with_new_names(mut values: Value) -> Value {
-    let old = values
+    let device = values
         .as_object_mut()
         .and_then(|values| values.remove("device"));
-    if let Some(old) = old {
-        values["devices"] = old;
+    if let Some(device) = device {
+        values["devices"] = device;
     }
     if let Some(ipam) = values.get_mut("ipam").and_then(Value::as_object_mut) {
         ipam.entry("mode").or_insert(json!("kubernetes"));
@@ -319,7 +348,7 @@ fn with_new_names(mut values: Value) -> Value {
     if let Some(values) = values.as_object_mut() {
         values.entry("etcd").or_insert(json!({"enabled": false}));
     }
-    // These versions chose nodes and their number at the first installation.
+    // Versions with `apiserver.node` fixed the apiserver nodes and their number at install time.
     if let Some(apiserver) = values
         .get_mut("apiserver")
         .and_then(Value::as_object_mut)
@@ -344,7 +373,8 @@ pub(super) fn installation_data(values: &Values, old_pods: &[OldPod]) -> anyhow:
     }))
 }
 
-/// Returns the pods that have no address from Landbridge. Without an installation, these are all.
+/// Returns the running pods whose IP does not come from Landbridge. Without an installation, this
+/// is every pod that does not use the host network.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
@@ -352,9 +382,10 @@ pub(super) async fn old_pods(
     client: &Client,
     installation: Option<&Installation>,
 ) -> anyhow::Result<Vec<OldPod>> {
-    if installation.is_some_and(|known| known.old_pods.is_empty()) {
+    if installation.is_some_and(|installation| installation.old_pods.is_empty()) {
         return Ok(Vec::new());
     }
+
     let running = ListParams::default().fields("status.phase=Running,spec.hostNetwork=false");
     let pods = Api::<Pod>::all(client.clone())
         .list(&running)
@@ -371,7 +402,9 @@ pub(super) async fn old_pods(
         network_since: network_since(pod),
     });
     Ok(pods
-        .filter(|pod| installation.is_none_or(|known| known.old_pods.contains(&pod.uid)))
+        .filter(|pod| {
+            installation.is_none_or(|installation| installation.old_pods.contains(&pod.uid))
+        })
         .collect())
 }
 
@@ -388,7 +421,7 @@ fn network_since(pod: &Pod) -> Option<Time> {
 /// deleted the namespace of Landbridge: the nodes keep their annotations.
 fn has_landbridge(pod: &OldPod, nodes: &[Node]) -> bool {
     let node = nodes.iter().find(|node| node.metadata.name == pod.node);
-    let annotated = node
+    let annotation_writes = node
         .into_iter()
         .flat_map(ResourceExt::managed_fields)
         .filter(|managed| {
@@ -398,10 +431,12 @@ fn has_landbridge(pod: &OldPod, nodes: &[Node]) -> bool {
             annotations
                 .is_some_and(|names| names.get(format!("f:{POD_CIDRS_ANNOTATION}")).is_some())
         });
-    let since = annotated.filter_map(|managed| managed.time.as_ref()).max();
-    since
+    let installed_at = annotation_writes
+        .filter_map(|managed| managed.time.as_ref())
+        .max();
+    installed_at
         .zip(pod.network_since.as_ref())
-        .is_some_and(|(landbridge, pod)| landbridge <= pod)
+        .is_some_and(|(installed_at, network_since)| installed_at <= network_since)
 }
 
 fn api_servers(slice: &EndpointSlice) -> Vec<(String, i32)> {
@@ -418,20 +453,21 @@ fn api_servers(slice: &EndpointSlice) -> Vec<(String, i32)> {
 /// Finds the ranges of pod addresses in the configuration of kubeadm, or in the flags of the controller
 /// manager.
 async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
-    let list = |text: &str| text.split(',').map(|cidr| cidr.trim().to_owned()).collect();
+    let split_cidrs = |text: &str| text.split(',').map(|cidr| cidr.trim().to_owned()).collect();
     let config_map = Api::<ConfigMap>::namespaced(client.clone(), "kube-system")
         .get_opt("kubeadm-config")
         .await;
     let data = config_map
         .map_err(api_error)?
-        .and_then(|found| found.data)
+        .and_then(|config_map| config_map.data)
         .unwrap_or_default();
     if let Some(subnet) = data
         .get("ClusterConfiguration")
         .and_then(|text| pod_subnet(text))
     {
-        return Ok(list(&subnet));
+        return Ok(split_cidrs(&subnet));
     }
+
     let pods = Api::<Pod>::namespaced(client.clone(), "kube-system");
     let managers = pods
         .list(&ListParams::default().labels("component=kube-controller-manager"))
@@ -444,7 +480,7 @@ async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
     let mut flags =
         containers.flat_map(|container| container.command.iter().chain(&container.args).flatten());
     let cidrs = flags.find_map(|flag| flag.strip_prefix("--cluster-cidr="));
-    Ok(cidrs.map(list).unwrap_or_default())
+    Ok(cidrs.map(split_cidrs).unwrap_or_default())
 }
 
 fn pod_subnet(cluster_configuration: &str) -> Option<String> {

@@ -15,12 +15,13 @@ use landbridge_output::{Format, Mark, escaped, print_line};
 use serde_json::json;
 
 pub(crate) use self::assessment::setting;
-use self::assessment::{Assessment, CiliumCluster, Outcome, UNREAD_KINDS};
+use self::assessment::{Assessment, CiliumCluster, Finding, Outcome, UNREAD_KINDS};
 use super::values::Values;
 use crate::client::kubernetes::{api_error, connect, namespace_of};
 use crate::{PROBLEMS, runtime};
 
 const PAGE_LEN: u32 = 500;
+/// The API version and the kind of each supported network policy resource.
 const POLICY_KINDS: [(&str, &str); 3] = [
     ("networking.k8s.io/v1", "NetworkPolicy"),
     ("cilium.io/v2", "CiliumNetworkPolicy"),
@@ -65,36 +66,26 @@ impl FromCilium {
         let Assessment { findings, values } = cluster.assess();
         Values::new(std::slice::from_ref(&values))
             .context("Cilium's settings have no counterpart")?;
+
         let yaml = serde_saphyr::to_string(&values)?;
         if let Some(path) = &self.write_values {
             fs::write(path, &yaml)
                 .with_context(|| format!("--write-values: cannot write {}", path.display()))?;
         }
-        let missing = findings
+
+        let missing_count = findings
             .iter()
             .filter(|finding| finding.outcome == Outcome::Missing)
             .count();
-        let code = ExitCode::from(if missing == 0 { 0 } else { PROBLEMS });
+        let exit_code = ExitCode::from(if missing_count == 0 { 0 } else { PROBLEMS });
+
         let document = json!({"apiVersion": "landbridge.io/v1alpha1", "kind": "CiliumAssessment", "findings": findings, "values": values});
         if let Some(text) = self.output.document(&document)? {
-            return print_line(text).map(|()| code);
+            return print_line(text).map(|()| exit_code);
         }
-        for (outcome, heading, mark) in [
-            (Outcome::Works, "Works", Mark::Good),
-            (Outcome::Differs, "Differs", Mark::Warning),
-            (Outcome::Missing, "Missing", Mark::Bad),
-        ] {
-            for (number, finding) in findings
-                .iter()
-                .filter(|finding| finding.outcome == outcome)
-                .enumerate()
-            {
-                if number == 0 {
-                    print_line(heading)?;
-                }
-                print_line(format_args!("  {mark} {}", escaped(&finding.text)))?;
-            }
-        }
+
+        print_findings(&findings)?;
+
         match &self.write_values {
             Some(path) => print_line(format_args!(
                 "\nThe values for the chart are in {}",
@@ -105,20 +96,39 @@ impl FromCilium {
                 yaml.lines().map(escaped).collect::<Vec<_>>().join("\n  ")
             ))?,
         }
-        match missing {
+        match missing_count {
             0 => print_line(format_args!(
                 "\n{} nothing is missing; docs/from-cilium.md has the next steps",
                 Mark::Good
             ))?,
             _ => print_line(format_args!(
-                "\n{} missing: {missing}. The cluster can keep Cilium, and still join a mesh: docs/cilium.md",
+                "\n{} missing: {missing_count}. The cluster can keep Cilium, and still join a mesh: docs/cilium.md",
                 Mark::Bad
             ))?,
         }
-        Ok(code)
+        Ok(exit_code)
     }
 }
 
+/// Prints the findings under one heading for each outcome.
+fn print_findings(findings: &[Finding]) -> anyhow::Result<()> {
+    for (outcome, heading, mark) in [
+        (Outcome::Works, "Works", Mark::Good),
+        (Outcome::Differs, "Differs", Mark::Warning),
+        (Outcome::Missing, "Missing", Mark::Bad),
+    ] {
+        let section = findings.iter().filter(|finding| finding.outcome == outcome);
+        for (index, finding) in section.enumerate() {
+            if index == 0 {
+                print_line(heading)?;
+            }
+            print_line(format_args!("  {mark} {}", escaped(&finding.text)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads Cilium's configuration, and all objects that may depend on Cilium.
 async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     let namespace = namespace_of(client, "cilium")
         .await?
@@ -131,24 +141,25 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
         .get_opt("clustermesh-apiserver")
         .await
         .map_err(api_error)?;
+
     let mut cluster = CiliumCluster {
         config: config.data.unwrap_or_default(),
         store_service: store.and_then(|service| service.spec?.type_),
         ..CiliumCluster::default()
     };
-    for kind in POLICY_KINDS {
-        cluster.policies.extend(list(client, kind, false).await?);
-    }
-    for (version, kind, _) in UNREAD_KINDS {
+    for (api_version, kind) in POLICY_KINDS {
         cluster
-            .others
-            .extend(list(client, (version, kind), true).await?);
+            .policies
+            .extend(list(client, api_version, kind, false).await?);
+    }
+    for resource in UNREAD_KINDS {
+        let objects = list(client, resource.api_version, resource.kind, true).await?;
+        cluster.others.extend(objects);
     }
     for kind in ["Namespace", "Node", "Pod", "Service"] {
-        let objects = list(client, ("v1", kind), kind != "Service")
-            .await?
-            .into_iter();
-        // Cilium's own pods and services end with it.
+        let only_metadata = kind != "Service";
+        let objects = list(client, "v1", kind, only_metadata).await?.into_iter();
+        // Cilium's own pods and services are removed together with Cilium.
         cluster.annotated.extend(objects.filter(|object| {
             object
                 .labels()
@@ -159,18 +170,18 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     Ok(cluster)
 }
 
-/// Lists the objects of a kind. A cluster without the kind has none.
+/// Lists all objects of a kind. Returns an empty list if the cluster does not serve the kind.
 async fn list(
     client: &Client,
-    (api_version, kind): (&str, &str),
+    api_version: &str,
+    kind: &str,
     only_metadata: bool,
 ) -> anyhow::Result<Vec<DynamicObject>> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
-    let (api, mut params) = (
-        Api::<DynamicObject>::all_with(client.clone(), &resource),
-        ListParams::default().limit(PAGE_LEN),
-    );
+    let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+    let mut params = ListParams::default().limit(PAGE_LEN);
+
     let mut objects = Vec::new();
     loop {
         let page = match api.list(&params).await {
@@ -179,6 +190,7 @@ async fn list(
                 .map_err(api_error)
                 .with_context(|| format!("cannot list {}", resource.plural))?,
         };
+
         objects.extend(page.items.into_iter().map(|mut object| {
             object.managed_fields_mut().clear();
             let data = if only_metadata {
@@ -192,6 +204,7 @@ async fn list(
                 ..DynamicObject::new("", &resource)
             }
         }));
+
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(objects);

@@ -4,8 +4,8 @@
 //! cordon ─► drain ─► switch (a label of the node) ─► check ─► restart the pods of DaemonSets ─► uncordon
 //! ```
 //!
-//! All state is in the objects of Kubernetes. So the same command continues after an interruption, and the other direction
-//! works from each step on.
+//! All state is kept in Kubernetes objects. The same command therefore resumes after an
+//! interruption, and a node can be moved back after any step.
 
 mod check;
 mod pods;
@@ -31,11 +31,15 @@ use super::{Mode, Settings, Target, deploy};
 use crate::client::kubernetes::api_error;
 use crate::runtime;
 
-/// Marks a node that this command has cordoned. Any other cordon stays.
+/// Marks a node that this command has cordoned. Nodes that someone else cordoned stay cordoned.
 const CORDONED: &str = "landbridge.io/cordoned";
 
-/// The client repeats an eviction that a budget refuses, for minutes. After this time, it counts as refused.
+/// The time after which an eviction counts as refused. The Kubernetes client would otherwise retry
+/// for minutes while a disruption budget blocks the eviction.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout of the upgrade that ends the migration.
+const FINISH_TIMEOUT: Duration = Duration::from_mins(30);
 
 const POLICIES: &str = "\
 Until the migration is finished, these policies hold:
@@ -111,7 +115,7 @@ impl Migrate {
 struct Cluster {
     client: Client,
     namespace: String,
-    /// Of the pods of Landbridge.
+    /// The CIDRs from which Landbridge assigns pod IPs.
     ranges: Vec<IpPrefix>,
     agents: DaemonSet,
 }
@@ -133,6 +137,7 @@ impl Cluster {
                 == Some("true"),
             "the cluster is in no migration: migration.enabled is false"
         );
+
         let apiservers = Api::<Deployment>::namespaced(client.clone(), namespace)
             .get("landbridge-apiserver")
             .await;
@@ -144,6 +149,7 @@ impl Cluster {
             .map(str::parse)
             .collect::<Result<_, _>>()
             .context("invalid range for pods")?;
+
         Ok(Self {
             client,
             namespace: namespace.to_owned(),
@@ -152,41 +158,46 @@ impl Cluster {
         })
     }
 
-    /// Returns the pods of a node, or of all, except for those of the checks.
+    /// Lists the pods of one node or of all nodes, except for the pods of the connectivity checks.
     async fn pods(&self, node: Option<&str>) -> anyhow::Result<Vec<Pod>> {
-        let listed = ListParams::default().labels(&format!("!{}", check::LABEL));
-        let listed = listed.fields(
+        let params = ListParams::default().labels(&format!("!{}", check::LABEL));
+        let params = params.fields(
             &node
                 .map(|node| format!("spec.nodeName={node}"))
                 .unwrap_or_default(),
         );
         Ok(Api::all(self.client.clone())
-            .list(&listed)
+            .list(&params)
             .await
             .map_err(api_error)?
             .items)
     }
 
-    /// Returns the pods that have an address of another network than `to`.
-    fn to_move<'a>(&self, pods: &'a [Pod], to: Network) -> impl Iterator<Item = &'a Pod> {
+    /// Returns the pods whose IP is not yet from the `destination` network.
+    fn to_move<'a>(&self, pods: &'a [Pod], destination: Network) -> impl Iterator<Item = &'a Pod> {
         pods.iter().filter(move |pod| {
-            Network::of_pod(pod, &self.ranges).is_some_and(|network| network != to)
+            Network::of_pod(pod, &self.ranges).is_some_and(|network| network != destination)
         })
     }
 
-    /// Whether no step is left for a node.
-    fn is_done(&self, node: &Node, pods: &[Pod], to: Network) -> bool {
+    /// Whether a node and all its pods have been moved completely to the `destination` network.
+    fn is_done(&self, node: &Node, pods: &[Pod], destination: Network) -> bool {
         let has_pod = self
-            .to_move(pods, to)
+            .to_move(pods, destination)
             .any(|pod| node_of(pod) == node.metadata.name.as_deref());
-        Network::of_node(node) == to && !has_pod && !node.annotations().contains_key(CORDONED)
+        Network::of_node(node) == destination
+            && !has_pod
+            && !node.annotations().contains_key(CORDONED)
     }
 
+    /// Prints the migration state of each node, and the next command to run.
     async fn show(&self) -> anyhow::Result<()> {
-        let (nodes, pods) = (linux_nodes(&self.client).await?, self.pods(None).await?);
+        let nodes = linux_nodes(&self.client).await?;
+        let pods = self.pods(None).await?;
+
         let rows = nodes.iter().map(|node| {
-            let count = |to| {
-                self.to_move(&pods, to)
+            let count_to_move = |destination| {
+                self.to_move(&pods, destination)
                     .filter(|pod| node_of(pod) == node.metadata.name.as_deref())
                     .count()
                     .to_string()
@@ -200,8 +211,8 @@ impl Cluster {
             [
                 node.name_any(),
                 network.to_string(),
-                count(Network::Landbridge),
-                count(Network::Former),
+                count_to_move(Network::Landbridge),
+                count_to_move(Network::Former),
                 state.to_owned(),
             ]
         });
@@ -209,25 +220,25 @@ impl Cluster {
             ["NODE", "NETWORK", "FORMER PODS", "LANDBRIDGE PODS", "STATE"],
             rows,
         )?;
-        let next = nodes
+
+        let pending_node = nodes
             .iter()
             .find(|node| !self.is_done(node, &pods, Network::Landbridge));
-        let next = match (
-            nodes
-                .iter()
-                .find(|node| node.annotations().contains_key(CORDONED)),
-            next,
-        ) {
-            (Some(half), _) => format!("node {0}, or clusterctl migrate back {0}", half.name_any()),
-            (None, Some(next)) => format!("node {}", next.name_any()),
+        let half_moved_node = nodes
+            .iter()
+            .find(|node| node.annotations().contains_key(CORDONED));
+        let next_command = match (half_moved_node, pending_node) {
+            (Some(node), _) => format!("node {0}, or clusterctl migrate back {0}", node.name_any()),
+            (None, Some(node)) => format!("node {}", node.name_any()),
             (None, None) => "finish".to_owned(),
         };
         print_line(format_args!(
-            "\n{POLICIES}\n\nNext: clusterctl migrate {next}"
+            "\n{POLICIES}\n\nNext: clusterctl migrate {next_command}"
         ))
     }
 
-    async fn move_nodes(&self, options: &Move, to: Network) -> anyhow::Result<()> {
+    /// Moves the selected nodes one at a time, starting with any node that is half moved.
+    async fn move_nodes(&self, options: &Move, destination: Network) -> anyhow::Result<()> {
         let mut nodes = linux_nodes(&self.client).await?;
         if let Some(unknown) = options
             .nodes
@@ -236,42 +247,77 @@ impl Cluster {
         {
             bail!("the cluster has no node {unknown}: `clusterctl migrate` lists all");
         }
+
         let pods = self.pods(None).await?;
-        let mut cordoned = nodes
+        let mut cordoned_nodes = nodes
             .iter()
             .filter(|node| node.annotations().contains_key(CORDONED))
             .map(Node::name_any);
-        let stuck = cordoned.find(|name| !options.all && !options.nodes.contains(name));
+        let stuck_node = cordoned_nodes.find(|name| !options.all && !options.nodes.contains(name));
+
         nodes.sort_by_key(|node| !node.annotations().contains_key(CORDONED));
         nodes.retain(|node| {
             (options.all || options.nodes.contains(&node.name_any()))
-                && !self.is_done(node, &pods, to)
+                && !self.is_done(node, &pods, destination)
         });
         ensure!(
-            nodes.is_empty() || to == Network::Former || stuck.is_none(),
+            nodes.is_empty() || destination == Network::Former || stuck_node.is_none(),
             "node {} is half moved: finish that one first, in either direction",
-            stuck.unwrap_or_default()
+            stuck_node.unwrap_or_default()
         );
         if nodes.is_empty() {
-            print_line(format_args!("{} nothing to do: they use {to}", Mark::Good))?;
+            print_line(format_args!(
+                "{} nothing to do: they use {destination}",
+                Mark::Good
+            ))?;
         }
+        self.check_movable(&nodes, &pods, options, destination)?;
+
+        let retry = destination.subcommand();
+        let undo = destination.opposite().subcommand();
+        for node in &nodes {
+            let name = node.name_any();
+            self.move_node(&name, options, destination)
+                .await
+                .with_context(|| {
+                    format!(
+                        "node {name} is half moved: repeat `clusterctl migrate {retry} {name}`, \
+                         or use `clusterctl migrate {undo} {name}`"
+                    )
+                })?;
+        }
+
+        print_line("")?;
+        self.show().await
+    }
+
+    /// Checks that the agents and the nodes are ready, and that draining would lose no pod or data.
+    fn check_movable(
+        &self,
+        nodes: &[Node],
+        pods: &[Pod],
+        options: &Move,
+        destination: Network,
+    ) -> anyhow::Result<()> {
         let status = self.agents.status.clone().unwrap_or_default();
         ensure!(
-            to == Network::Former || status.number_ready == status.desired_number_scheduled,
+            destination == Network::Former
+                || status.number_ready == status.desired_number_scheduled,
             "only {} of {} agents are ready, and pods on the other nodes would not reach moved ones: see clusterctl status",
             status.number_ready,
             status.desired_number_scheduled
         );
-        for node in &nodes {
+
+        for node in nodes {
             ensure!(
                 is_ready(node),
                 "node {} is not ready: repair or delete it",
                 node.name_any()
             );
-            let on_node = self
-                .to_move(&pods, to)
+            let pods_on_node = self
+                .to_move(pods, destination)
                 .filter(|pod| node_of(pod) == node.metadata.name.as_deref());
-            let losses: Vec<_> = on_node
+            let losses: Vec<_> = pods_on_node
                 .filter_map(|pod| Some(format!("{} {}", name(pod), pods::loss(pod)?)))
                 .collect();
             ensure!(
@@ -281,84 +327,97 @@ impl Cluster {
                 losses.join(", ")
             );
         }
-        for node in &nodes {
-            let (name, [again, other]) = (node.name_any(), to.commands());
-            self.move_node(&name, options, to).await.with_context(|| {
-                format!("node {name} is half moved: repeat `clusterctl migrate {again} {name}`, or use `clusterctl migrate {other} {name}`")
-            })?;
-        }
-        print_line("")?;
-        self.show().await
+
+        Ok(())
     }
 
-    async fn move_node(&self, node: &str, options: &Move, to: Network) -> anyhow::Result<()> {
-        let (nodes, deadline) = (
-            Api::<Node>::all(self.client.clone()),
-            Instant::now() + *options.timeout,
-        );
+    /// Cordons, drains, switches, checks and uncordons a node, and waits for the replacement pods.
+    async fn move_node(
+        &self,
+        node: &str,
+        options: &Move,
+        destination: Network,
+    ) -> anyhow::Result<()> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        let deadline = Instant::now() + *options.timeout;
         let patch = async |patch: Value| {
             nodes
                 .patch(node, &PatchParams::default(), &Patch::Merge(patch))
                 .await
                 .map_err(api_error)
         };
-        let say = |step: &str| print_line(format_args!("{} {node}: {step}", Mark::Good));
-        let mut current = nodes.get(node).await.map_err(api_error)?;
-        if current
+        let print_step = |step: &str| print_line(format_args!("{} {node}: {step}", Mark::Good));
+
+        let mut node_object = nodes.get(node).await.map_err(api_error)?;
+        if node_object
             .spec
             .as_ref()
             .is_none_or(|spec| spec.unschedulable != Some(true))
         {
-            current = patch(
+            node_object = patch(
                 json!({"metadata": {"annotations": {CORDONED: "true"}}, "spec": {"unschedulable": true}}),
             )
             .await?;
-            say("cordoned")?;
+            print_step("cordoned")?;
         }
-        let healthy = pods::healthy_owners(&self.pods(None).await?);
+
+        let healthy_owners = pods::healthy_owners(&self.pods(None).await?);
         let mut owners = self
-            .evict(node, to, |pod| !is_of_daemon_set(pod), deadline)
+            .evict(node, destination, |pod| !is_of_daemon_set(pod), deadline)
             .await?;
-        say("drained")?;
-        let label = (to == Network::Landbridge).then_some("true");
+        print_step("drained")?;
+
+        let label = (destination == Network::Landbridge).then_some("true");
         patch(json!({"metadata": {"labels": {MIGRATED_LABEL: label}}})).await?;
-        let reached = check::run(self, node, to, !options.no_check, deadline).await?;
-        say(&format!("switched to {to}{reached}"))?;
-        owners.extend(self.evict(node, to, |_| true, deadline).await?);
-        if current.annotations().contains_key(CORDONED) {
+        let check_summary =
+            check::run(self, node, destination, !options.no_check, deadline).await?;
+        print_step(&format!("switched to {destination}{check_summary}"))?;
+
+        owners.extend(self.evict(node, destination, |_| true, deadline).await?);
+        if node_object.annotations().contains_key(CORDONED) {
             patch(json!({"metadata": {"annotations": {CORDONED: null}}, "spec": {"unschedulable": null}}))
                 .await?;
-            say("uncordoned")?;
+            print_step("uncordoned")?;
         }
-        // Otherwise the next node could take the last ready pod of a service.
-        let owners = &owners & &healthy;
-        while let Some(late) = pods::first_unready(&self.pods(None).await?, &owners) {
+
+        // Wait for the replacement pods. Otherwise, draining the next node could evict the last
+        // ready pod of a service.
+        let owners = &owners & &healthy_owners;
+        while let Some(unready_pod) = pods::first_unready(&self.pods(None).await?, &owners) {
             ensure!(
                 Instant::now() < deadline,
                 "the new pod {} is not ready in time",
-                name(late)
+                name(unready_pod)
             );
             sleep(2 * POLL_INTERVAL).await;
         }
-        say("the new pods are ready")
+        print_step("the new pods are ready")
     }
 
-    /// Evicts the chosen pods that have to move, and waits until they are gone. Returns their controllers.
+    /// Evicts the chosen pods that have to move, and waits until they are gone. Returns the UIDs of
+    /// their controllers.
     async fn evict(
         &self,
         node: &str,
-        to: Network,
+        destination: Network,
         is_chosen: fn(&Pod) -> bool,
         deadline: Instant,
     ) -> anyhow::Result<BTreeSet<String>> {
-        let (mut owners, mut refused) = (BTreeSet::new(), BTreeSet::new());
+        let mut owners = BTreeSet::new();
+        let mut refused_pods = BTreeSet::new();
         loop {
-            let (pods, mut waiting) = (self.pods(Some(node)).await?, None);
-            for pod in self.to_move(&pods, to).filter(|pod| is_chosen(pod)) {
-                waiting.get_or_insert_with(|| format!("pod {} has not ended in time", name(pod)));
+            let pods = self.pods(Some(node)).await?;
+            let mut wait_reason = None;
+            for pod in self
+                .to_move(&pods, destination)
+                .filter(|pod| is_chosen(pod))
+            {
+                wait_reason
+                    .get_or_insert_with(|| format!("pod {} has not ended in time", name(pod)));
                 if pod.metadata.deletion_timestamp.is_some() {
                     continue;
                 }
+
                 let api = Api::<Pod>::namespaced(
                     self.client.clone(),
                     &pod.namespace().unwrap_or_default(),
@@ -377,37 +436,42 @@ impl Cluster {
                             api_error(error).context(format!("cannot evict pod {}", name(pod)))
                         );
                     }
+                    // A disruption budget blocks the eviction: status 429, or a timeout.
                     _ => {
                         let reason = format!(
                             "pod {} is not evicted; see its budget with kubectl get pdb",
                             name(pod)
                         );
-                        if refused.insert(name(pod)) {
+                        if refused_pods.insert(name(pod)) {
                             print_line(format_args!(
                                 "{} {node}: waiting, because {reason}",
                                 Mark::Warning
                             ))?;
                         }
-                        waiting = Some(reason);
+                        wait_reason = Some(reason);
                     }
                 }
-                // Also without a response, it may be gone.
+
+                // The pod may have been evicted even if the request got no response.
                 owners.extend(owner(pod).map(|owner| owner.uid.clone()));
             }
-            let Some(waiting) = waiting else {
+
+            let Some(wait_reason) = wait_reason else {
                 return Ok(owners);
             };
-            ensure!(Instant::now() < deadline, waiting);
+            ensure!(Instant::now() < deadline, wait_reason);
             sleep(2 * POLL_INTERVAL).await;
         }
     }
 
+    /// Checks that all nodes have moved, and turns off `migration.enabled`.
     async fn finish(&self, target: &Target) -> anyhow::Result<()> {
-        let (nodes, pods) = (linux_nodes(&self.client).await?, self.pods(None).await?);
-        let left = nodes
+        let nodes = linux_nodes(&self.client).await?;
+        let pods = self.pods(None).await?;
+        let pending_nodes = nodes
             .iter()
             .filter(|node| !self.is_done(node, &pods, Network::Landbridge));
-        if let [first, others @ ..] = &left.map(Node::name_any).collect::<Vec<_>>()[..] {
+        if let [first, others @ ..] = &pending_nodes.map(Node::name_any).collect::<Vec<_>>()[..] {
             let more = if others.is_empty() {
                 String::new()
             } else {
@@ -419,16 +483,15 @@ impl Cluster {
             "{} all pods of all nodes use Landbridge",
             Mark::Good
         ))?;
+
         if installation(&self.client, &self.namespace).await?.is_some() {
-            let set = vec!["migration.enabled=false".to_owned()];
-            let timeout = Duration::from_mins(30).into();
             let settings = Settings {
-                set,
+                set: vec!["migration.enabled=false".to_owned()],
                 values: Vec::new(),
                 dry_run: false,
                 wait: true,
                 ignore_problems: false,
-                timeout,
+                timeout: FINISH_TIMEOUT.into(),
             };
             deploy(target, &settings, Mode::Upgrade).await?;
             print_line(format_args!(
@@ -446,6 +509,7 @@ impl Cluster {
     }
 }
 
+/// Returns the value of an environment variable of the pod's first container.
 fn variable<'a>(pod: &'a PodTemplateSpec, name: &str) -> Option<&'a str> {
     let variables = pod.spec.as_ref()?.containers.first()?.env.as_ref()?;
     variables

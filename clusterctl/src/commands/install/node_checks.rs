@@ -24,14 +24,16 @@ use crate::client::kubernetes::api_error;
 const NAME: &str = "landbridge-check";
 /// The volumes of the agent that the checks read.
 const VOLUMES: [&str; 3] = ["bpf", "cgroup", "cni-conf"];
-/// Time to delete the namespace, also after the timeout of the command.
+/// The minimum time allowed for deleting the namespace, even if the command has timed out.
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum number of nodes in the text of a problem.
 const SHOWN_NODES: usize = 5;
 
-/// Returns the problems of all nodes, unless the agents have the image of `objects` already.
+/// Checks all nodes and returns their problems. Skips the checks if the agent image does not
+/// change.
 ///
-/// The first of `objects` is their namespace. If it is new, it stays only if there are no problems.
+/// `objects` must start with the namespace. If the checks have to create the namespace, they delete
+/// it again unless all nodes pass.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses a request.
@@ -46,10 +48,12 @@ pub(super) async fn problems(
     if image == facts.installed_image {
         return Ok(Vec::new());
     }
-    // Before the first installation, no node is Ready. Later, one that is not may be unable to start a pod.
-    let is_first = facts.installed_image.is_none();
+
+    // Before the first installation, no node is Ready. Afterwards, a node that is not Ready may be
+    // unable to start a pod.
+    let is_first_install = facts.installed_image.is_none();
     let nodes = facts.nodes.iter().filter(|node| {
-        if is_first {
+        if is_first_install {
             !is_lost(node)
         } else {
             is_ready(node)
@@ -63,15 +67,16 @@ pub(super) async fn problems(
     };
     let nodes = nodes.filter(|node| is_selected(node) && tolerates(&spec, node));
     let nodes: Vec<_> = nodes.map(ResourceExt::name_any).collect();
+
     print_line(format_args!(
         "checking the nodes with the image {}",
         image.unwrap_or_default()
     ))?;
     let namespace = objects[0].name_any();
-    let is_new = apply(client, &objects[0], false).await? == Change::Created;
-    let found = run(client, &namespace, &spec, nodes, deadline).await;
+    let created_namespace = apply(client, &objects[0], false).await? == Change::Created;
+    let nodes_by_problem = run(client, &namespace, &spec, nodes, deadline).await;
     delete_pods(client, &namespace).await?;
-    if is_new && !found.as_ref().is_ok_and(BTreeMap::is_empty) {
+    if created_namespace && !nodes_by_problem.as_ref().is_ok_and(BTreeMap::is_empty) {
         delete(
             client,
             &objects[0],
@@ -79,22 +84,21 @@ pub(super) async fn problems(
         )
         .await?;
     }
-    Ok(found?
+
+    Ok(nodes_by_problem?
         .into_iter()
         .map(|(problem, nodes)| format!("{}: {problem}", list(&nodes)))
         .collect())
 }
 
-/// Deletes the pods, also those of an interrupted command.
+/// Deletes all check pods, including any that an interrupted command has left behind.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn delete_pods(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let (pods, at_once) = (
-        Api::<Pod>::namespaced(client.clone(), namespace),
-        DeleteParams::default().grace_period(0),
-    );
-    pods.delete_collection(&at_once, &selector())
+    let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+    let no_grace_period = DeleteParams::default().grace_period(0);
+    pods.delete_collection(&no_grace_period, &selector())
         .await
         .map(drop)
         .map_err(api_error)
@@ -104,7 +108,7 @@ fn selector() -> ListParams {
     ListParams::default().labels(&format!("{NAME_LABEL}={NAME}"))
 }
 
-/// Returns each problem with the nodes that have it.
+/// Runs a check pod on each node. Returns each problem with the nodes that have it.
 async fn run(
     client: &Client,
     namespace: &str,
@@ -125,14 +129,14 @@ async fn run(
         );
         sleep(POLL_INTERVAL).await;
     }
+
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
     let metadata = ObjectMeta {
         generate_name: Some(format!("{NAME}-")),
         labels: Some(BTreeMap::from([(NAME_LABEL.to_owned(), NAME.to_owned())])),
         ..ObjectMeta::default()
     };
-    // The node of each pod.
-    let mut running = BTreeMap::new();
+    let mut node_by_pod = BTreeMap::new();
     for node in nodes {
         let spec = Some(PodSpec {
             node_name: Some(node.clone()),
@@ -143,44 +147,45 @@ async fn run(
             spec,
             status: None,
         };
-        let created = pods
+        let created_pod = pods
             .create(&PostParams::default(), &pod)
             .await
-            .map_err(api_error);
-        running.insert(
-            created
-                .context("cannot create a pod for the checks")?
-                .name_any(),
-            node,
-        );
+            .map_err(api_error)
+            .context("cannot create a pod for the checks")?;
+        node_by_pod.insert(created_pod.name_any(), node);
     }
-    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    while !running.is_empty() && Instant::now() < deadline {
+
+    let mut nodes_by_problem: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    while !node_by_pod.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
-        let listed = pods.list(&selector()).await.map_err(api_error)?.items;
-        // A pod disappears with its node.
-        running.retain(|name, _| {
-            listed
+        let current_pods = pods.list(&selector()).await.map_err(api_error)?.items;
+        // Stop waiting for pods that have disappeared, which happens when their node is deleted.
+        node_by_pod.retain(|name, _| {
+            current_pods
                 .iter()
                 .any(|pod| pod.metadata.name.as_ref() == Some(name))
         });
-        for pod in listed {
+        for pod in current_pods {
             let Some(problems) = outcome(&pod) else {
                 continue;
             };
-            let Some(node) = running.remove(&pod.name_any()) else {
+            let Some(node) = node_by_pod.remove(&pod.name_any()) else {
                 continue;
             };
             for problem in problems {
-                found.entry(problem).or_default().push(node.clone());
+                nodes_by_problem
+                    .entry(problem)
+                    .or_default()
+                    .push(node.clone());
             }
         }
     }
-    if !running.is_empty() {
+
+    if !node_by_pod.is_empty() {
         let problem = "the pod for the checks did not start in time: check that cgroup.hostRoot exists, or raise --timeout";
-        found.insert(problem.to_owned(), running.into_values().collect());
+        nodes_by_problem.insert(problem.to_owned(), node_by_pod.into_values().collect());
     }
-    Ok(found)
+    Ok(nodes_by_problem)
 }
 
 /// Returns a pod with the image, the settings and the permissions of the agents.
@@ -199,6 +204,7 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
         .containers
         .pop()
         .context("the agents have no container")?;
+
     agent
         .volume_mounts
         .get_or_insert_default()
@@ -206,6 +212,7 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
     spec.volumes
         .get_or_insert_default()
         .retain(|volume| VOLUMES.contains(&volume.name.as_str()));
+
     let container = Container {
         args: Some(vec!["--check".to_owned()]),
         resources: None,
@@ -219,37 +226,23 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
         restart_policy: Some("Never".to_owned()),
         service_account_name: None,
         automount_service_account_token: Some(false),
-        // It must not displace another pod.
+        // A check pod must not preempt another pod.
         priority_class_name: None,
         ..spec
     })
 }
 
-/// Whether a `DaemonSet` with this pod may use a node.
+/// Whether a `DaemonSet` pod with this spec tolerates all taints of a node.
 fn tolerates(spec: &PodSpec, node: &Node) -> bool {
     let is_tolerated = |taint: &Taint| {
-        let matches = |Toleration {
-                           key,
-                           operator,
-                           value,
-                           effect,
-                           ..
-                       }: &Toleration| {
-            let is_any_or = |field: &Option<String>, other: &str| {
-                field
-                    .as_deref()
-                    .is_none_or(|field| field.is_empty() || field == other)
-            };
-            let [value, of_taint] =
-                [value, &taint.value].map(|value| value.as_deref().unwrap_or_default());
-            is_any_or(key, &taint.key)
-                && is_any_or(effect, &taint.effect)
-                && (operator.as_deref() == Some("Exists") || value == of_taint)
-        };
         // Kubernetes adds tolerations for the conditions of a node.
         taint.key.starts_with("node.kubernetes.io/")
             || taint.effect == "PreferNoSchedule"
-            || spec.tolerations.iter().flatten().any(matches)
+            || spec
+                .tolerations
+                .iter()
+                .flatten()
+                .any(|toleration| matches_taint(toleration, taint))
     };
     node.spec
         .iter()
@@ -258,13 +251,26 @@ fn tolerates(spec: &PodSpec, node: &Node) -> bool {
         .all(is_tolerated)
 }
 
+/// Whether a toleration covers a taint. An empty key or effect matches every key or effect.
+fn matches_taint(toleration: &Toleration, taint: &Taint) -> bool {
+    let key = toleration.key.as_deref().unwrap_or_default();
+    let effect = toleration.effect.as_deref().unwrap_or_default();
+    let value = toleration.value.as_deref().unwrap_or_default();
+    let taint_value = taint.value.as_deref().unwrap_or_default();
+
+    (key.is_empty() || key == taint.key)
+        && (effect.is_empty() || effect == taint.effect)
+        && (toleration.operator.as_deref() == Some("Exists") || value == taint_value)
+}
+
 /// Returns the problems that a pod has found, or `None` if it has not ended.
 fn outcome(pod: &Pod) -> Option<Vec<String>> {
     let status = pod.status.as_ref()?;
-    // The kubelet has rejected it, for example because the node is full.
+    // The kubelet has rejected the pod, for example because the node is full.
     if status.reason.is_some() {
         return Some(Vec::new());
     }
+
     let container = status.container_statuses.as_ref()?.first()?;
     let state = container.state.as_ref()?;
     if let Some(reason) = state
@@ -278,14 +284,16 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         );
         return reason.contains("Image").then(|| vec![problem]);
     }
-    let ended = state.terminated.as_ref()?;
-    if ended.exit_code == 0 {
+
+    let termination = state.terminated.as_ref()?;
+    if termination.exit_code == 0 {
         return Some(Vec::new());
     }
-    let output = ended
+
+    let output = termination
         .message
         .clone()
-        .unwrap_or_else(|| format!("the checks ended with exit code {}", ended.exit_code));
+        .unwrap_or_else(|| format!("the checks ended with exit code {}", termination.exit_code));
     let items: Vec<_> = output
         .lines()
         .filter_map(|line| line.strip_prefix("  - "))
@@ -306,7 +314,11 @@ fn list(nodes: &[String]) -> String {
     match nodes.len() {
         1 => format!("node {}", shown[0]),
         ..=SHOWN_NODES => format!("nodes {}", shown.join(", ")),
-        all => format!("nodes {} and {} more", shown.join(", "), all - SHOWN_NODES),
+        count => format!(
+            "nodes {} and {} more",
+            shown.join(", "),
+            count - SHOWN_NODES
+        ),
     }
 }
 

@@ -37,7 +37,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// Returns the kind and name of an object, for people.
+/// Returns the kind, namespace and name of an object, for use in messages.
 pub(super) fn describe(object: &DynamicObject) -> String {
     let kind = object
         .types
@@ -67,7 +67,7 @@ fn api(client: &Client, object: &DynamicObject) -> anyhow::Result<Api<DynamicObj
     })
 }
 
-/// Checks that the cluster has the kinds that other software defines.
+/// Checks that the cluster has the Prometheus Operator CRDs if any of the objects needs them.
 ///
 /// # Errors
 /// The first object whose kind is missing.
@@ -82,6 +82,7 @@ pub(super) async fn check_kinds(client: &Client, objects: &[DynamicObject]) -> a
     let Some(object) = objects.iter().find(is_of_operator) else {
         return Ok(());
     };
+
     let groups = client.list_api_groups().await.map_err(api_error)?;
     if !groups.groups.iter().any(|group| group.name == OPERATOR) {
         bail!(
@@ -96,7 +97,7 @@ pub(super) async fn check_kinds(client: &Client, objects: &[DynamicObject]) -> a
 /// Creates or changes an object by server-side apply. With `dry_run`, only finds out what would change.
 ///
 /// # Errors
-/// If Kubernetes refuses it.
+/// If Kubernetes rejects the object.
 pub(super) async fn apply(
     client: &Client,
     object: &DynamicObject,
@@ -104,19 +105,22 @@ pub(super) async fn apply(
 ) -> anyhow::Result<Change> {
     let api = api(client, object)?;
     let name = object.name_any();
-    let failed = |error| api_error(error).context(format!("cannot apply {}", describe(object)));
-    let current = api.get_opt(&name).await.map_err(failed)?;
+    let with_context =
+        |error| api_error(error).context(format!("cannot apply {}", describe(object)));
+
+    let current = api.get_opt(&name).await.map_err(with_context)?;
     let Some(current) = current else {
-        // Its namespace may not exist yet, so Kubernetes cannot try it.
+        // The object's namespace may not exist yet, so a server-side dry run is not possible.
         if !dry_run {
-            patch(&api, object, false).await.map_err(failed)?;
+            patch(&api, object, false).await.map_err(with_context)?;
         }
         return Ok(Change::Created);
     };
-    let new = patch(&api, object, dry_run).await.map_err(failed)?;
-    let is_same = current.data == new.data
-        && current.metadata.labels == new.metadata.labels
-        && current.metadata.annotations == new.metadata.annotations;
+
+    let patched = patch(&api, object, dry_run).await.map_err(with_context)?;
+    let is_same = current.data == patched.data
+        && current.metadata.labels == patched.metadata.labels
+        && current.metadata.annotations == patched.metadata.annotations;
     Ok(if is_same {
         Change::Unchanged
     } else {
@@ -137,6 +141,8 @@ async fn patch(
         .await
 }
 
+/// Whether the cluster has an object with the same kind and name.
+///
 /// # Errors
 /// If Kubernetes refuses the request.
 pub(super) async fn exists(client: &Client, object: &DynamicObject) -> anyhow::Result<bool> {
@@ -161,10 +167,10 @@ pub(super) async fn get(
         .map_err(api_error)
 }
 
-/// Deletes an object and what belongs to it, and waits until it is gone. Returns whether it existed.
+/// Deletes an object and its dependents, and waits until it is gone. Returns whether it existed.
 ///
 /// # Errors
-/// If Kubernetes refuses it, or it still exists at the deadline.
+/// If Kubernetes refuses the request, or the object still exists at the deadline.
 pub(super) async fn delete(
     client: &Client,
     object: &DynamicObject,
@@ -172,7 +178,8 @@ pub(super) async fn delete(
 ) -> anyhow::Result<bool> {
     let api = api(client, object)?;
     let name = object.name_any();
-    let failed = |error| api_error(error).context(format!("cannot delete {}", describe(object)));
+    let with_context =
+        |error| api_error(error).context(format!("cannot delete {}", describe(object)));
     let params = DeleteParams {
         propagation_policy: Some(PropagationPolicy::Foreground),
         ..DeleteParams::default()
@@ -180,12 +187,18 @@ pub(super) async fn delete(
     if api
         .delete_opt(&name, &params)
         .await
-        .map_err(failed)?
+        .map_err(with_context)?
         .is_none()
     {
         return Ok(false);
     }
-    while api.get_metadata_opt(&name).await.map_err(failed)?.is_some() {
+
+    while api
+        .get_metadata_opt(&name)
+        .await
+        .map_err(with_context)?
+        .is_some()
+    {
         if Instant::now() >= deadline {
             bail!(
                 "{} is being deleted, but still exists; run the command again to continue",
@@ -206,16 +219,17 @@ pub(super) async fn delete(
     Ok(true)
 }
 
-/// Completes the deletion of an empty namespace that waits for an API such as that of metrics-server.
+/// Finalizes an empty namespace whose deletion waits for an aggregated API such as metrics-server.
 ///
 /// The pods of such an API have no network without Landbridge, and Landbridge cannot be installed again while its
 /// namespace is being deleted.
 async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
     let namespaces = Api::<Namespace>::all(client.clone());
-    let found = namespaces.get_opt(name).await.map_err(api_error)?;
-    let Some(mut namespace) = found.filter(waits_for_discovery_only) else {
+    let namespace = namespaces.get_opt(name).await.map_err(api_error)?;
+    let Some(mut namespace) = namespace.filter(waits_for_discovery_only) else {
         return Ok(());
     };
+
     let finalizers = namespace
         .spec
         .get_or_insert_default()
@@ -226,7 +240,7 @@ async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
         .replace_subresource("finalize", name, &PostParams::default(), &namespace)
         .await
     {
-        // It is gone, or has changed meanwhile.
+        // The namespace is gone, or has changed in the meantime.
         Err(Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
         outcome => outcome.map(drop).map_err(api_error),
     }

@@ -1,4 +1,4 @@
-//! Finds what prevents an installation, before anything changes. Pure.
+//! Finds problems that prevent an installation, before anything changes. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,113 +11,137 @@ use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 use super::facts::{AGENTS, Facts, address};
 use super::values::{IpamMode, Values};
 
-/// Tokens are bound to nodes since this version.
+/// The oldest supported Kubernetes version. Tokens are bound to nodes since this version.
 const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
 
-/// A `DaemonSet` that does the work of Landbridge, its name, and how to remove it.
-const OTHERS: [(&str, &str, &str); 15] = [
-    (
-        "anetd",
-        "GKE Dataplane V2",
-        "a cluster cannot change this network: create another one without --enable-dataplane-v2",
-    ),
-    ("antrea-agent", "Antrea", "uninstall it as you installed it"),
-    (
-        "azure-cns",
-        "Azure CNI",
-        "a cluster cannot change this network: create another one with: az aks create --network-plugin none",
-    ),
-    (
-        "aws-node",
-        "the CNI plugin of EKS",
-        "run: kubectl delete daemonset --namespace kube-system aws-node",
-    ),
-    (
-        "calico-node",
-        "Calico",
-        "uninstall it as you installed it, then delete /etc/cni/net.d/10-calico.conflist on all nodes",
-    ),
-    (
-        "cilium",
-        "Cilium",
-        "uninstall it, as docs/from-cilium.md says; then delete /etc/cni/net.d/05-cilium.conflist on all nodes, and restart them",
-    ),
-    (
-        "canal",
-        "Canal",
-        "uninstall it as you installed it, then delete the interface flannel.1 on all nodes",
-    ),
-    (
-        "kube-flannel",
-        "Flannel",
-        "uninstall it as you installed it, then delete the interface flannel.1 on all nodes",
-    ),
-    (
-        "rke2-canal",
-        "Canal",
-        "start the servers of RKE2 with cni: none, then delete the interface flannel.1 on all nodes",
-    ),
-    (
-        "kindnet",
-        "the network of kind",
-        "run: kubectl delete daemonset --namespace kube-system kindnet",
-    ),
-    (
-        "kube-flannel-ds",
-        "Flannel",
-        "run: kubectl delete namespace kube-flannel; then delete the interface flannel.1 and \
+/// A CNI or service proxy that does the same work as Landbridge.
+struct OtherNetwork {
+    daemon_set: &'static str,
+    /// The product name to show in messages.
+    name: &'static str,
+    removal_steps: &'static str,
+}
+
+const OTHER_NETWORKS: [OtherNetwork; 15] = [
+    OtherNetwork {
+        daemon_set: "anetd",
+        name: "GKE Dataplane V2",
+        removal_steps: "a cluster cannot change this network: create another one without --enable-dataplane-v2",
+    },
+    OtherNetwork {
+        daemon_set: "antrea-agent",
+        name: "Antrea",
+        removal_steps: "uninstall it as you installed it",
+    },
+    OtherNetwork {
+        daemon_set: "azure-cns",
+        name: "Azure CNI",
+        removal_steps: "a cluster cannot change this network: create another one with: az aks create --network-plugin none",
+    },
+    OtherNetwork {
+        daemon_set: "aws-node",
+        name: "the CNI plugin of EKS",
+        removal_steps: "run: kubectl delete daemonset --namespace kube-system aws-node",
+    },
+    OtherNetwork {
+        daemon_set: "calico-node",
+        name: "Calico",
+        removal_steps: "uninstall it as you installed it, then delete /etc/cni/net.d/10-calico.conflist on all nodes",
+    },
+    OtherNetwork {
+        daemon_set: "cilium",
+        name: "Cilium",
+        removal_steps: "uninstall it, as docs/from-cilium.md says; then delete /etc/cni/net.d/05-cilium.conflist on all nodes, and restart them",
+    },
+    OtherNetwork {
+        daemon_set: "canal",
+        name: "Canal",
+        removal_steps: "uninstall it as you installed it, then delete the interface flannel.1 on all nodes",
+    },
+    OtherNetwork {
+        daemon_set: "kube-flannel",
+        name: "Flannel",
+        removal_steps: "uninstall it as you installed it, then delete the interface flannel.1 on all nodes",
+    },
+    OtherNetwork {
+        daemon_set: "rke2-canal",
+        name: "Canal",
+        removal_steps: "start the servers of RKE2 with cni: none, then delete the interface flannel.1 on all nodes",
+    },
+    OtherNetwork {
+        daemon_set: "kindnet",
+        name: "the network of kind",
+        removal_steps: "run: kubectl delete daemonset --namespace kube-system kindnet",
+    },
+    OtherNetwork {
+        daemon_set: "kube-flannel-ds",
+        name: "Flannel",
+        removal_steps: "run: kubectl delete namespace kube-flannel; then delete the interface flannel.1 and \
          /etc/cni/net.d/10-flannel.conflist on all nodes",
-    ),
-    (
-        "kube-proxy",
-        "kube-proxy",
-        "run: kubectl delete daemonset --namespace kube-system kube-proxy; then run kube-proxy --cleanup on all nodes, or \
+    },
+    OtherNetwork {
+        daemon_set: "kube-proxy",
+        name: "kube-proxy",
+        removal_steps: "run: kubectl delete daemonset --namespace kube-system kube-proxy; then run kube-proxy --cleanup on all nodes, or \
          restart them",
-    ),
-    (
-        "kube-router",
-        "kube-router",
-        "uninstall it as you installed it",
-    ),
-    (
-        "ovnkube-node",
-        "OVN-Kubernetes",
-        "a cluster cannot change this network: create another cluster",
-    ),
-    ("weave-net", "Weave Net", "uninstall it as you installed it"),
+    },
+    OtherNetwork {
+        daemon_set: "kube-router",
+        name: "kube-router",
+        removal_steps: "uninstall it as you installed it",
+    },
+    OtherNetwork {
+        daemon_set: "ovnkube-node",
+        name: "OVN-Kubernetes",
+        removal_steps: "a cluster cannot change this network: create another cluster",
+    },
+    OtherNetwork {
+        daemon_set: "weave-net",
+        name: "Weave Net",
+        removal_steps: "uninstall it as you installed it",
+    },
 ];
 
-/// Those of [`OTHERS`] that have programs at the same hooks, or keep packets from the network stack.
+/// `DaemonSet`s that can never run beside Landbridge, because they attach programs to the same
+/// hooks or make packets bypass the network stack.
 const EXCLUSIVE: [&str; 3] = ["anetd", "cilium", "ovnkube-node"];
 
-/// Whether one of [`OTHERS`] may run beside Landbridge.
+/// Whether a `DaemonSet` in [`OTHER_NETWORKS`] may run beside Landbridge with these values.
 fn may_stay(daemon_set: &str, values: &Values) -> bool {
     match daemon_set {
         "kube-proxy" => !values.replaces_kube_proxy(),
-        // These route to each pod.
+        // These CNIs can be chained, because they add a route for each pod.
         "aws-node" | "azure-cns" | "calico-node" | "kindnet" if values.is_chained() => true,
         _ => values.migration.enabled && !EXCLUSIVE.contains(&daemon_set),
     }
 }
 
-/// Those of [`OTHERS`] that leave nothing on the nodes that Landbridge cannot live with.
+/// `DaemonSet`s that are safe to delete: their leftovers on the nodes do not disturb Landbridge.
 const REMOVABLE: [&str; 3] = ["aws-node", "kindnet", "kube-proxy"];
 
-/// Returns namespace and name of the `DaemonSet`s that `install` can delete itself.
-pub(super) fn removable(facts: &Facts) -> Vec<(String, String)> {
-    let found = facts
+/// A `DaemonSet` that `install --remove-others` deletes.
+pub(super) struct RemovableDaemonSet {
+    pub(super) namespace: String,
+    pub(super) name: String,
+}
+
+/// Returns the `DaemonSet`s in the cluster that `install` can delete itself.
+pub(super) fn removable(facts: &Facts) -> Vec<RemovableDaemonSet> {
+    facts
         .daemon_sets
         .iter()
-        .filter(|(name, _)| REMOVABLE.contains(&name.as_str()));
-    found
-        .map(|(name, namespace)| (namespace.clone(), name.clone()))
+        .filter(|(name, _)| REMOVABLE.contains(&name.as_str()))
+        .map(|(name, namespace)| RemovableDaemonSet {
+            namespace: namespace.clone(),
+            name: name.clone(),
+        })
         .collect()
 }
 
 /// Checks that this program may change an existing installation.
 ///
 /// # Errors
-/// If Helm has made it, it is in another namespace, or it is newer.
+/// If the installation is managed by Helm, is in another namespace, or is newer than this program.
 pub(super) fn check_installed(
     facts: &Facts,
     namespace: &str,
@@ -137,39 +161,37 @@ pub(super) fn check_installed(
              otherwise delete it"
         );
     }
-    let (own, installed) = (
-        env!("CARGO_PKG_VERSION"),
-        facts.installed_version.as_deref().unwrap_or_default(),
-    );
+
+    let own_version = env!("CARGO_PKG_VERSION");
+    let installed_version = facts.installed_version.as_deref().unwrap_or_default();
     ensure!(
-        allows_downgrade || version_numbers(installed) <= version_numbers(own),
-        "the cluster has Landbridge {installed}, and this clusterctl would downgrade it to {own}: use a newer clusterctl, \
+        allows_downgrade || version_numbers(installed_version) <= version_numbers(own_version),
+        "the cluster has Landbridge {installed_version}, and this clusterctl would downgrade it to {own_version}: use a newer clusterctl, \
          or add --ignore-problems"
     );
     Ok(())
 }
 
-/// Returns the problems that the installed values do not have. The others must not prevent an upgrade.
+/// Returns only the problems that the new values introduce. Problems that the installation already
+/// has must not prevent an upgrade.
 pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    // The former CNI is removed after the migration has ended.
-    let ended = serde_json::json!({"migration": {"enabled": false}});
-    let known =
-        Values::new(&[facts.installed_layer(), ended]).map(|installed| problems(facts, &installed));
-    let known = known.unwrap_or_default();
-    let is_ending =
+    // The former CNI is removed only after the migration ends, so it counts as a known problem.
+    let without_migration = serde_json::json!({"migration": {"enabled": false}});
+    let known_problems = Values::new(&[facts.installed_layer(), without_migration])
+        .map(|installed| problems(facts, &installed))
+        .unwrap_or_default();
+    let mut new_problems = problems(facts, values);
+    new_problems.retain(|problem| !known_problems.contains(problem));
+
+    let ends_migration =
         !values.migration.enabled && facts.installed_layer()["migration"]["enabled"] == true;
-    let left = facts.nodes.iter().find(|node| is_ending && !is_moved(node));
-    let left = left.map(|node| {
-        format!(
+    if ends_migration && let Some(node) = facts.nodes.iter().find(|node| !is_moved(node)) {
+        new_problems.push(format!(
             "node {} is not moved, so its pods would have no policies: run clusterctl migrate",
             node.name_any()
-        )
-    });
-    problems(facts, values)
-        .into_iter()
-        .filter(|problem| !known.contains(problem))
-        .chain(left)
-        .collect()
+        ));
+    }
+    new_problems
 }
 
 pub(super) fn is_moved(node: &Node) -> bool {
@@ -178,7 +200,7 @@ pub(super) fn is_moved(node: &Node) -> bool {
         .is_some_and(|value| value == "true")
 }
 
-/// Returns all problems, each with its next step.
+/// Returns all problems that prevent an installation. Each message says how to fix the problem.
 pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     let mut problems = Vec::new();
     let (major, minor) = facts.version;
@@ -190,31 +212,50 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     if facts.nodes.is_empty() {
         problems.push("the cluster has no nodes: add one".to_owned());
     }
-    let (replicas, nodes) = (
-        values.apiserver.replicas.max(1),
-        facts.nodes_for_apiservers(values),
-    );
+
+    let replicas = values.apiserver.replicas.max(1);
+    let nodes = facts.nodes_for_apiservers(values);
     if !facts.nodes.is_empty() && nodes < replicas.into() {
         problems.push(format!(
             "{replicas} apiservers need as many nodes, and {nodes} fit: change apiserver.replicas or apiserver.nodeSelector"
         ));
     }
-    for (daemon_set, name, remove) in OTHERS {
-        if let Some(namespace) = facts
-            .daemon_sets
-            .get(daemon_set)
-            .filter(|_| !may_stay(daemon_set, values))
+
+    problems.extend(daemon_set_problems(facts, values));
+    problems.extend(distribution_problems(facts, values));
+    problems.extend(duplicate_node_ip_problems(facts));
+    problems.extend(pod_cidr_problems(facts, values));
+    problems
+}
+
+/// Finds the `DaemonSet`s of other CNIs and of kube-proxy that conflict with Landbridge.
+fn daemon_set_problems(facts: &Facts, values: &Values) -> Vec<String> {
+    let mut problems = Vec::new();
+    for OtherNetwork {
+        daemon_set,
+        name,
+        removal_steps,
+    } in OTHER_NETWORKS
+    {
+        if let Some(namespace) = facts.daemon_sets.get(daemon_set)
+            && !may_stay(daemon_set, values)
         {
-            let or = if EXCLUSIVE.contains(&daemon_set) {
+            let alternative = if EXCLUSIVE.contains(&daemon_set) {
                 ""
             } else {
                 "; or keep it, see docs/migration.md"
             };
             problems.push(format!(
-                "{name} runs as DaemonSet {namespace}/{daemon_set}: {remove}{or}"
+                "{name} runs as DaemonSet {namespace}/{daemon_set}: {removal_steps}{alternative}"
             ));
         }
     }
+    problems
+}
+
+/// Finds conflicting components that GKE and k3s run without a `DaemonSet`.
+fn distribution_problems(facts: &Facts, values: &Values) -> Vec<String> {
+    let mut problems = Vec::new();
     let has_version = |node: &Node, distribution: &str| {
         let info = node
             .status
@@ -228,6 +269,7 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     let has_flannel = |node: &Node| {
         has_version(node, "+k3s")
             && node
@@ -241,7 +283,8 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
                 .to_owned(),
         );
     }
-    // It is a part of the program k3s, and no pod.
+
+    // In k3s, kube-proxy is part of the k3s binary and does not run as a pod.
     let has_kube_proxy = |node: &Node| {
         let args = node.annotations().get("k3s.io/node-args");
         args.is_some_and(|args| {
@@ -254,6 +297,12 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
                 .to_owned(),
         );
     }
+    problems
+}
+
+/// Finds nodes that have the same node IP.
+fn duplicate_node_ip_problems(facts: &Facts) -> Vec<String> {
+    let mut problems = Vec::new();
     let mut by_address: BTreeMap<&str, String> = BTreeMap::new();
     for node in &facts.nodes {
         let Some(address) = address(node) else {
@@ -267,72 +316,76 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
             ));
         }
     }
-    problems.extend(range_problems(facts, values));
     problems
 }
 
-/// Compares the ranges for pods with the nodes.
-fn range_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    let (mut problems, operator) = (Vec::new(), &values.ipam.operator);
-    let pods: Vec<IpPrefix> = operator
+/// Checks the configured pod CIDRs against the node IPs and the pod CIDRs that are already in use.
+fn pod_cidr_problems(facts: &Facts, values: &Values) -> Vec<String> {
+    let mut problems = Vec::new();
+    let operator = &values.ipam.operator;
+    let configured_cidrs: Vec<IpPrefix> = operator
         .ipv4
         .iter()
         .chain(&operator.ipv6)
         .filter_map(|cidr| cidr.parse().ok())
         .collect();
-    for node in facts.nodes.iter().filter(|_| !values.is_chained()) {
-        let address = address(node).and_then(|address| address.parse::<IpAddr>().ok());
-        let range = pods
+
+    if !values.is_chained() {
+        for node in &facts.nodes {
+            if let Some(address) = address(node).and_then(|address| address.parse::<IpAddr>().ok())
+                && let Some(range) = configured_cidrs
+                    .iter()
+                    .find(|range| range.contains(address))
+            {
+                problems.push(format!(
+                    "node {} has the address {address}, which is in the range {range} for pods: use another range",
+                    node.name_any()
+                ));
+            }
+        }
+    }
+
+    let is_outside = |cidr: &&String| {
+        cidr.parse::<IpPrefix>().is_ok_and(|cidr| {
+            !configured_cidrs
+                .iter()
+                .any(|range| range.contains(cidr.network()))
+        })
+    };
+    if values.migration.enabled {
+        let node_cidrs = facts
+            .nodes
             .iter()
-            .find(|range| address.is_some_and(|address| range.contains(address)));
-        if let (Some(range), Some(address)) = (range, address) {
+            .filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref())
+            .flatten();
+        let mut former_cidrs = facts.pod_cidrs.iter().chain(node_cidrs);
+        let is_family_missing = |cidr: &&String| {
+            if cidr.contains(':') {
+                operator.ipv6.is_empty()
+            } else {
+                operator.ipv4.is_empty()
+            }
+        };
+        if let Some(cidr) = former_cidrs.clone().find(is_family_missing) {
             problems.push(format!(
-                "node {} has the address {address}, which is in the range {range} for pods: use another range",
-                node.name_any()
+                "pods have addresses in {cidr}, and moved ones would get none of this IP family: \
+                 add a range to ipam.operator"
+            ));
+        }
+        if let Some(cidr) = former_cidrs.find(|cidr| !is_outside(cidr)) {
+            problems.push(format!(
+                "the former CNI uses {cidr}: set a second range for pods in ipam.operator"
             ));
         }
     }
-    let is_outside = |cidr: &&String| {
-        cidr.parse::<IpPrefix>()
-            .is_ok_and(|cidr| !pods.iter().any(|range| range.contains(cidr.network())))
-    };
-    let outside = facts.nodes.iter().find_map(|node| {
+
+    let node_with_outside_cidr = facts.nodes.iter().find_map(|node| {
         let cidrs = node.spec.as_ref()?.pod_cidrs.as_ref()?;
         Some((node.name_any(), cidrs.iter().find(is_outside)?))
     });
-    let declared = facts
-        .nodes
-        .iter()
-        .filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref())
-        .flatten();
-    let is_lost = |cidr: &&String| {
-        (if cidr.contains(':') {
-            &operator.ipv6
-        } else {
-            &operator.ipv4
-        })
-        .is_empty()
-    };
-    if let Some(cidr) = facts
-        .pod_cidrs
-        .iter()
-        .chain(declared.clone())
-        .filter(|_| values.migration.enabled)
-        .find(is_lost)
+    if values.ipam.mode == IpamMode::Kubernetes
+        && let Some((node, cidr)) = node_with_outside_cidr
     {
-        problems.push(format!("pods have addresses in {cidr}, and moved ones would get none of this IP family: add a range to ipam.operator"));
-    }
-    if let Some(cidr) = facts
-        .pod_cidrs
-        .iter()
-        .chain(declared)
-        .find(|cidr| values.migration.enabled && !is_outside(cidr))
-    {
-        problems.push(format!(
-            "the former CNI uses {cidr}: set a second range for pods in ipam.operator"
-        ));
-    }
-    if let Some((node, cidr)) = outside.filter(|_| values.ipam.mode == IpamMode::Kubernetes) {
         problems.push(format!(
             "node {node} has the range {cidr} for its pods, which is not in the ranges of the cluster: add the range of \
              this family to ipam.operator, or other clusters will refuse the node"

@@ -37,7 +37,7 @@ pub(super) enum Goal {
 /// The objects that decide whether a goal is reached.
 struct Observed {
     apiserver: Option<Box<Deployment>>,
-    /// Pods of Landbridge, also those that are still stopping.
+    /// All Landbridge pods, including terminating pods.
     pods: Vec<Pod>,
     agents: Option<Box<DaemonSet>>,
     nodes: Vec<Node>,
@@ -63,14 +63,16 @@ impl Observed {
         })
     }
 
-    /// Returns the nodes that respond, either those with an agent, or those with a taint that agents do not tolerate.
+    /// Returns the responding nodes that have an agent. If `with_agent` is false, returns instead
+    /// the responding nodes that have no agent because of a taint.
     fn responding_nodes(&self, with_agent: bool) -> impl Iterator<Item = &Node> {
         let agents = self.pods("landbridge-agent", false);
         let nodes = self.nodes.iter().filter(|node| !is_lost(node));
         nodes.filter(move |node| agents.iter().any(|pod| is_on(pod, node)) == with_agent)
     }
 
-    /// Returns the pods of a program, either those on nodes that do not respond, or the others.
+    /// Returns the pods of a component. `on_lost_nodes` selects either the pods on unresponsive
+    /// nodes or all other pods.
     fn pods(&self, program: &str, on_lost_nodes: bool) -> Vec<&Pod> {
         let is_of_program = |pod: &&Pod| {
             pod.labels()
@@ -84,32 +86,35 @@ impl Observed {
 }
 
 /// The names of the nodes that [`wait_for`] has not waited for.
-pub(super) struct LeftOut {
-    /// They do not respond.
+pub(super) struct SkippedNodes {
+    /// Nodes whose kubelet has stopped reporting.
     pub(super) lost: Vec<String>,
+    /// Nodes that have a taint that the agents do not tolerate.
     pub(super) without_agent: Vec<String>,
 }
 
 /// Waits for a goal, and prints each step towards it.
 ///
 /// # Errors
-/// If it is not reached at the deadline, with the state of the pods that are not ready.
+/// If the goal is not reached by the deadline. The error describes the pods that are not ready.
 pub(super) async fn wait_for(
     client: &Client,
     namespace: &str,
     goal: Goal,
     deadline: Instant,
-) -> anyhow::Result<LeftOut> {
-    let begin = Instant::now();
-    let mut printed = None;
+) -> anyhow::Result<SkippedNodes> {
+    let started_at = Instant::now();
+    let mut last_message = None;
     let progress = Progress::start("waiting");
+
     loop {
         let observed = Box::pin(Observed::read(client, namespace)).await?;
-        if let Some((ready, all)) =
-            ready_agents(&observed).filter(|_| goal != Goal::ApiserverStopped)
+        if goal != Goal::ApiserverStopped
+            && let Some(agents) = count_agents(&observed)
         {
-            progress.set(ready as u64, all as u64);
+            progress.set(agents.ready as u64, agents.desired as u64);
         }
+
         let lost: Vec<_> = observed
             .nodes
             .iter()
@@ -121,24 +126,26 @@ pub(super) async fn wait_for(
                 .responding_nodes(false)
                 .map(ResourceExt::name_any)
                 .collect();
-            return Ok(LeftOut {
+            return Ok(SkippedNodes {
                 lost,
                 without_agent,
             });
         };
+
         if goal == Goal::Running && !lost.is_empty() {
             missing = format!(
                 "{missing}; these nodes do not respond, and count for maxUnavailable until you start or delete them: {}",
                 lost.join(", ")
             );
         }
-        if printed.as_ref() != Some(&missing) {
+        if last_message.as_ref() != Some(&missing) {
             print_line(format_args!(
                 "{:>5.1} s  waiting: {}",
-                begin.elapsed().as_secs_f32(),
+                started_at.elapsed().as_secs_f32(),
                 escaped(&missing)
             ))?;
         }
+
         if Instant::now() >= deadline {
             let reasons: Vec<_> = observed
                 .pods
@@ -152,7 +159,7 @@ pub(super) async fn wait_for(
             );
             return Err(details.context(crate::TimedOut));
         }
-        printed = Some(missing);
+        last_message = Some(missing);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -166,7 +173,7 @@ async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> 
         .items)
 }
 
-/// Lists the nodes, except those with another operating system, which get no agent.
+/// Lists all nodes except Windows nodes, which get no agent.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
@@ -184,14 +191,12 @@ pub(super) async fn linux_nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let (pods, nodes) = (
-        Api::<Pod>::namespaced(client.clone(), namespace),
-        linux_nodes(client).await?,
-    );
+    let pods = Api::<Pod>::namespaced(client.clone(), namespace);
+    let nodes = linux_nodes(client).await?;
     for pod in own_pods(client, namespace).await? {
         if pod.metadata.deletion_timestamp.is_some() && is_on_lost_node(&pod, &nodes) {
-            let at_once = DeleteParams::default().grace_period(0);
-            pods.delete_opt(&pod.name_any(), &at_once)
+            let no_grace_period = DeleteParams::default().grace_period(0);
+            pods.delete_opt(&pod.name_any(), &no_grace_period)
                 .await
                 .map_err(api_error)?;
         }
@@ -208,10 +213,10 @@ pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyho
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn cut_proxy_drains_short(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
-    let soon = DeleteParams::default().grace_period(REMOVED_PROXY_GRACE_SECONDS);
+    let short_grace_period = DeleteParams::default().grace_period(REMOVED_PROXY_GRACE_SECONDS);
     for pod in own_pods(client, namespace).await? {
         if is_proxy_in_long_drain(&pod) {
-            pods.delete_opt(&pod.name_any(), &soon)
+            pods.delete_opt(&pod.name_any(), &short_grace_period)
                 .await
                 .map_err(api_error)?;
         }
@@ -228,17 +233,17 @@ fn is_proxy_in_long_drain(pod: &Pod) -> bool {
     is_proxy && grace_period.is_some_and(|seconds| seconds > REMOVED_PROXY_GRACE_SECONDS.into())
 }
 
-/// Whether Kubernetes cannot replace the apiservers: fewer than a majority run, and it waits for them.
+/// Whether a rolling update of the apiservers is stuck because fewer than a quorum are available.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond.
 pub(super) async fn is_stuck(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let deployments = Api::<Deployment>::namespaced(client.clone(), namespace);
-    let found = deployments
+    let deployment = deployments
         .get_opt("landbridge-apiserver")
         .await
         .map_err(api_error)?;
-    Ok(found.is_some_and(|deployment| {
+    Ok(deployment.is_some_and(|deployment| {
         let replicas = deployment.spec.and_then(|spec| spec.replicas).unwrap_or(1);
         let available = deployment
             .status
@@ -248,15 +253,17 @@ pub(super) async fn is_stuck(client: &Client, namespace: &str) -> anyhow::Result
     }))
 }
 
-/// Deletes the apiservers on nodes that no longer exist, or on all that do not respond. Kubernetes counts them as running
-/// for a minute, and would stop one more than the store can do without.
+/// Deletes the apiserver pods on nodes that no longer exist, and optionally on unready nodes.
+///
+/// Kubernetes counts these pods as running for a minute, so a rolling update would stop one more
+/// replica than the store can tolerate.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
 pub(super) async fn delete_lost_apiservers(
     client: &Client,
     namespace: &str,
-    without_response: bool,
+    include_unready_nodes: bool,
 ) -> anyhow::Result<()> {
     let nodes = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
@@ -264,12 +271,15 @@ pub(super) async fn delete_lost_apiservers(
         .map_err(api_error)?;
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
     let apiservers = ListParams::default().labels("app.kubernetes.io/name=landbridge-apiserver");
+
     for pod in pods.list(&apiservers).await.map_err(api_error)? {
-        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
-        let found = nodes.iter().find(|found| Some(&*found.name_any()) == node);
-        if node.is_some() && found.is_none_or(|found| without_response && !is_ready(found)) {
-            let at_once = DeleteParams::default().grace_period(0);
-            pods.delete_opt(&pod.name_any(), &at_once)
+        let Some(node_name) = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) else {
+            continue;
+        };
+        let node = nodes.iter().find(|node| node.name_any() == node_name);
+        if node.is_none_or(|node| include_unready_nodes && !is_ready(node)) {
+            let no_grace_period = DeleteParams::default().grace_period(0);
+            pods.delete_opt(&pod.name_any(), &no_grace_period)
                 .await
                 .map_err(api_error)?;
         }
@@ -277,7 +287,7 @@ pub(super) async fn delete_lost_apiservers(
     Ok(())
 }
 
-/// Returns what is missing to reach the goal.
+/// Describes the first step that is still needed to reach the goal, or returns `None` if it is met.
 fn missing(goal: Goal, observed: &Observed) -> Option<String> {
     match goal {
         Goal::ApiserverStopped => {
@@ -286,70 +296,84 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
         }
         Goal::CleanedUp => agents_missing(observed, "everything is removed from"),
         Goal::Running => {
-            let is_available = observed.apiserver.as_ref().is_some_and(|deployment| {
-                let status = deployment.status.clone().unwrap_or_default();
-                let replicas = deployment
-                    .spec
-                    .as_ref()
-                    .and_then(|spec| spec.replicas)
-                    .unwrap_or(1);
-                status.observed_generation == deployment.metadata.generation
-                    && status.updated_replicas.unwrap_or(0) >= replicas
-                    && status.available_replicas.unwrap_or(0) >= replicas
-            });
-            if !is_available {
+            if !observed.apiserver.as_deref().is_some_and(is_rolled_out) {
                 return Some("the apiserver starts".to_owned());
             }
-            let not_ready = observed
+            if let Some(message) = agents_missing(observed, "agents are ready on") {
+                return Some(message);
+            }
+            if observed.responding_nodes(true).next().is_none() {
+                return Some("no node has an agent: check the value tolerations".to_owned());
+            }
+
+            let unready_nodes: Vec<_> = observed
                 .responding_nodes(true)
-                .filter(|node| !is_ready(node));
-            let not_ready: Vec<_> = not_ready.map(ResourceExt::name_any).collect();
-            let nodes = (!not_ready.is_empty())
-                .then(|| format!("nodes are not Ready: {}", not_ready.join(", ")));
-            let is_nowhere = observed.responding_nodes(true).next().is_none();
-            let nowhere =
-                is_nowhere.then(|| "no node has an agent: check the value tolerations".to_owned());
-            agents_missing(observed, "agents are ready on")
-                .or(nowhere)
-                .or(nodes)
+                .filter(|node| !is_ready(node))
+                .map(ResourceExt::name_any)
+                .collect();
+            (!unready_nodes.is_empty())
+                .then(|| format!("nodes are not Ready: {}", unready_nodes.join(", ")))
         }
     }
 }
 
-/// Counts the nodes whose agent is not ready, or not of the newest version.
-fn agents_missing(observed: &Observed, what: &str) -> Option<String> {
+/// Whether all replicas of a Deployment are up to date and available.
+fn is_rolled_out(deployment: &Deployment) -> bool {
+    let status = deployment.status.clone().unwrap_or_default();
+    let replicas = deployment
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.replicas)
+        .unwrap_or(1);
+    status.observed_generation == deployment.metadata.generation
+        && status.updated_replicas.unwrap_or(0) >= replicas
+        && status.available_replicas.unwrap_or(0) >= replicas
+}
+
+/// Describes the progress of the agent rollout. Returns `None` if no agent is left to wait for.
+fn agents_missing(observed: &Observed, prefix: &str) -> Option<String> {
     observed.agents.as_ref()?;
-    match ready_agents(observed) {
+    match count_agents(observed) {
         None => Some("Kubernetes replaces the agents".to_owned()),
-        Some((ready, all)) => (ready < all).then(|| format!("{what} {ready} of {all} nodes")),
+        Some(AgentCounts { ready, desired }) => {
+            (ready < desired).then(|| format!("{prefix} {ready} of {desired} nodes"))
+        }
     }
 }
 
-/// Counts the agents that are ready and of the newest version, and all agents. `None` until Kubernetes has seen that version.
-fn ready_agents(observed: &Observed) -> Option<(usize, usize)> {
+/// The number of agents on responding nodes.
+struct AgentCounts {
+    /// Agents that are both ready and up to date.
+    ready: usize,
+    desired: usize,
+}
+
+/// Counts the agents. Returns `None` until Kubernetes has observed the latest `DaemonSet` spec.
+fn count_agents(observed: &Observed) -> Option<AgentCounts> {
     let daemon_set = observed.agents.as_ref()?;
     let status = daemon_set.status.clone().unwrap_or_default();
     if status.observed_generation != daemon_set.metadata.generation {
         return None;
     }
-    let lost = observed.pods("landbridge-agent", true);
+
+    let lost_agents = observed.pods("landbridge-agent", true);
     // Kubernetes deletes a pod of an earlier version at once if it is not ready.
-    let updated_lost = lost
+    let updated_lost = lost_agents
         .iter()
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())
         .count();
     let count = |number: i32| usize::try_from(number).unwrap_or(0);
     let updated = count(status.updated_number_scheduled.unwrap_or(0)).saturating_sub(updated_lost);
     let ready = updated.min(count(status.number_ready));
-    let all = count(status.desired_number_scheduled).saturating_sub(lost.len());
-    Some((ready, all))
+    let desired = count(status.desired_number_scheduled).saturating_sub(lost_agents.len());
+    Some(AgentCounts { ready, desired })
 }
 
 pub(crate) fn is_ready(node: &Node) -> bool {
     readiness(node) == Some("True")
 }
 
-/// Whether the kubelet of a node has stopped to report.
+/// Whether the kubelet of a node has stopped reporting.
 pub(super) fn is_lost(node: &Node) -> bool {
     readiness(node) == Some("Unknown")
 }
@@ -375,36 +399,45 @@ fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
 /// Explains why a pod is not ready.
 fn reason(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
-    let unready = status
+    let unready_container = status
         .container_statuses
         .iter()
         .flatten()
         .find(|container| !container.ready);
-    let waiting = unready.and_then(|container| container.state.as_ref()?.waiting.clone());
-    let ended = unready.and_then(|container| {
-        let now = container
+    let waiting = unready_container.and_then(|container| container.state.as_ref()?.waiting.clone());
+    let termination = unready_container.and_then(|container| {
+        let current_termination = container
             .state
             .as_ref()
             .and_then(|state| state.terminated.clone());
-        now.or_else(|| container.last_state.as_ref()?.terminated.clone())
+        current_termination.or_else(|| container.last_state.as_ref()?.terminated.clone())
     });
-    // The end of its log.
-    let error = ended
-        .as_ref()
-        .and_then(|ended| ended.message.as_deref()?.lines().last().map(str::to_owned));
+
+    // The termination message holds the end of the container's log.
+    let error = termination.as_ref().and_then(|termination| {
+        termination
+            .message
+            .as_deref()?
+            .lines()
+            .last()
+            .map(str::to_owned)
+    });
     let condition = status
         .conditions
         .iter()
         .flatten()
         .find(|condition| condition.status == "False");
-    let details = match (waiting, ended, condition) {
+    let details = match (waiting, termination, condition) {
         _ if error.is_some() => error,
         (Some(waiting), ..) if waiting.message.is_some() => waiting.message,
-        (_, Some(ended), _) => Some(format!("ended with exit code {}", ended.exit_code)),
+        (_, Some(termination), _) => {
+            Some(format!("ended with exit code {}", termination.exit_code))
+        }
         (Some(waiting), ..) => waiting.reason,
         (.., Some(condition)) => condition.message.clone(),
         _ => None,
     };
+
     let node = pod
         .spec
         .as_ref()

@@ -1,7 +1,7 @@
 //! Renders the templates of the Helm chart.
 //!
-//! The crate `gotmpl` has Go's template language. [`call`] has the functions of Helm that the chart uses. A test compares the
-//! result with that of Helm.
+//! The `gotmpl` crate implements Go's template language, and [`call`] implements the Helm functions
+//! that the chart uses. A test compares the result with Helm's output.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -25,6 +25,8 @@ pub(super) struct Chart {
 }
 
 impl Chart {
+    /// Renders a template of the chart with `context` as its root object.
+    ///
     /// # Errors
     /// If the template is invalid, or a required value is missing.
     pub(super) fn render(self, template: &str, context: &Value) -> anyhow::Result<String> {
@@ -38,14 +40,15 @@ impl Chart {
                 gotmpl::to_value(&result.map_err(|error| TemplateError::Exec(error.to_string()))?)
             })
         };
-        let empty = FUNCTIONS.into_iter().fold(
+        let parser = FUNCTIONS.into_iter().fold(
             Template::new("chart").missing_key(MissingKey::Error),
             with_function,
         );
+
         let text = [self.helpers.trim_end(), template]
             .concat()
             .replace(".Files.Get", GET_FILE);
-        let template = empty.parse(&text)?;
+        let template = parser.parse(&text)?;
         parsed
             .get_or_init(|| template)
             .execute_to_string(&gotmpl::to_value(context)?)
@@ -53,7 +56,7 @@ impl Chart {
     }
 }
 
-/// Calls a function of Helm. The value of a pipe is the last argument.
+/// Calls a Helm template function. A piped value is the last argument.
 fn call(
     function: &str,
     arguments: &[Value],
@@ -71,17 +74,19 @@ fn call(
             .as_i64()
             .with_context(|| format!("{value} is not a whole number"))
     };
+
     Ok(match (function, arguments) {
         ("add", [first, second]) => number(first)?.saturating_add(number(second)?).into(),
         ("add1", [value]) => number(value)?.saturating_add(1).into(),
         ("concat", [Array(first), Array(second)]) => [&first[..], second].concat().into(),
         ("contains", [Text(part), Text(whole)]) => whole.contains(part).into(),
-        ("default", [default, value]) => if gotmpl::to_value(value)?.is_truthy() {
-            value
-        } else {
-            default
+        ("default", [default, value]) => {
+            if gotmpl::to_value(value)?.is_truthy() {
+                value.clone()
+            } else {
+                default.clone()
+            }
         }
-        .clone(),
         ("dict", pairs) if pairs.len() % 2 == 0 => pairs
             .chunks(2)
             .map(|pair| (text(&pair[0]), pair[1].clone()))
@@ -90,7 +95,8 @@ fn call(
         ("has", [value, Array(values)]) => values.contains(value).into(),
         ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
         ("list", values) => values.into(),
-        // As with `helm template`. `install` sets the values that depend on the cluster.
+        // Lookups find nothing, as with `helm template`. Instead, `install` sets the values that
+        // depend on the cluster.
         ("lookup", [_, _, _, _]) => json!({"items": []}),
         ("include", [Text(name), data]) => {
             let parsed = parsed.upgrade();
@@ -111,7 +117,7 @@ fn call(
             .collect::<Vec<_>>()
             .join(separator)
             .into(),
-        ("merge", all) if all.iter().all(Value::is_object) => all
+        ("merge", dicts) if dicts.iter().all(Value::is_object) => dicts
             .iter()
             .rev()
             .filter_map(Value::as_object)
@@ -131,9 +137,8 @@ fn call(
         ("toJson", [value]) => value.to_string().into(),
         (GET_FILE, [Text(path)]) => {
             let file = chart.files.iter().find(|(name, _)| name == path);
-            file.with_context(|| format!("there is no file {path}"))?
-                .1
-                .into()
+            let &(_, content) = file.with_context(|| format!("there is no file {path}"))?;
+            content.into()
         }
         _ => bail!(
             "{function} does not take the arguments {}",

@@ -65,7 +65,7 @@ impl Uninstall {
     }
 
     async fn remove(&self) -> anyhow::Result<()> {
-        let given = values::read(&[], &self.set)?;
+        let user_values = values::read(&[], &self.set)?;
         let Connection {
             client, context, ..
         } = self.target.connect().await?;
@@ -79,21 +79,23 @@ impl Uninstall {
         if installation.is_none() && !has_remains(&client, namespace).await? {
             return print_line(format_args!("{} Landbridge is not installed", Mark::Good));
         }
+
         // An interrupted installation may lack values that the cleanup does not use.
-        let any = json!({"cluster": {"name": "none"}});
+        let placeholders = json!({"cluster": {"name": "none"}});
         let installed = installation
             .as_ref()
-            .map_or(json!({}), |found| found.values.clone());
+            .map_or(json!({}), |installation| installation.values.clone());
         let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
-        let values = Values::new(&[any, installed, given, cleanup])?;
+        let values = Values::new(&[placeholders, installed, user_values, cleanup])?;
+
         let nodes = linux_nodes(&client).await?;
-        if let Some(moved) = nodes
-            .iter()
-            .find(|node| values.migration.enabled && !self.skip_nodes && is_moved(node))
+        if values.migration.enabled
+            && !self.skip_nodes
+            && let Some(moved_node) = nodes.iter().find(|node| is_moved(node))
         {
             bail!(
                 "the pods of node {} would lose their network: run clusterctl migrate back --all first",
-                moved.name_any()
+                moved_node.name_any()
             );
         }
         for peer in peers(&client).await? {
@@ -103,13 +105,14 @@ impl Uninstall {
                 Mark::Warning
             ))?;
         }
-        let mut all = all_objects([&values; 2], namespace, &[])?;
+
+        let mut objects = all_objects(&values, &values, namespace, &[])?;
         let keeps_namespace = owner(&client, namespace).await? == Owner::User;
         if keeps_namespace {
-            all.remove(0);
+            objects.remove(0);
         }
         if self.dry_run {
-            for object in all.iter().rev() {
+            for object in objects.iter().rev() {
                 if exists(&client, object).await? {
                     print_line(format_args!("deleted  {}", describe(object)))?;
                 }
@@ -127,27 +130,29 @@ impl Uninstall {
 
         let deadline = Instant::now() + *self.timeout;
         finish_deletion(&client, namespace, deadline).await?;
-        let lost = if self.skip_nodes {
+        let lost_nodes = if self.skip_nodes {
             remove_annotations(&client).await?;
             Vec::new()
         } else {
             clean_up_nodes(&client, namespace, installation.as_ref(), &values, deadline).await?
         };
+
         if keeps_namespace {
             delete_copies(&client, namespace).await?;
             node_checks::delete_pods(&client, namespace).await?;
         }
-        for object in all.iter().rev() {
+        for object in objects.iter().rev() {
             if delete(&client, object, deadline).await? {
                 print_line(format_args!("deleted  {}", describe(object)))?;
             }
         }
-        if !lost.is_empty() {
+
+        if !lost_nodes.is_empty() {
             return print_line(format_args!(
                 "{} Landbridge is removed, except from nodes that do not respond: {}; if they return, clean them up as in \
                  docs/install.md",
                 Mark::Warning,
-                lost.join(", ")
+                lost_nodes.join(", ")
             ));
         }
         let nodes = if self.skip_nodes {
@@ -174,11 +179,13 @@ async fn clean_up_nodes(
         apply(client, &chart::prerequisites(namespace)?[0], false).await?;
     }
     if let Some(installation) = installation {
-        // From now on, all pods need a restart, also if the next command is an installation.
-        let before = Values::new(std::slice::from_ref(&installation.values))?;
-        let config_map = values_object(&before, namespace, &old_pods(client, None).await?)?;
+        // Record that all pods now need a restart, in case the next command is an installation.
+        let installed_values = Values::new(std::slice::from_ref(&installation.values))?;
+        let config_map =
+            values_object(&installed_values, namespace, &old_pods(client, None).await?)?;
         apply(client, &config_map, false).await?;
     }
+
     // The agents need their service account, and the apiserver stops before its data is deleted.
     let objects = chart::objects(values, namespace)?;
     for object in objects
@@ -188,20 +195,22 @@ async fn clean_up_nodes(
         apply(client, object, false).await?;
     }
     wait_for(client, namespace, Goal::ApiserverStopped, deadline).await?;
-    // Without it, a later installation knows that the pods have no network any more.
+
+    // The missing pod CIDR annotation tells a later installation that the pods have no network.
     remove_annotations(client).await?;
     for object in objects
         .iter()
         .rev()
         .filter(|object| is_kind(object, "DaemonSet"))
     {
-        // It would wait for the agent, and its folder cannot be deleted meanwhile.
+        // A running proxy would wait for the agent, and its directory could not be deleted.
         if object.name_any() == "landbridge-proxy" {
             delete(client, object, deadline).await?;
         } else {
             apply(client, object, false).await?;
         }
     }
+
     let cleaned_up = wait_for(client, namespace, Goal::CleanedUp, deadline)
         .await
         .map(|nodes| nodes.lost);
@@ -236,13 +245,14 @@ async fn has_remains(client: &Client, namespace: &str) -> anyhow::Result<bool> {
         .list(&agents)
         .await
         .map_err(api_error)?;
-    let others = agents
+    let other_namespace = agents
         .iter()
         .filter_map(ResourceExt::namespace)
         .find(|other| other != namespace);
-    if let Some(other) = others {
+    if let Some(other) = other_namespace {
         bail!("Landbridge is in namespace {other}: add --namespace {other}");
     }
+
     let prerequisites = chart::prerequisites(namespace)?;
     let crds = Api::<CustomResourceDefinition>::all(client.clone());
     let names = prerequisites[1..].iter().map(ResourceExt::name_any);

@@ -13,13 +13,15 @@ use serde_json::{Map, Value, json};
 
 /// All values with their defaults, as YAML.
 pub(super) const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
-/// Values of Cilium's chart and of earlier versions that are accepted, one in each line.
+/// Values from Cilium's chart and from earlier versions that are accepted but ignored, one per
+/// line.
 const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effect.txt");
 
-/// What the values of a dependency have from its parent: Helm adds the first, and the second is the usual `condition`.
-const OF_PARENTS: [&str; 2] = ["global", "enabled"];
+/// Values that a subchart receives from its parent chart. Helm adds `global`, and `enabled` is the
+/// usual `condition` of a dependency.
+const PARENT_CHART_VALUES: [&str; 2] = ["global", "enabled"];
 
-/// A week. A larger number is probably meant as milliseconds.
+/// The longest drain timeout is one week. A larger number was probably meant as milliseconds.
 const MAX_DRAIN_TIMEOUT_SECONDS: u32 = 7 * 24 * 3600;
 
 /// Values of the Helm chart.
@@ -97,10 +99,10 @@ pub(super) struct Values {
 }
 
 /// Spellings of `kubeProxyReplacement: true` in Cilium's versions.
-const REPLACES: [&str; 3] = ["true", "strict", "probe"];
+const TRUE_SPELLINGS: [&str; 3] = ["true", "strict", "probe"];
 
 fn replacement_schema(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({"enum": [true, false, REPLACES[0], REPLACES[1], REPLACES[2], "false", "disabled"]})
+    json_schema!({"enum": [true, false, TRUE_SPELLINGS[0], TRUE_SPELLINGS[1], TRUE_SPELLINGS[2], "false", "disabled"]})
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
@@ -444,15 +446,15 @@ pub(super) struct Apiserver {
 }
 
 impl Values {
-    /// Puts layers of settings above the defaults, the last one on top.
+    /// Merges layers of values over the chart's defaults. Later layers take precedence.
     ///
     /// # Errors
-    /// If the chart has no such value, or it has another type.
+    /// If a value is unknown to the chart or has the wrong type.
     pub(super) fn new(layers: &[Value]) -> anyhow::Result<Self> {
         let mut values: Value =
             serde_saphyr::from_str(DEFAULTS).context("the chart's values.yaml is invalid")?;
         for layer in layers {
-            merge(&mut values, &normalized(layer.clone()).0);
+            merge(&mut values, &normalized(layer.clone()).values);
         }
         remove_nulls(&mut values);
         serde_path_to_error::deserialize(values).context("invalid value for the chart")
@@ -469,7 +471,7 @@ impl Values {
         self.kube_proxy_replacement && !self.is_chained()
     }
 
-    /// Checks values that nothing can detect, and that the apiserver would refuse.
+    /// Checks that required values are set, and that the apiserver would accept all values.
     ///
     /// # Errors
     /// The first invalid value, with the flag to set it.
@@ -486,17 +488,23 @@ impl Values {
             !self.cleanup,
             "cleanup: `clusterctl uninstall` sets this value; add --set cleanup=false if it is set"
         );
-        let max = self.clustermesh.max_connected_clusters;
+
+        let max_clusters = self.clustermesh.max_connected_clusters;
         ensure!(
-            [255, 511].contains(&max),
-            "clustermesh.maxConnectedClusters: {max} is not 255 or 511"
+            [255, 511].contains(&max_clusters),
+            "clustermesh.maxConnectedClusters: {max_clusters} is not 255 or 511"
         );
-        ensure!(*id <= max, "cluster.id: {id} is not in 1 to {max}");
+        ensure!(
+            *id <= max_clusters,
+            "cluster.id: {id} is not in 1 to {max_clusters}"
+        );
+
         let drain_timeout = self.proxy.drain_timeout_seconds;
         ensure!(
             drain_timeout <= MAX_DRAIN_TIMEOUT_SECONDS,
             "proxy.drainTimeoutSeconds: {drain_timeout} is not in 0 to {MAX_DRAIN_TIMEOUT_SECONDS} (a week)"
         );
+
         let IpamOperator { ipv4, ipv6 } = &self.ipam.operator;
         ensure!(
             !(ipv4.is_empty() && ipv6.is_empty()),
@@ -508,6 +516,7 @@ impl Values {
                 .parse::<IpPrefix>()
                 .with_context(|| format!("invalid range of pod addresses {range:?}"))?;
         }
+
         for cidr in &self.external_ips.cidrs {
             cidr.parse::<IpPrefix>().context("externalIPs.cidrs")?;
         }
@@ -521,11 +530,13 @@ impl Values {
             .range
             .parse::<NodePortRange>()
             .map_err(|error| anyhow!("nodePort.range: {error}"))?;
+
         let replicas = self.apiserver.replicas;
         ensure!(
             [0, 1, 3, 5].contains(&replicas),
             "apiserver.replicas: {replicas} is not 1, 3 or 5"
         );
+
         let host = &self.k8s_service_host;
         let is_host_name = host
             .chars()
@@ -534,6 +545,7 @@ impl Values {
             is_host_name || host.parse::<IpAddr>().is_ok(),
             "k8sServiceHost: {host:?} is not an IP address or host name; the port is in k8sServicePort"
         );
+
         for (name, path) in [
             ("cni.binPath", &self.cni.bin_path),
             ("cni.confPath", &self.cni.conf_path),
@@ -552,8 +564,8 @@ impl Values {
     /// # Errors
     /// The first value that cannot change.
     pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
-        let new = serde_json::to_value(self)?;
-        for value in [
+        let new_values = serde_json::to_value(self)?;
+        for pointer in [
             "/cluster/name",
             "/cluster/id",
             "/clustermesh/maxConnectedClusters",
@@ -561,15 +573,12 @@ impl Values {
             "/cni/chainingMode",
             "/etcd/enabled",
         ] {
-            let (before, after) = (installed.pointer(value), new.pointer(value));
-            let name = value.trim_start_matches('/').replace('/', ".");
-            let (before, after) = (
-                before.unwrap_or(&Value::Null),
-                after.unwrap_or(&Value::Null),
-            );
+            let name = pointer.trim_start_matches('/').replace('/', ".");
+            let old_value = installed.pointer(pointer).unwrap_or(&Value::Null);
+            let new_value = new_values.pointer(pointer).unwrap_or(&Value::Null);
             ensure!(
-                before.is_null() || before == after,
-                "{name} is {before} and cannot become {after}, because addresses, identities and certificates depend on it: \
+                old_value.is_null() || old_value == new_value,
+                "{name} is {old_value} and cannot become {new_value}, because addresses, identities and certificates depend on it: \
                  uninstall Landbridge first"
             );
         }
@@ -577,8 +586,15 @@ impl Values {
     }
 }
 
-/// Returns values in the spelling of this chart, and the names of those without effect, which it leaves out.
-pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
+/// Chart values after [`normalized`] has converted them.
+pub(super) struct Normalized {
+    pub(super) values: Value,
+    /// The names of the values that were removed because they have no effect in Landbridge.
+    pub(super) without_effect: Vec<&'static str>,
+}
+
+/// Converts values to the spelling that this chart expects, and removes values without effect.
+pub(super) fn normalized(mut values: Value) -> Normalized {
     let mut remove = |path: &str| {
         let pointer = format!("/{}", path.replace('.', "/"));
         let (parent, name) = pointer.rsplit_once('/')?;
@@ -588,26 +604,35 @@ pub(super) fn normalized(mut values: Value) -> (Value, Vec<&'static str>) {
         .lines()
         .filter(|path| remove(path).is_some())
         .collect();
+
     if let Some(values) = values.as_object_mut() {
-        // The cluster has the address.
+        // `auto` must not override the API server address that was detected in the cluster.
         values.retain(|name, value| name != "k8sServiceHost" || *value != "auto");
         values.retain(|name, value| {
-            !OF_PARENTS.contains(&name.as_str()) && (name != "k8sServicePort" || *value != "")
+            !PARENT_CHART_VALUES.contains(&name.as_str())
+                && (name != "k8sServicePort" || *value != "")
         });
+
         if let Some(Value::Array(devices)) = values.get("devices") {
             let names: Vec<_> = devices.iter().filter_map(Value::as_str).collect();
             values["devices"] = names.join(",").into();
         }
+
         for (name, value) in values {
             *value = match (name.as_str(), value.as_str()) {
                 ("k8sServicePort", Some(text)) => scalar(text),
-                ("kubeProxyReplacement", Some(text)) if REPLACES.contains(&text) => true.into(),
+                ("kubeProxyReplacement", Some(text)) if TRUE_SPELLINGS.contains(&text) => {
+                    true.into()
+                }
                 ("kubeProxyReplacement", Some("false" | "disabled")) => false.into(),
                 _ => continue,
             };
         }
     }
-    (values, without_effect)
+    Normalized {
+        values,
+        without_effect,
+    }
 }
 
 /// As in Helm, `null` removes a default.
@@ -620,7 +645,7 @@ fn remove_nulls(values: &mut Value) {
 
 /// Overwrites the fields of `values` with those of `layer`. Lists are replaced.
 ///
-/// A number that replaces a text is a text, too: `--set image.tag=12`.
+/// A number that replaces a string becomes a string, as in `--set image.tag=12`.
 fn merge(values: &mut Value, layer: &Value) {
     match (values, layer) {
         (Value::Object(values), Value::Object(layer)) => {
@@ -681,7 +706,8 @@ fn parse(assignment: &str) -> anyhow::Result<Value> {
         Some(values) => values.split(',').map(scalar).collect(),
         None => scalar(value),
     };
-    // No name has a line break.
+
+    // A line break can stand in for an escaped dot, because no name contains a line break.
     let path = path.replace("\\.", "\n");
     Ok(path.rsplit('.').fold(
         value,
@@ -689,13 +715,12 @@ fn parse(assignment: &str) -> anyhow::Result<Value> {
     ))
 }
 
+/// Parses an integer, a boolean or `null`. Any other text stays a string.
 fn scalar(text: &str) -> Value {
-    let typed = serde_json::from_str(text)
-        .ok()
-        .filter(|value: &Value| !value.is_string() && !value.is_f64());
-    typed
-        .filter(|value| !value.is_object() && !value.is_array())
-        .unwrap_or_else(|| text.into())
+    match serde_json::from_str::<Value>(text) {
+        Ok(value @ (Value::Null | Value::Bool(_) | Value::Number(_))) if !value.is_f64() => value,
+        _ => text.into(),
+    }
 }
 
 #[cfg(test)]
@@ -731,7 +756,10 @@ mod tests {
             "kubeProxyReplacement": "strict", "k8sServicePort": "443", "k8sServiceHost": "auto", "global": {},
             "bpf": {"masquerade": false, "natMax": 1024}, "operator": {"replicas": 1}, "hubble": {"ui": {"enabled": true}},
         });
-        assert_eq!(normalized(given.clone()).1, ["bpf.masquerade", "operator"]);
+        assert_eq!(
+            normalized(given.clone()).without_effect,
+            ["bpf.masquerade", "operator"]
+        );
         let values = Values::new(&[json!({"k8sServiceHost": "found"}), given]).unwrap();
         assert_eq!(
             (
@@ -799,7 +827,7 @@ mod tests {
         let mut schema =
             serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>())
                 .unwrap();
-        for path in WITHOUT_EFFECT.lines().chain(OF_PARENTS) {
+        for path in WITHOUT_EFFECT.lines().chain(PARENT_CHART_VALUES) {
             let field = path
                 .split('.')
                 .fold(&mut schema, |parent, name| &mut parent["properties"][name]);

@@ -1,4 +1,4 @@
-//! Compares what a cluster uses of Cilium with what Landbridge has. Pure.
+//! Compares the Cilium features that a cluster uses with Landbridge. This module does no I/O.
 //!
 //! The names of settings are those in the `ConfigMap` cilium-config of Cilium 1.20.
 
@@ -15,172 +15,191 @@ use serde_json::{Value, json};
 
 use self::Outcome::{Differs, Missing, Works};
 
-/// Objects that a sentence names.
+/// The maximum number of objects that a finding lists by name.
 const MAX_NAMES: usize = 3;
 
-/// Kinds that users write for Cilium, with what happens to them.
-pub(super) const UNREAD_KINDS: [(&str, &str, &str); 10] = [
-    (
-        "cilium.io/v2",
-        "CiliumEgressGatewayPolicy",
-        "pods leave with the address of their own node",
-    ),
-    (
-        "cilium.io/v2",
-        "CiliumLocalRedirectPolicy",
-        "connections go to the backends of the service",
-    ),
-    ("cilium.io/v2", "CiliumEnvoyConfig", "there is no Envoy"),
-    (
-        "cilium.io/v2",
-        "CiliumClusterwideEnvoyConfig",
-        "there is no Envoy",
-    ),
-    (
-        "cilium.io/v2",
-        "CiliumBGPClusterConfig",
-        "nothing is announced by BGP",
-    ),
-    (
-        "cilium.io/v2",
-        "CiliumLoadBalancerIPPool",
-        "put its addresses into loadBalancer.pool, then delete it",
-    ),
-    (
-        "cilium.io/v2alpha1",
-        "CiliumL2AnnouncementPolicy",
-        "nodes announce the addresses of loadBalancer.pool, and no others",
-    ),
-    (
-        "cilium.io/v2alpha1",
-        "CiliumPodIPPool",
-        "all pods get addresses of one pool",
-    ),
-    (
-        "cilium.io/v2",
-        "CiliumNodeConfig",
-        "all nodes have the same settings",
-    ),
-    (
-        "policy.networking.k8s.io/v1alpha2",
-        "ClusterNetworkPolicy",
-        "it has no effect",
-    ),
+/// A kind of resource that users write for Cilium, and that Landbridge ignores.
+pub(super) struct UnreadKind {
+    pub(super) api_version: &'static str,
+    pub(super) kind: &'static str,
+    /// What happens instead with Landbridge.
+    consequence: &'static str,
+}
+
+pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumEgressGatewayPolicy",
+        consequence: "pods leave with the address of their own node",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumLocalRedirectPolicy",
+        consequence: "connections go to the backends of the service",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumEnvoyConfig",
+        consequence: "there is no Envoy",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumClusterwideEnvoyConfig",
+        consequence: "there is no Envoy",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumBGPClusterConfig",
+        consequence: "nothing is announced by BGP",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumLoadBalancerIPPool",
+        consequence: "put its addresses into loadBalancer.pool, then delete it",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2alpha1",
+        kind: "CiliumL2AnnouncementPolicy",
+        consequence: "nodes announce the addresses of loadBalancer.pool, and no others",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2alpha1",
+        kind: "CiliumPodIPPool",
+        consequence: "all pods get addresses of one pool",
+    },
+    UnreadKind {
+        api_version: "cilium.io/v2",
+        kind: "CiliumNodeConfig",
+        consequence: "all nodes have the same settings",
+    },
+    UnreadKind {
+        api_version: "policy.networking.k8s.io/v1alpha2",
+        kind: "ClusterNetworkPolicy",
+        consequence: "it has no effect",
+    },
 ];
 
-/// A setting, the values that matter (none for all), and what follows from them.
-const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
-    (
-        "enable-hubble",
-        &["true"],
-        Works,
-        "Hubble's command line and relay read the flows",
-    ),
-    (
-        "enable-host-firewall",
-        &["true"],
-        Works,
-        "host policies apply",
-    ),
-    (
-        "enable-wireguard",
-        &["true"],
-        Differs,
-        "WireGuard works, but not with Cilium's. Connections to Cilium clusters are plain text",
-    ),
-    (
-        "enable-ipsec",
-        &["true"],
-        Differs,
-        "WireGuard replaces IPsec",
-    ),
-    (
-        "encrypt-node",
-        &["true"],
-        Missing,
-        "only the traffic of pods is encrypted",
-    ),
-    (
-        "enable-bpf-masquerade",
-        &["false"],
-        Differs,
-        "eBPF masquerades, instead of iptables",
-    ),
-    (
-        "enable-bandwidth-manager",
-        &["true"],
-        Works,
-        "new pods are paced",
-    ),
-    (
-        "bpf-lb-algorithm",
-        &["maglev"],
-        Differs,
-        "each service selects Maglev with service.cilium.io/lb-algorithm",
-    ),
-    (
-        "bpf-lb-mode",
-        &["dsr", "hybrid"],
-        Differs,
-        "direct server return works, but not with Cilium's nodes. Set loadBalancer.mode when all nodes have moved",
-    ),
-    (
-        "bpf-lb-acceleration",
-        &["native", "best-effort"],
-        Works,
-        "XDP forwards clients of node ports",
-    ),
-    (
-        "datapath-mode",
-        &["netkit", "netkit-l2"],
-        Differs,
-        "pods have veth interfaces",
-    ),
-    (
-        "kube-proxy-replacement",
-        &["false"],
-        Differs,
-        "Landbridge serves all services, also beside kube-proxy",
-    ),
-    (
-        "identity-allocation-mode",
-        &["kvstore"],
-        Differs,
-        "identities are in Landbridge's own store, or in an etcd of its own",
-    ),
-    (
-        "policy-default-local-cluster",
-        &["false"],
-        Differs,
-        "a selector without a cluster label selects only pods of this cluster. `clusterctl policy lint` finds those",
-    ),
-    (
-        "tofqdns-dns-reject-response-code",
-        &["refused"],
-        Differs,
-        "denied names get NXDOMAIN, unless you set dnsProxy.dnsRejectResponseCode",
-    ),
-    (
-        "clustermesh-default-global-namespace",
-        &["false"],
-        Missing,
-        "all namespaces are global, unless they have clustermesh.cilium.io/global=false",
-    ),
-    (
-        "enable-policy",
-        &["always", "never"],
-        Missing,
-        "pods are isolated exactly if a policy selects them",
-    ),
-    (
-        "auto-direct-node-routes",
-        &["true"],
-        Missing,
-        "the network has to route the pod CIDRs. Otherwise use tunnels",
-    ),
-    (
-        "ipam",
-        &[
+/// Produces a finding if a Cilium setting has certain values.
+struct SettingRule {
+    key: &'static str,
+    /// The values that the rule applies to. An empty list matches every value.
+    values: &'static [&'static str],
+    outcome: Outcome,
+    text: &'static str,
+}
+
+const SETTINGS: [SettingRule; 29] = [
+    SettingRule {
+        key: "enable-hubble",
+        values: &["true"],
+        outcome: Works,
+        text: "Hubble's command line and relay read the flows",
+    },
+    SettingRule {
+        key: "enable-host-firewall",
+        values: &["true"],
+        outcome: Works,
+        text: "host policies apply",
+    },
+    SettingRule {
+        key: "enable-wireguard",
+        values: &["true"],
+        outcome: Differs,
+        text: "WireGuard works, but not with Cilium's. Connections to Cilium clusters are plain text",
+    },
+    SettingRule {
+        key: "enable-ipsec",
+        values: &["true"],
+        outcome: Differs,
+        text: "WireGuard replaces IPsec",
+    },
+    SettingRule {
+        key: "encrypt-node",
+        values: &["true"],
+        outcome: Missing,
+        text: "only the traffic of pods is encrypted",
+    },
+    SettingRule {
+        key: "enable-bpf-masquerade",
+        values: &["false"],
+        outcome: Differs,
+        text: "eBPF masquerades, instead of iptables",
+    },
+    SettingRule {
+        key: "enable-bandwidth-manager",
+        values: &["true"],
+        outcome: Works,
+        text: "new pods are paced",
+    },
+    SettingRule {
+        key: "bpf-lb-algorithm",
+        values: &["maglev"],
+        outcome: Differs,
+        text: "each service selects Maglev with service.cilium.io/lb-algorithm",
+    },
+    SettingRule {
+        key: "bpf-lb-mode",
+        values: &["dsr", "hybrid"],
+        outcome: Differs,
+        text: "direct server return works, but not with Cilium's nodes. Set loadBalancer.mode when all nodes have moved",
+    },
+    SettingRule {
+        key: "bpf-lb-acceleration",
+        values: &["native", "best-effort"],
+        outcome: Works,
+        text: "XDP forwards clients of node ports",
+    },
+    SettingRule {
+        key: "datapath-mode",
+        values: &["netkit", "netkit-l2"],
+        outcome: Differs,
+        text: "pods have veth interfaces",
+    },
+    SettingRule {
+        key: "kube-proxy-replacement",
+        values: &["false"],
+        outcome: Differs,
+        text: "Landbridge serves all services, also beside kube-proxy",
+    },
+    SettingRule {
+        key: "identity-allocation-mode",
+        values: &["kvstore"],
+        outcome: Differs,
+        text: "identities are in Landbridge's own store, or in an etcd of its own",
+    },
+    SettingRule {
+        key: "policy-default-local-cluster",
+        values: &["false"],
+        outcome: Differs,
+        text: "a selector without a cluster label selects only pods of this cluster. `clusterctl policy lint` finds those",
+    },
+    SettingRule {
+        key: "tofqdns-dns-reject-response-code",
+        values: &["refused"],
+        outcome: Differs,
+        text: "denied names get NXDOMAIN, unless you set dnsProxy.dnsRejectResponseCode",
+    },
+    SettingRule {
+        key: "clustermesh-default-global-namespace",
+        values: &["false"],
+        outcome: Missing,
+        text: "all namespaces are global, unless they have clustermesh.cilium.io/global=false",
+    },
+    SettingRule {
+        key: "enable-policy",
+        values: &["always", "never"],
+        outcome: Missing,
+        text: "pods are isolated exactly if a policy selects them",
+    },
+    SettingRule {
+        key: "auto-direct-node-routes",
+        values: &["true"],
+        outcome: Missing,
+        text: "the network has to route the pod CIDRs. Otherwise use tunnels",
+    },
+    SettingRule {
+        key: "ipam",
+        values: &[
             "eni",
             "azure",
             "alibabacloud",
@@ -188,72 +207,72 @@ const SETTINGS: [(&str, &[&str], Outcome, &str); 29] = [
             "crd",
             "delegated-plugin",
         ],
-        Missing,
-        "pods get addresses of their node's CIDR, or of another CNI with cni.chainingMode",
-    ),
-    (
-        "cni-chaining-mode",
-        &["flannel"],
-        Missing,
-        "use cni.chainingMode=generic-veth, or `clusterctl migrate`",
-    ),
-    (
-        "enable-ingress-controller",
-        &["true"],
-        Missing,
-        "there is no ingress controller",
-    ),
-    (
-        "enable-gateway-api",
-        &["true"],
-        Differs,
-        "set gatewayAPI.enabled, and the gatewayClassName landbridge; Gateways get new addresses",
-    ),
-    (
-        "enable-bgp-control-plane",
-        &["true"],
-        Missing,
-        "there is no BGP",
-    ),
-    (
-        "enable-ip-masq-agent",
-        &["true"],
-        Missing,
-        "all traffic that leaves the mesh is masqueraded, or none",
-    ),
-    (
-        "ipv4-native-routing-cidr",
-        &[],
-        Differs,
-        "traffic to hosts of this range outside of the mesh is masqueraded, too",
-    ),
-    (
-        "hubble-metrics",
-        &[],
-        Differs,
-        "the metrics of Hubble and their labels are fixed, see docs/monitoring.md",
-    ),
-    (
-        "enable-k8s-networkpolicy",
-        &["false"],
-        Missing,
-        "objects of the kind NetworkPolicy always apply",
-    ),
-    (
-        "enable-cilium-network-policy",
-        &["false"],
-        Missing,
-        "objects of the kind CiliumNetworkPolicy always apply",
-    ),
-    (
-        "enable-vtep",
-        &["true"],
-        Missing,
-        "there are no tunnels to outside devices",
-    ),
+        outcome: Missing,
+        text: "pods get addresses of their node's CIDR, or of another CNI with cni.chainingMode",
+    },
+    SettingRule {
+        key: "cni-chaining-mode",
+        values: &["flannel"],
+        outcome: Missing,
+        text: "use cni.chainingMode=generic-veth, or `clusterctl migrate`",
+    },
+    SettingRule {
+        key: "enable-ingress-controller",
+        values: &["true"],
+        outcome: Missing,
+        text: "there is no ingress controller",
+    },
+    SettingRule {
+        key: "enable-gateway-api",
+        values: &["true"],
+        outcome: Differs,
+        text: "set gatewayAPI.enabled, and the gatewayClassName landbridge; Gateways get new addresses",
+    },
+    SettingRule {
+        key: "enable-bgp-control-plane",
+        values: &["true"],
+        outcome: Missing,
+        text: "there is no BGP",
+    },
+    SettingRule {
+        key: "enable-ip-masq-agent",
+        values: &["true"],
+        outcome: Missing,
+        text: "all traffic that leaves the mesh is masqueraded, or none",
+    },
+    SettingRule {
+        key: "ipv4-native-routing-cidr",
+        values: &[],
+        outcome: Differs,
+        text: "traffic to hosts of this range outside of the mesh is masqueraded, too",
+    },
+    SettingRule {
+        key: "hubble-metrics",
+        values: &[],
+        outcome: Differs,
+        text: "the metrics of Hubble and their labels are fixed, see docs/monitoring.md",
+    },
+    SettingRule {
+        key: "enable-k8s-networkpolicy",
+        values: &["false"],
+        outcome: Missing,
+        text: "objects of the kind NetworkPolicy always apply",
+    },
+    SettingRule {
+        key: "enable-cilium-network-policy",
+        values: &["false"],
+        outcome: Missing,
+        text: "objects of the kind CiliumNetworkPolicy always apply",
+    },
+    SettingRule {
+        key: "enable-vtep",
+        values: &["true"],
+        outcome: Missing,
+        text: "there are no tunnels to outside devices",
+    },
 ];
 
-/// Settings, and the values of our chart that take them as they are.
+/// Maps each Cilium setting to the equivalent value of the Landbridge chart.
 const VALUES: [(&str, &str); 23] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
@@ -306,7 +325,7 @@ const READ_ANNOTATIONS: [&str; 14] = [
     "io.cilium/lb-ipam-ips",
     "clustermesh.cilium.io/global",
 ];
-/// Prefixes of those that Cilium writes for itself.
+/// Prefixes of the annotations that Cilium writes for its own use.
 const INTERNAL_ANNOTATIONS: [&str; 4] = [
     "network.cilium.io/",
     "io.cilium.network.",
@@ -318,10 +337,10 @@ const INTERNAL_ANNOTATIONS: [&str; 4] = [
 #[derive(Default)]
 pub(super) struct CiliumCluster {
     pub(super) config: BTreeMap<String, String>,
-    /// The type of the Service of its store, if it has one.
+    /// The type of the `clustermesh-apiserver` Service, if the cluster has this Service.
     pub(super) store_service: Option<String>,
     pub(super) policies: Vec<DynamicObject>,
-    /// Of [`UNREAD_KINDS`].
+    /// The objects of the kinds in [`UNREAD_KINDS`].
     pub(super) others: Vec<DynamicObject>,
     /// Objects that may have annotations of Cilium. Only Services have more than their metadata.
     pub(super) annotated: Vec<DynamicObject>,
@@ -343,11 +362,12 @@ pub(super) struct Finding {
 
 pub(super) struct Assessment {
     pub(super) findings: Vec<Finding>,
-    /// For our chart.
+    /// The values for the Landbridge chart that match Cilium's settings.
     pub(super) values: Value,
 }
 
-/// Returns a value of cilium-config. Switches are `true` or `false`, although Go's `ParseBool` knows more ways to write them.
+/// Returns a value from `cilium-config`. The boolean spellings that Go's `ParseBool` accepts are
+/// normalized to `true` or `false`.
 pub(crate) fn setting<'a>(config: &'a BTreeMap<String, String>, key: &str) -> Option<&'a str> {
     let is_switch = key.contains("enable-");
     match config.get(key)?.trim() {
@@ -386,92 +406,119 @@ fn external_cidrs(object: &DynamicObject) -> impl Iterator<Item = String> {
         .filter_map(|address| Some(IpPrefix::host(address.as_str()?.parse().ok()?).to_string()))
 }
 
-fn some_of<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<String> {
+/// Lists the first few objects by name and counts the rest. Returns `None` if there are no objects.
+fn list_names<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<String> {
     let mut names: Vec<_> = objects.map(name).collect();
-    let more = names.split_off(MAX_NAMES.min(names.len())).len();
-    names.extend((more > 0).then(|| format!("{more} more")));
+    let omitted_count = names.split_off(MAX_NAMES.min(names.len())).len();
+    if omitted_count > 0 {
+        names.push(format!("{omitted_count} more"));
+    }
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
-        let settings = SETTINGS
-            .into_iter()
-            .filter_map(|(key, values, outcome, text)| {
-                let value = self
-                    .setting(key)
-                    .filter(|value| values.is_empty() || values.contains(value))?;
-                Some((outcome, format!("{key}={value}: {text}")))
+        let mut findings = self.setting_findings();
+        findings.extend(self.policy_findings());
+        findings.extend(self.unread_kind_findings());
+        findings.extend(self.annotation_findings());
+        findings.extend(self.external_ip_finding());
+        if let Some(size) = self.setting("cluster-pool-ipv4-mask-size")
+            && size != "24"
+        {
+            findings.push(Finding {
+                outcome: Differs,
+                text: format!("cluster-pool-ipv4-mask-size={size}: each node gets a /24"),
             });
-        let kinds = UNREAD_KINDS.into_iter().filter_map(|(_, unread, text)| {
-            let names = some_of(self.others.iter().filter(|object| kind(object) == unread))?;
-            Some((Missing, format!("{names}: not read; {text}")))
-        });
-        let (values, unnamed) = self.values();
-        let external = some_of(self.annotated.iter().filter(|object| external_cidrs(object).next().is_some())).map(|names| {
-            let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant can have added one";
-            (Differs, format!("externalIPs of {names}: {advice}"))
-        });
-        let mask = self
-            .setting("cluster-pool-ipv4-mask-size")
-            .filter(|size| *size != "24");
-        let mask = mask.map(|size| {
-            (
-                Differs,
-                format!("cluster-pool-ipv4-mask-size={size}: each node gets a /24"),
-            )
-        });
-        let all = settings
-            .chain(self.policies())
-            .chain(kinds)
-            .chain(self.annotations())
-            .chain(external)
-            .chain(mask)
-            .chain(unnamed);
-        Assessment {
-            findings: all
-                .map(|(outcome, text)| Finding { outcome, text })
-                .collect(),
-            values,
         }
+
+        let values = self.values();
+        if values["cluster"]["name"].is_null() || values["cluster"]["id"].is_null() {
+            let text = "each cluster needs a name and an ID: add cluster.name and cluster.id to the values";
+            findings.push(Finding {
+                outcome: Differs,
+                text: text.to_owned(),
+            });
+        }
+        Assessment { findings, values }
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
         setting(&self.config, key)
     }
 
-    fn policies(&self) -> Vec<(Outcome, String)> {
-        let gaps = |policy: &DynamicObject| {
-            let found = lint_files(&[File {
-                name: String::new(),
-                text: json!(policy).to_string(),
-            }])
-            .findings
-            .into_iter();
-            let gaps = found.filter(|finding| {
-                [checks::POLICY_READABLE.code, checks::POLICY_PARTS.code]
-                    .contains(&finding.code.as_str())
-            });
-            gaps.map(|gap| {
-                (
-                    Missing,
-                    format!("{}: {}: {}", name(policy), gap.field, gap.message),
-                )
-            })
-            .collect::<Vec<_>>()
-        };
-        let gaps: Vec<_> = self.policies.iter().map(gaps).collect();
-        let whole = gaps.iter().filter(|gaps| gaps.is_empty()).count();
-        let summary = (whole > 0).then(|| {
-            (
-                Works,
-                format!("{whole} of {} policies, with all their fields", gaps.len()),
-            )
-        });
-        summary.into_iter().chain(gaps.concat()).collect()
+    fn setting_findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for SettingRule {
+            key,
+            values,
+            outcome,
+            text,
+        } in SETTINGS
+        {
+            if let Some(value) = self.setting(key)
+                && (values.is_empty() || values.contains(&value))
+            {
+                findings.push(Finding {
+                    outcome,
+                    text: format!("{key}={value}: {text}"),
+                });
+            }
+        }
+        findings
     }
 
-    fn annotations(&self) -> Vec<(Outcome, String)> {
+    /// Reports how many policies are fully supported, followed by each unsupported policy field.
+    fn policy_findings(&self) -> Vec<Finding> {
+        let gaps_by_policy: Vec<_> = self.policies.iter().map(policy_gaps).collect();
+        let supported_count = gaps_by_policy.iter().filter(|gaps| gaps.is_empty()).count();
+
+        let mut findings = Vec::new();
+        if supported_count > 0 {
+            findings.push(Finding {
+                outcome: Works,
+                text: format!(
+                    "{supported_count} of {} policies, with all their fields",
+                    gaps_by_policy.len()
+                ),
+            });
+        }
+        findings.extend(gaps_by_policy.into_iter().flatten());
+        findings
+    }
+
+    fn unread_kind_findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for resource in UNREAD_KINDS {
+            let objects = self
+                .others
+                .iter()
+                .filter(|object| kind(object) == resource.kind);
+            if let Some(names) = list_names(objects) {
+                findings.push(Finding {
+                    outcome: Missing,
+                    text: format!("{names}: not read; {}", resource.consequence),
+                });
+            }
+        }
+        findings
+    }
+
+    fn external_ip_finding(&self) -> Option<Finding> {
+        let services = self
+            .annotated
+            .iter()
+            .filter(|object| external_cidrs(object).next().is_some());
+        let names = list_names(services)?;
+        let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant can have added one";
+        Some(Finding {
+            outcome: Differs,
+            text: format!("externalIPs of {names}: {advice}"),
+        })
+    }
+
+    /// Reports for each Cilium annotation in use whether Landbridge honors it.
+    fn annotation_findings(&self) -> Vec<Finding> {
         let keys = self
             .annotated
             .iter()
@@ -483,35 +530,44 @@ impl CiliumCluster {
         };
         let keys: BTreeSet<_> = keys
             .filter(is_of_cilium)
-            .filter(|key| !INTERNAL_ANNOTATIONS.iter().any(|own| key.starts_with(own)))
+            .filter(|key| {
+                !INTERNAL_ANNOTATIONS
+                    .iter()
+                    .any(|prefix| key.starts_with(prefix))
+            })
             .collect();
+
         let finding = |key: &String| {
-            let names = some_of(
+            let names = list_names(
                 self.annotated
                     .iter()
                     .filter(|object| object.annotations().contains_key(key)),
             )?;
             let is_read = READ_ANNOTATIONS.contains(&key.as_str());
             Some(if is_read {
-                (Works, format!("annotation {key} of {names}"))
+                Finding {
+                    outcome: Works,
+                    text: format!("annotation {key} of {names}"),
+                }
             } else {
-                (
-                    Missing,
-                    format!("annotation {key} of {names}: it has no effect"),
-                )
+                Finding {
+                    outcome: Missing,
+                    text: format!("annotation {key} of {names}: it has no effect"),
+                }
             })
         };
         keys.into_iter().filter_map(finding).collect()
     }
 
-    /// Returns the values for our chart, and what the user has to add.
-    fn values(&self) -> (Value, Option<(Outcome, String)>) {
+    /// Translates Cilium's settings to values for the Landbridge chart.
+    fn values(&self) -> Value {
         let mut values = json!({"k8sServiceHost": "auto"});
         let mut set = |path: &str, value: Value| {
             *path
                 .split('.')
                 .fold(&mut values, |parent, name| &mut parent[name]) = value;
         };
+
         for (key, path) in VALUES {
             let words = |text: &'_ str| {
                 text.split([' ', ','])
@@ -533,6 +589,7 @@ impl CiliumCluster {
             };
             set(path, value);
         }
+
         if self.setting("ipam") == Some("cluster-pool") {
             set("ipam.mode", json!("cluster-pool"));
         }
@@ -546,18 +603,27 @@ impl CiliumCluster {
         if let Some(service) = &self.store_service {
             set("clustermesh.apiserver.service.type", json!(service));
         }
-        let is_unnamed = values["cluster"]["name"].is_null() || values["cluster"]["id"].is_null();
-        (
-            values,
-            is_unnamed.then(|| {
-                (
-                    Differs,
-                    "each cluster needs a name and an ID: add cluster.name and cluster.id to the values"
-                        .to_owned(),
-                )
-            }),
-        )
+
+        values
     }
+}
+
+/// Returns a finding for each part of a policy that Landbridge cannot read or does not support.
+fn policy_gaps(policy: &DynamicObject) -> Vec<Finding> {
+    let file = File {
+        name: String::new(),
+        text: json!(policy).to_string(),
+    };
+    let gap_codes = [checks::POLICY_READABLE.code, checks::POLICY_PARTS.code];
+    lint_files(&[file])
+        .findings
+        .into_iter()
+        .filter(|finding| gap_codes.contains(&finding.code.as_str()))
+        .map(|gap| Finding {
+            outcome: Missing,
+            text: format!("{}: {}: {}", name(policy), gap.field, gap.message),
+        })
+        .collect()
 }
 
 #[cfg(test)]

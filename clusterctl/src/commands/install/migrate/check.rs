@@ -23,19 +23,21 @@ use crate::client::kubernetes::api_error;
 use crate::client::kubernetes::is_pod_ready;
 use crate::commands::connectivity::probe::OPEN_PORT;
 
-/// Of all objects. Its value is the role.
+/// The label on all objects of the check. Its value is the object's role, such as `server`.
 pub(super) const LABEL: &str = "landbridge.io/migration-check";
-/// The pods of a killed command end after this time.
+/// Limits how long the check pods keep running if the command is killed.
 const POD_LIFETIME_SECONDS: u32 = 1800;
-/// An agent and its container runtime follow the label within a second or two.
+/// How many pods may start in the wrong network before the check fails. The agent and the container
+/// runtime react to the node label within a second or two.
 const MAX_WRONG_PODS: usize = 15;
 
-/// Waits until new pods of `node` get the network `to`. Returns what they reach, as the end of a sentence.
+/// Waits until new pods on `node` get IPs from the `destination` network, and optionally checks
+/// their connectivity. Returns a summary to append to the progress message.
 pub(super) async fn run(
     cluster: &Cluster,
     node: &str,
-    to: Network,
-    connects: bool,
+    destination: Network,
+    checks_connectivity: bool,
     deadline: Instant,
 ) -> anyhow::Result<String> {
     let pods = Api::namespaced(cluster.client.clone(), &cluster.namespace);
@@ -45,10 +47,11 @@ pub(super) async fn run(
         services: Api::namespaced(cluster.client.clone(), &cluster.namespace),
         deadline,
     };
+
     check.clean_up().await?;
-    let outcome = check.run(node, to, connects).await;
-    let cleaned = check.clean_up().await;
-    outcome.and_then(|reached| cleaned.map(|()| reached))
+    let outcome = check.run(node, destination, checks_connectivity).await;
+    let cleanup = check.clean_up().await;
+    outcome.and_then(|summary| cleanup.map(|()| summary))
 }
 
 struct Check<'a> {
@@ -59,48 +62,75 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    async fn run(&self, node: &str, to: Network, connects: bool) -> anyhow::Result<String> {
-        let own = self.server_in(node, to).await?;
-        if !connects {
+    async fn run(
+        &self,
+        node: &str,
+        destination: Network,
+        checks_connectivity: bool,
+    ) -> anyhow::Result<String> {
+        let local_server = self.server_in(node, destination).await?;
+        if !checks_connectivity {
             return Ok(String::new());
         }
+
+        // Test against one other ready node from each network.
         let nodes = linux_nodes(&self.cluster.client).await?;
-        let others = [Network::Former, Network::Landbridge]
-            .into_iter()
-            .filter_map(|network| {
-                let other = nodes.iter().find(|other| {
-                    other.name_any() != node
-                        && is_ready(other)
-                        && Network::of_node(other) == network
-                });
-                Some(other?.name_any())
+        let mut other_nodes = Vec::new();
+        for network in [Network::Former, Network::Landbridge] {
+            let other_node = nodes.iter().find(|other| {
+                other.name_any() != node && is_ready(other) && Network::of_node(other) == network
             });
-        let others: Vec<_> = others.collect();
-        let servers =
-            try_join_all(others.iter().map(async |other| self.server(other).await)).await?;
+            if let Some(other_node) = other_node {
+                other_nodes.push(other_node.name_any());
+            }
+        }
+        let servers = try_join_all(
+            other_nodes
+                .iter()
+                .map(async |other| self.server(other).await),
+        )
+        .await?;
+
         let mut targets = BTreeSet::from([self.service().await?]);
-        targets.extend(servers.iter().chain([&own]).filter_map(address));
+        targets.extend(servers.iter().chain([&local_server]).filter_map(address));
         let mut command = vec!["reach".to_owned()];
         command.extend(targets.iter().map(ToString::to_string));
-        let clients = others.iter().map(String::as_str).chain([node]).map(async |from| {
-            let status = self.start(from, "client", &command, pods::has_ended).await?.status.unwrap_or_default();
-            let message = || status.container_statuses.as_ref()?.first()?.state.as_ref()?.terminated.as_ref()?.message.as_deref();
-            ensure!(
-                status.phase.as_deref() == Some("Succeeded"),
-                "the check from node {from} has failed ({}): check that firewalls allow tunnelPort between all nodes",
-                message().unwrap_or("its pod has not run").trim()
-            );
-            Ok(())
-        });
+        let clients = other_nodes
+            .iter()
+            .map(String::as_str)
+            .chain([node])
+            .map(|client_node| self.run_client(client_node, &command));
         try_join_all(clients).await?;
-        Ok(if others.is_empty() {
+
+        Ok(if other_nodes.is_empty() {
             "; its pods reach each other and services".to_owned()
         } else {
             format!(
                 "; its pods and those of {} reach each other and services",
-                others.join(" and ")
+                other_nodes.join(" and ")
             )
         })
+    }
+
+    /// Runs a client pod on a node to completion, and fails unless the pod succeeds.
+    async fn run_client(&self, node: &str, args: &[String]) -> anyhow::Result<()> {
+        let pod = self.start(node, "client", args, pods::has_ended).await?;
+        let status = pod.status.unwrap_or_default();
+        let message = || {
+            let state = status
+                .container_statuses
+                .as_ref()?
+                .first()?
+                .state
+                .as_ref()?;
+            state.terminated.as_ref()?.message.as_deref()
+        };
+        ensure!(
+            status.phase.as_deref() == Some("Succeeded"),
+            "the check from node {node} has failed ({}): check that firewalls allow tunnelPort between all nodes",
+            message().unwrap_or("its pod has not run").trim()
+        );
+        Ok(())
     }
 
     /// Starts servers on a node until one has an address of `network`.
@@ -169,6 +199,7 @@ impl Check<'_> {
             .create(&PostParams::default(), &serde_json::from_value(pod)?)
             .await
             .map_err(api_error)?;
+
         while !has_state(&pod) {
             ensure!(
                 Instant::now() < self.deadline && !pods::has_ended(&pod),
@@ -196,21 +227,23 @@ impl Check<'_> {
         ))
     }
 
-    /// Deletes all objects, also those of an interrupted command. A pod has to end before its node is switched again.
+    /// Deletes all objects of the check, including leftovers of an interrupted command. Waits for
+    /// the pods, because a pod has to terminate before its node is switched again.
     async fn clean_up(&self) -> anyhow::Result<()> {
-        let (all, params) = (ListParams::default().labels(LABEL), DeleteParams::default());
+        let selector = ListParams::default().labels(LABEL);
+        let params = DeleteParams::default();
         self.services
-            .delete_collection(&params, &all)
+            .delete_collection(&params, &selector)
             .await
             .map_err(api_error)?;
         self.pods
-            .delete_collection(&params, &all)
+            .delete_collection(&params, &selector)
             .await
             .map_err(api_error)?;
         while Instant::now() < self.deadline
             && !self
                 .pods
-                .list_metadata(&all)
+                .list_metadata(&selector)
                 .await
                 .map_err(api_error)?
                 .items
@@ -226,7 +259,7 @@ fn metadata(role: &str) -> Value {
     json!({"generateName": "landbridge-migration-", "labels": {LABEL: role}})
 }
 
-/// Only the first family, because the former CNI may lack the other one.
+/// Returns the server address on a pod's primary IP. The former CNI may lack the other IP family.
 fn address(pod: &Pod) -> Option<SocketAddr> {
     Some(SocketAddr::new(
         pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?,

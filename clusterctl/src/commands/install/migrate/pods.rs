@@ -1,4 +1,4 @@
-//! What a migration has to know about pods and nodes. Pure.
+//! Classifies pods and nodes for a migration. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,10 +27,13 @@ impl Network {
         }
     }
 
-    /// `None` if the pod has no address of its own, or has ended. `ranges` are those of Landbridge.
+    /// Returns the network of a pod, or `None` if the pod has no IP of its own or has terminated.
+    /// `ranges` are Landbridge's pod CIDRs.
     pub(super) fn of_pod(pod: &Pod, ranges: &[IpPrefix]) -> Option<Self> {
-        let is_own = pod.spec.as_ref()?.host_network != Some(true) && !has_ended(pod);
-        Self::of_address(pod, ranges).filter(|_| is_own)
+        if pod.spec.as_ref()?.host_network == Some(true) || has_ended(pod) {
+            return None;
+        }
+        Self::of_address(pod, ranges)
     }
 
     pub(super) fn of_address(pod: &Pod, ranges: &[IpPrefix]) -> Option<Self> {
@@ -42,11 +45,18 @@ impl Network {
         })
     }
 
-    /// The command that moves a node to this network, and the other one.
-    pub(super) const fn commands(self) -> [&'static str; 2] {
+    /// The subcommand of `clusterctl migrate` that moves a node to this network.
+    pub(super) const fn subcommand(self) -> &'static str {
         match self {
-            Self::Former => ["back", "node"],
-            Self::Landbridge => ["node", "back"],
+            Self::Former => "back",
+            Self::Landbridge => "node",
+        }
+    }
+
+    pub(super) const fn opposite(self) -> Self {
+        match self {
+            Self::Former => Self::Landbridge,
+            Self::Landbridge => Self::Former,
         }
     }
 }
@@ -88,7 +98,8 @@ pub(super) fn has_ended(pod: &Pod) -> bool {
     )
 }
 
-/// Says what an eviction would lose, in the cases in which `kubectl drain` asks.
+/// Explains why evicting a pod would lose the pod or its data. `kubectl drain` needs an extra flag
+/// in the same cases.
 pub(super) fn loss(pod: &Pod) -> Option<&'static str> {
     let has_data = pod
         .spec
@@ -101,15 +112,16 @@ pub(super) fn loss(pod: &Pod) -> Option<&'static str> {
     }
 }
 
-fn is_missed(pod: &Pod) -> bool {
+/// Whether a pod should be serving but is not ready.
+fn is_unready(pod: &Pod) -> bool {
     !is_pod_ready(pod) && !has_ended(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
 /// Returns the UIDs of the controllers whose pods are all ready.
 pub(super) fn healthy_owners(pods: &[Pod]) -> BTreeSet<String> {
-    let owners = |is_late: bool| -> BTreeSet<_> {
+    let owners = |has_unready_pod: bool| -> BTreeSet<_> {
         pods.iter()
-            .filter(|pod| is_missed(pod) == is_late)
+            .filter(|pod| is_unready(pod) == has_unready_pod)
             .filter_map(|pod| Some(owner(pod)?.uid.clone()))
             .collect()
     };
@@ -118,7 +130,7 @@ pub(super) fn healthy_owners(pods: &[Pod]) -> BTreeSet<String> {
 
 pub(super) fn first_unready<'a>(pods: &'a [Pod], owners: &BTreeSet<String>) -> Option<&'a Pod> {
     pods.iter()
-        .find(|pod| is_missed(pod) && owner(pod).is_some_and(|owner| owners.contains(&owner.uid)))
+        .find(|pod| is_unready(pod) && owner(pod).is_some_and(|owner| owners.contains(&owner.uid)))
 }
 
 #[cfg(test)]
