@@ -5,9 +5,10 @@
 //!                  no changes   └─── on any failure: undo ────────┘
 //! ```
 //!
-//! A cluster removes a peer that is not confirmed in time. So nothing remains if this command is killed, with
-//! one exception: if that happens between the two confirmations, only one cluster has the other as its peer.
-//! The next preflight reports this. A connection that another user confirmed meanwhile is not undone.
+//! A cluster removes a peer that is not confirmed in time, so nothing remains if this command is
+//! killed. The exception is a kill between the two confirmations, after which only one cluster has
+//! the other as its peer. The next preflight reports this state. The command does not undo a
+//! connection that another user has confirmed in the meantime.
 
 mod api;
 mod apply;
@@ -50,16 +51,17 @@ use crate::terminal::completion::clusters;
 use crate::terminal::confirmation::ask;
 use crate::terminal::signals::Signals;
 
-/// Time between two looks at the state of both clusters.
+/// The interval at which the status of both clusters is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Pairs of clusters that are connected at the same time: all of twelve clusters.
+/// The maximum number of cluster pairs to connect concurrently. A full mesh of 12 clusters has 66.
 const PAIRS_AT_ONCE: usize = 66;
 /// Added to the timeout for the steps before and after the verification.
 const CONFIRM_MARGIN: Duration = Duration::from_mins(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// A kubelet needs up to two minutes to show a changed Secret to a pod.
 const CILIUM_TIMEOUT: Duration = Duration::from_mins(5);
-/// With the margin it stays below one hour, the longest time for which clusters keep an unconfirmed peer.
+/// The longest allowed timeout. Together with [`CONFIRM_MARGIN`], it stays below one hour, the
+/// longest time for which a cluster keeps an unconfirmed peer.
 const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Connect two clusters
@@ -125,7 +127,7 @@ Examples:
 
 impl Connect {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let all = self
+        let contexts = self
             .contexts
             .find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
         let Self {
@@ -134,10 +136,12 @@ impl Connect {
             dry_run,
             ..
         } = self;
+
         runtime()?.block_on(async {
-            // All have to respond before any is changed.
+            // All clusters have to respond before any cluster is changed.
             let sides = try_join_all(
-                all.into_iter()
+                contexts
+                    .into_iter()
                     .map(|context| Side::open_any(context, &self.cilium)),
             )
             .await?;
@@ -157,77 +161,101 @@ impl Connect {
                 },
                 progress: Progress::Steps,
             };
+
             if let [near, far] = &sides[..] {
                 return connect(near.clone(), far.clone(), options).await;
             }
-            let pairs = sides
-                .iter()
-                .enumerate()
-                .flat_map(|(at, near)| sides[at + 1..].iter().map(move |far| (near, far, options)));
-            connect_all(pairs.collect()).await
+            let mut pairs = Vec::new();
+            for (index, near) in sides.iter().enumerate() {
+                for far in &sides[index + 1..] {
+                    pairs.push(ClusterPair { near, far, options });
+                }
+            }
+            connect_all(&pairs).await
         })
     }
 }
 
-/// Connects pairs of clusters at the same time, after all have passed the preflight. A pair that fails does not stop the others.
-async fn connect_all(pairs: Vec<(&Side, &Side, Options)>) -> anyhow::Result<()> {
+/// Two clusters to connect, with the options for their connection.
+#[derive(Clone, Copy)]
+struct ClusterPair<'a> {
+    near: &'a Side,
+    far: &'a Side,
+    options: Options,
+}
+
+/// Connects the pairs concurrently, or only checks them in a dry run. Prints each error, and
+/// returns the number of pairs that failed.
+async fn run_pairs(pairs: &[ClusterPair<'_>], dry_run: bool) -> usize {
+    let outcomes = stream::iter(pairs).map(async |&ClusterPair { near, far, options }| {
+        // The dry run that precedes a real run prints only errors.
+        let progress = if dry_run == options.dry_run {
+            options.progress.min(Progress::Result)
+        } else {
+            Progress::Nothing
+        };
+        let outcome = connect(
+            near.clone(),
+            far.clone(),
+            Options {
+                dry_run,
+                progress,
+                ..options
+            },
+        )
+        .await;
+        outcome
+            .inspect_err(|error| eprintln!("{} {near} - {far}: {error:#}", Mark::Bad))
+            .is_ok()
+    });
+    outcomes
+        .buffer_unordered(PAIRS_AT_ONCE)
+        .filter(|is_ok| ready(!is_ok))
+        .count()
+        .await
+}
+
+/// Connects pairs of clusters concurrently, once all pairs have passed the preflight. A pair that
+/// fails afterwards does not stop the other pairs.
+async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
     preflight::check_neighbours(
         pairs
             .iter()
-            .map(|(near, far, _)| [&near.description, &far.description]),
+            .map(|pair| [&pair.near.description, &pair.far.description]),
     )?;
-    let run = async |dry_run: bool| {
-        let outcomes = stream::iter(&pairs).map(async |&(near, far, options)| {
-            let progress = if dry_run == options.dry_run {
-                options.progress.min(Progress::Result)
-            } else {
-                Progress::Nothing
-            };
-            let outcome = connect(
-                near.clone(),
-                far.clone(),
-                Options {
-                    dry_run,
-                    progress,
-                    ..options
-                },
-            )
-            .await;
-            outcome
-                .inspect_err(|error| eprintln!("{} {near} - {far}: {error:#}", Mark::Bad))
-                .is_ok()
-        });
-        outcomes
-            .buffer_unordered(PAIRS_AT_ONCE)
-            .filter(|is_ok| ready(!is_ok))
-            .count()
-            .await
-    };
-    let (all, refused) = (pairs.len(), run(true).await);
+
+    let pair_count = pairs.len();
+    let refused_count = run_pairs(pairs, true).await;
     ensure!(
-        refused == 0,
-        "{refused} of {all} pairs cannot be connected; nothing was changed"
+        refused_count == 0,
+        "{refused_count} of {pair_count} pairs cannot be connected; nothing was changed"
     );
-    if pairs.iter().all(|(.., options)| options.dry_run) {
+    if pairs.iter().all(|pair| pair.options.dry_run) {
         return Ok(());
     }
-    // Otherwise the pairs that wait would begin after an interruption.
-    let (mut signals, mut running) = (Signals::new()?, pin!(run(false)));
-    let failed = tokio::select! {
-        failed = &mut running => failed,
+
+    let mut signals = Signals::new()?;
+    let mut running = pin!(run_pairs(pairs, false));
+    let failed_count = tokio::select! {
+        failed_count = &mut running => failed_count,
         () = signals.next() => {
-            for (near, ..) in &pairs {
-                near.shared.is_interrupted.set(true);
+            // Keep the pairs that are still queued from starting after the interruption.
+            for pair in pairs {
+                pair.near.shared.is_interrupted.set(true);
             }
             running.await
         }
     };
-    let others = if failed < all {
+
+    let suffix = if failed_count < pair_count {
         "; the others are connected"
     } else {
         ""
     };
-    ensure!(failed == 0, "{failed} of {all} pairs have failed{others}");
+    ensure!(
+        failed_count == 0,
+        "{failed_count} of {pair_count} pairs have failed{suffix}"
+    );
     Ok(())
 }
 
@@ -238,7 +266,7 @@ pub(crate) struct JoinOptions {
     pub(crate) dry_run: bool,
 }
 
-/// Connects a cluster to the one that has created an invite.
+/// Connects a cluster to the cluster that created the invite `token`.
 pub(crate) async fn join(
     context: ClusterContext,
     token: &str,
@@ -248,17 +276,20 @@ pub(crate) async fn join(
         dry_run,
     }: JoinOptions,
 ) -> anyhow::Result<()> {
-    let own = Cluster::open(context).await?;
-    let near = Side::describe(Api::Admin(own.clone().into())).await?;
-    let inviting = Invited::new(&own, &near.description.name, token)?;
-    let far = Side::describe(Api::Invited(Box::new(inviting))).await?;
-    // The inviting cluster chooses its name. With that of a peer, it would get a certificate with the rights of the peer.
+    let local_cluster = Cluster::open(context).await?;
+    let near = Side::describe(Api::Admin(local_cluster.clone().into())).await?;
+    let invite_api = Invited::new(&local_cluster, &near.description.name, token)?;
+    let far = Side::describe(Api::Invited(Box::new(invite_api))).await?;
+
+    // The inviting cluster chooses its own name. If it took the name of an existing peer, it would
+    // get a certificate with that peer's permissions.
     if near.description.peers.contains(&far.description.name) {
         bail!(
             "cluster {near} has the peer {far} already, and an invite cannot change it: use `clusterctl disconnect` first"
         );
     }
-    // The invite ends with the confirmation of the other cluster, which comes last.
+
+    // The inviting cluster has to confirm last, because its confirmation uses up the invite.
     connect(
         near,
         far,
@@ -290,7 +321,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
 struct Options {
     timeout: Duration,
     share_flows: Option<bool>,
-    /// `None` leaves connected clusters as they are.
+    /// The requested encryption. `None` keeps the current mode of an existing connection.
     encryption: Option<Encryption>,
     dry_run: bool,
     consent: Consent,
@@ -338,7 +369,7 @@ struct PeerChange {
     encrypt: bool,
 }
 
-/// One of the two clusters.
+/// One of the two clusters of a connection.
 #[derive(Clone)]
 struct Side {
     api: Api,
@@ -346,16 +377,22 @@ struct Side {
     description: DescribeClusterResponse,
     /// How far the cluster's clock is ahead of this machine's.
     clock_ahead_micros: i64,
-    /// Set before the confirmation is sent. If that call fails, the cluster may have confirmed or not.
+    /// Set just before the confirmation is sent, because the cluster may have confirmed the peer
+    /// even if that call fails.
     confirming: bool,
 }
 
-/// What all pairs with one cluster have in common.
+/// The state of a cluster that is shared by all pairs that include the cluster.
 #[derive(Default)]
 struct Shared {
-    /// The last status, and when it was asked for.
-    status: Mutex<Option<(Instant, Rc<GetStatusResponse>)>>,
+    status: Mutex<Option<CachedStatus>>,
     is_interrupted: Cell<bool>,
+}
+
+/// The most recent status of a cluster.
+struct CachedStatus {
+    requested_at: Instant,
+    status: Rc<GetStatusResponse>,
 }
 
 impl fmt::Display for Side {
@@ -364,9 +401,12 @@ impl fmt::Display for Side {
     }
 }
 
+/// Connects two clusters, or renews their connection. A new connection is undone if a step fails.
 async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow::Result<()> {
-    let (start, progress) = (Instant::now(), options.progress);
+    let start = Instant::now();
+    let progress = options.progress;
     ensure!(!near.shared.is_interrupted.get(), "interrupted");
+
     progress.step("Preflight")?;
     let are_peers = preflight::check(&near.description, &far.description)?;
     let has_cilium = near.is_cilium() || far.is_cilium();
@@ -378,10 +418,10 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         )?;
     }
 
-    let at_near = near.add_peer(&far.description, None).await?;
-    let at_far = far.add_peer(&near.description, None).await?;
-    let outdated_reason =
-        outdated::reason(&near, &far, &at_near).or_else(|| outdated::reason(&far, &near, &at_far));
+    let near_dry_run = near.add_peer(&far.description, None).await?;
+    let far_dry_run = far.add_peer(&near.description, None).await?;
+    let outdated_reason = outdated::reason(&near, &far, &near_dry_run)
+        .or_else(|| outdated::reason(&far, &near, &far_dry_run));
     let is_connected = are_peers && outdated_reason.is_none();
 
     if !is_connected && !has_cilium {
@@ -390,38 +430,39 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
     preflight::check_flows([&near.description, &far.description], options.share_flows)?;
 
-    let of_far = at_near.node_cidrs;
-    let of_near = at_far.node_cidrs;
-    let (a, b) = (&near.description, &far.description);
+    // Each cluster responds with the node CIDRs that it would accept for the other cluster.
+    let far_node_cidrs = near_dry_run.node_cidrs;
+    let near_node_cidrs = far_dry_run.node_cidrs;
     progress.success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
-        a.id, b.id, a.max_clusters
+        near.description.id, far.description.id, near.description.max_clusters
     ))?;
     progress.success(format_args!(
         "pod CIDRs do not overlap: {} and {}",
-        a.pod_cidrs.join(", "),
-        b.pod_cidrs.join(", ")
+        near.description.pod_cidrs.join(", "),
+        far.description.pod_cidrs.join(", ")
     ))?;
     if has_cilium {
-        let (own, other, cidrs) = if far.is_cilium() {
-            (&near, &far, &of_far)
+        let (landbridge_side, cilium_side, cidrs) = if far.is_cilium() {
+            (&near, &far, &far_node_cidrs)
         } else {
-            (&far, &near, &of_near)
+            (&far, &near, &near_node_cidrs)
         };
         progress.success(format_args!(
-            "{other} runs Cilium with settings that fit, and may have nodes in {}",
+            "{cilium_side} runs Cilium with settings that fit, and may have nodes in {}",
             listed(cidrs)
         ))?;
-        agree_to_cilium(own, other, options, is_connected)?;
+        agree_to_cilium(landbridge_side, cilium_side, options, is_connected)?;
     } else {
         progress.success(format_args!(
             "{near} may have nodes in {}, and {far} in {}",
-            listed(&of_near),
-            listed(&of_far)
+            listed(&near_node_cidrs),
+            listed(&far_node_cidrs)
         ))?;
         let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
         progress.success(format_args!("clocks differ by {}", millis(skew)))?;
     }
+
     if let Some(reason) = &outdated_reason {
         outdated::confirm(reason, options)?;
     }
@@ -438,6 +479,7 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     if is_connected && !has_cilium {
         encryption::switch([&near, &far], options).await?;
     }
+
     let mut signals = Signals::new()?;
     let outcome = tokio::select! {
         outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
@@ -452,55 +494,62 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         undo(&mut near, &mut far, outdated_reason.is_some()).await;
         return Err(error);
     }
+
     progress.result(format_args!(
         "connected {near} and {far} in {:.1} s",
         start.elapsed().as_secs_f64()
     ))
 }
 
-/// Shows what would change in a Cilium cluster, and asks whether plain traffic is acceptable.
+/// Shows what would change in a Cilium cluster, and asks whether unencrypted traffic is acceptable.
 fn agree_to_cilium(
-    own: &Side,
-    other: &Side,
+    landbridge_side: &Side,
+    cilium_side: &Side,
     options: Options,
     is_connected: bool,
 ) -> anyhow::Result<()> {
-    options.progress.step(format_args!("In cluster {other}"))?;
-    for change in other
+    options
+        .progress
+        .step(format_args!("In cluster {cilium_side}"))?;
+    for change in cilium_side
         .api
         .cilium()
         .into_iter()
-        .flat_map(|cilium| cilium.changes(&own.description.name))
+        .flat_map(|cilium| cilium.changes(&landbridge_side.description.name))
     {
         options
             .progress
             .step(format_args!("  - {}", escaped(&change)))?;
     }
-    let urls = escaped(&own.description.store_endpoints.join(", "));
+
+    let urls = escaped(&landbridge_side.description.store_endpoints.join(", "));
     options.progress.step(format_args!(
-        "  - it reads the store of {own} at {urls}; if that moves, connect again"
+        "  - it reads the store of {landbridge_side} at {urls}; if that moves, connect again"
     ))?;
-    let plain = format!("the traffic between {own} and {other} will not be encrypted");
+    let warning =
+        format!("the traffic between {landbridge_side} and {cilium_side} will not be encrypted");
     options
         .progress
-        .step(format_args!("  {} {plain}", Mark::Warning))?;
-    let is_alone = options.progress == Progress::Steps;
-    if options.encryption.is_some() || is_connected || options.dry_run && is_alone {
+        .step(format_args!("  {} {warning}", Mark::Warning))?;
+
+    let is_only_pair = options.progress == Progress::Steps;
+    if options.encryption.is_some() || is_connected || options.dry_run && is_only_pair {
         return Ok(());
     }
-    let answer = if is_alone {
+    let answer = if is_only_pair {
         ask("Connect them?")?
     } else {
         None
     };
     ensure!(
         answer == Some(true),
-        "nothing was changed, because {plain}; --encryption off accepts that"
+        "nothing was changed, because {warning}; --encryption off accepts that"
     );
     Ok(())
 }
 
-/// All steps that change something. If one fails, the caller undoes them.
+/// Exchanges certificates, adds the peers, verifies the connection and confirms the peers. If a
+/// step fails, the caller undoes the changes.
 async fn change_both(
     near: &mut Side,
     far: &mut Side,
@@ -514,21 +563,22 @@ async fn change_both(
     is_connected: bool,
 ) -> anyhow::Result<()> {
     progress.step("Certificates")?;
-    let for_near = near.certificate_from(far).await?;
-    let for_far = far.certificate_from(near).await?;
+    let near_certificate = near.certificate_from(far).await?;
+    let far_certificate = far.certificate_from(near).await?;
     let has_cilium = near.is_cilium() || far.is_cilium();
-    let keys = if has_cilium {
+    let key_note = if has_cilium {
         ""
     } else {
         "; private keys stay in their cluster"
     };
     progress.success(format_args!(
-        "{near} and {far} signed certificates for each other{keys}"
+        "{near} and {far} signed certificates for each other{key_note}"
     ))?;
 
     if !is_connected {
         wait_until_old_reports_are_gone(near, far, Deadline::now() + timeout).await?;
     }
+
     progress.step("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
     let change = |certificate| {
@@ -538,10 +588,15 @@ async fn change_both(
             encrypt: encryption == Some(Encryption::On),
         })
     };
-    let (a, b) = (near.description.clone(), far.description.clone());
-    let revision_near = near.add_peer(&b, change(for_near)).await?.revision;
-    let revision_far = far.add_peer(&a, change(for_far)).await?.revision;
-    let at = |revision| {
+    let revision_near = near
+        .add_peer(&far.description, change(near_certificate))
+        .await?
+        .revision;
+    let revision_far = far
+        .add_peer(&near.description, change(far_certificate))
+        .await?
+        .revision;
+    let revision_note = |revision| {
         if revision == 0 {
             String::new()
         } else {
@@ -550,12 +605,20 @@ async fn change_both(
     };
     progress.success(format_args!(
         "{near} has the peer {far}{}, {far} has the peer {near}{}",
-        at(revision_near),
-        at(revision_far)
+        revision_note(revision_near),
+        revision_note(revision_far)
     ))?;
 
     progress.step("Verify")?;
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
+    print_proof(&proof, progress)?;
+
+    near.confirm(&far.description.name, share_flows).await?;
+    far.confirm(&near.description.name, share_flows).await
+}
+
+/// Prints the measurements that show that the connection works.
+fn print_proof(proof: &verify::Proof, progress: Progress) -> anyhow::Result<()> {
     progress.success(format_args!(
         "all nodes have the records of the other cluster: {}",
         proof.records
@@ -578,19 +641,20 @@ async fn change_both(
             "  - left out, because their agents do not report: {nodes}"
         ))?;
     }
-    near.confirm(&b.name, share_flows).await?;
-    far.confirm(&a.name, share_flows).await
+
+    Ok(())
 }
 
-/// Waits until no node reports an earlier connection of the two clusters, which would look like this one.
+/// Waits until no node reports an earlier connection between the two clusters. Verification would
+/// mistake such a report for the new connection.
 async fn wait_until_old_reports_are_gone(
     near: &Side,
     far: &Side,
     deadline: Deadline,
 ) -> anyhow::Result<()> {
     loop {
-        let (at_near, at_far) = tokio::try_join!(near.status(), far.status())?;
-        let nodes = verify::nodes_with_old_reports([&at_near, &at_far]);
+        let (near_status, far_status) = tokio::try_join!(near.status(), far.status())?;
+        let nodes = verify::nodes_with_old_reports([&near_status, &far_status]);
         if nodes.is_empty() {
             return Ok(());
         }
@@ -617,7 +681,7 @@ async fn wait_until_verified(
     };
     verified.map_err(|missing| {
         let advice = if near.is_cilium() || far.is_cilium() {
-            // As its kvstoremesh 1.20.5 logs.
+// The three minutes come from the log of Cilium's kvstoremesh 1.20.5.
             "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It takes a peer back three \
              minutes after its removal at the earliest"
         } else {
@@ -635,7 +699,7 @@ async fn wait_for<T>(
 ) -> Result<T, Vec<String>> {
     loop {
         let verified = match tokio::try_join!(near.status(), far.status()) {
-            Ok((at_near, at_far)) => check([&at_near, &at_far]),
+            Ok((near_status, far_status)) => check([&near_status, &far_status]),
             // One slow response is no reason to undo everything.
             Err(error) => Err(vec![format!("{error:#}")]),
         };
@@ -647,41 +711,43 @@ async fn wait_for<T>(
 }
 
 async fn disconnect(near: &Side, far: &Side) -> anyhow::Result<()> {
-    for (own, peer) in [(near, far), (far, near)] {
-        let removed = own
+    for (side, peer) in [(near, far), (far, near)] {
+        let removed = side
             .api
             .remove_peer(RemovePeerRequest {
                 peer: peer.description.name.clone(),
             })
             .await;
         removed
-            .map_err(|status| own.api.error(&status))
+            .map_err(|status| side.api.error(&status))
             .with_context(|| format!("cannot disconnect {near} and {far}"))?;
     }
     Ok(())
 }
 
-/// Removes the new peers. A cluster that does not respond now removes its peer later, because it is not
-/// confirmed.
+/// Removes the new peers. A cluster that does not respond now removes its unconfirmed peer later.
 async fn undo(near: &mut Side, far: &mut Side, had_old_connection: bool) {
-    let names = (near.description.name.clone(), far.description.name.clone());
-    for (side, peer) in [(near, names.1), (far, names.0)] {
-        let shown = escaped(&peer);
+    let near_name = near.description.name.clone();
+    let far_name = far.description.name.clone();
+    for (side, peer) in [(near, far_name), (far, near_name)] {
+        let peer_name = escaped(&peer);
         match side.undo_add_peer(&peer).await {
-            Ok(true) if had_old_connection => eprintln!("cluster {side} has no peer {shown} now"),
+            Ok(true) if had_old_connection => {
+                eprintln!("cluster {side} has no peer {peer_name} now");
+            }
             Ok(true) => eprintln!("cluster {side} is unchanged"),
             Ok(false) => {
                 eprintln!(
-                    "cluster {side} keeps its peer {shown}, which another user connected meanwhile"
+                    "cluster {side} keeps its peer {peer_name}, which another user connected meanwhile"
                 );
             }
             Err(error) if side.confirming || side.is_cilium() => eprintln!(
-                "cluster {side} does not respond and may keep its peer {shown}: run `clusterctl disconnect` for both \
+                "cluster {side} does not respond and may keep its peer {peer_name}: run `clusterctl disconnect` for both \
                  clusters when it responds again ({error:#})"
             ),
             Err(error) => {
                 eprintln!(
-                    "cluster {side} does not respond, and will remove its peer {shown} later ({error:#})"
+                    "cluster {side} does not respond, and will remove its peer {peer_name} later ({error:#})"
                 );
             }
         }
@@ -706,7 +772,7 @@ impl Side {
         self.api.cilium().is_some()
     }
 
-    /// How long the cluster may need to follow a new peer.
+    /// How long the cluster may need to pick up a new peer.
     fn timeout(&self) -> Duration {
         self.api.cilium().map_or(TIMEOUT, |cilium| {
             if cilium.writes_values() {
@@ -718,14 +784,15 @@ impl Side {
     }
 
     async fn describe(api: Api) -> anyhow::Result<Self> {
-        // The first call through the Kubernetes API is slow, which would look like a difference of clocks.
-        let first = api.describe_cluster(DescribeClusterRequest {}).await;
-        first.map_err(|status| api.error(&status))?;
-        let sent = now_micros();
+        // The first call through the Kubernetes API is slow, which would look like clock skew.
+        let warm_up = api.describe_cluster(DescribeClusterRequest {}).await;
+        warm_up.map_err(|status| api.error(&status))?;
+
+        let sent_at = now_micros();
         let response = api.describe_cluster(DescribeClusterRequest {}).await;
         let description = response.map_err(|status| api.error(&status))?;
         // The cluster read its clock about halfway through the call.
-        let now = i64::midpoint(sent, now_micros());
+        let now = i64::midpoint(sent_at, now_micros());
         Ok(Self {
             api,
             shared: Rc::default(),
@@ -735,13 +802,14 @@ impl Side {
         })
     }
 
-    /// Creates a key in this cluster, and lets the other one sign the certificate.
+    /// Creates a private key in this cluster, and returns a certificate for it from `signer`.
     async fn certificate_from(&mut self, signer: &mut Self) -> anyhow::Result<String> {
         let request = RequestCertificateRequest {
             peer: signer.description.name.clone(),
         };
         let request = self.api.request_certificate(request).await;
         let certificate_request = request.map_err(|status| self.api.error(&status))?;
+
         let request = SignCertificateRequest {
             peer: self.description.name.clone(),
             certificate_request: certificate_request.certificate_request,
@@ -753,7 +821,7 @@ impl Side {
             .certificate)
     }
 
-    /// Adds a peer. Without a change, only checks that this is possible.
+    /// Adds a peer. If `change` is `None`, only checks that the peer could be added.
     async fn add_peer(
         &self,
         peer: &DescribeClusterResponse,
@@ -780,26 +848,32 @@ impl Side {
         added.map_err(|status| self.api.error(&status))
     }
 
-    /// Returns a status that is newer than this call. Pairs that ask at the same time get the same one.
+    /// Returns a status that was requested after this call began. Concurrent callers share a
+    /// request.
     async fn status(&self) -> anyhow::Result<Rc<GetStatusResponse>> {
-        let (called, mut last) = (Instant::now(), self.shared.status.lock().await);
-        if let Some((_, status)) = last.as_ref().filter(|(asked, _)| *asked >= called) {
-            return Ok(Rc::clone(status));
+        let called_at = Instant::now();
+        let mut cache = self.shared.status.lock().await;
+        if let Some(cached) = cache.as_ref()
+            && cached.requested_at >= called_at
+        {
+            return Ok(Rc::clone(&cached.status));
         }
-        let (asked, request) = (
-            Instant::now(),
-            GetStatusRequest {
-                without_paths: false,
-                without_services: true,
-            },
-        );
+
+        let requested_at = Instant::now();
+        let request = GetStatusRequest {
+            without_paths: false,
+            without_services: true,
+        };
         let status = Rc::new(
             self.api
                 .get_status(request)
                 .await
                 .map_err(|status| self.api.error(&status))?,
         );
-        *last = Some((asked, Rc::clone(&status)));
+        *cache = Some(CachedStatus {
+            requested_at,
+            status: Rc::clone(&status),
+        });
         Ok(status)
     }
 
@@ -826,6 +900,7 @@ impl Side {
         if is_confirmed && !self.confirming {
             return Ok(false);
         }
+
         let removed = self
             .api
             .remove_peer(RemovePeerRequest {

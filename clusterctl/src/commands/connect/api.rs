@@ -1,4 +1,5 @@
-//! The calls that connect a cluster: with the rights of an administrator, with an invite, or for Cilium.
+//! The API calls that connect a cluster. They go to the admin API, to the join API if the caller
+//! has an invite, or to the Kubernetes objects of a Cilium cluster.
 
 use std::rc::Rc;
 
@@ -25,7 +26,8 @@ pub(super) enum Api {
     Cilium(Rc<Cilium>),
 }
 
-/// Calls the cluster that has created an invite, through the apiserver of the invited one.
+/// A client for the cluster that created an invite. The invited cluster's apiserver relays the
+/// calls.
 #[derive(Clone)]
 pub(super) struct Invited {
     join: JoinClient<Channel>,
@@ -35,8 +37,8 @@ pub(super) struct Invited {
 }
 
 impl Invited {
-    /// `through`: the apiserver of the invited cluster. `name`: the name that it calls itself.
-    pub(super) fn new(through: &Cluster, name: &str, token: &str) -> anyhow::Result<Self> {
+    /// Creates a client that calls through the invited cluster, whose cluster name is `name`.
+    pub(super) fn new(invited_cluster: &Cluster, name: &str, token: &str) -> anyhow::Result<Self> {
         let token = token
             .trim()
             .parse()
@@ -45,7 +47,7 @@ impl Invited {
             .parse()
             .context("the name of a cluster has letters, digits and '-'")?;
         Ok(Self {
-            join: JoinClient::new(through.channel.clone()),
+            join: JoinClient::new(invited_cluster.channel.clone()),
             token,
             cluster,
         })
@@ -63,7 +65,8 @@ impl Invited {
     }
 }
 
-/// Defines a method for each call, with its name for administrators and for invited clusters, and what stands for it in Cilium.
+/// Defines a method of [`Api`] for each call. An entry has the form
+/// `admin method | join method: request => response = implementation for Cilium`.
 macro_rules! calls {
     ($($name:ident | $invited:ident: $request:ty => $response:ty = $for_cilium:expr,)*) => {
         impl Api {
@@ -109,7 +112,7 @@ impl Api {
         }
     }
 
-    /// `None` with an invite, and for Cilium.
+    /// Returns the admin API client, or `None` for an inviting cluster or a Cilium cluster.
     pub(super) const fn cluster(&self) -> Option<&Cluster> {
         if let Self::Admin(cluster) = self {
             Some(cluster)
@@ -118,7 +121,7 @@ impl Api {
         }
     }
 
-    /// Only administrators can do that.
+    /// Sets the encryption mode for a peer. Only the admin API supports this call.
     pub(super) async fn set_encryption(&self, request: SetEncryptionRequest) -> Result<(), Status> {
         let Some(cluster) = self.cluster() else {
             return Err(Status::permission_denied(
@@ -128,7 +131,7 @@ impl Api {
         cluster.api.clone().set_encryption(request).await.map(drop)
     }
 
-    /// Turns an error of the API into one that names the cluster.
+    /// Converts a gRPC status to an error that names the cluster.
     pub(super) fn error(&self, status: &Status) -> anyhow::Error {
         match self {
             Self::Admin(cluster) => cluster.error(status),

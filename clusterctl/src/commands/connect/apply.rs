@@ -1,6 +1,6 @@
-//! `clusterctl apply`: makes the connections between clusters what a file says.
+//! `clusterctl apply`: connects and disconnects clusters to match a mesh file.
 //!
-//! New connections come first, so that the services of a cluster keep backends while it gets other peers.
+//! New connections are made first, so that services keep their backends while the peers change.
 
 mod plan;
 
@@ -17,7 +17,9 @@ use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line
 use serde_json::json;
 
 use self::plan::{Action, Difference, Mesh, Settings};
-use super::{Consent, Options, Progress, Side, connect_all, disconnect, parse_timeout};
+use super::{
+    ClusterPair, Consent, Options, Progress, Side, connect_all, disconnect, parse_timeout,
+};
 use crate::client::contexts::Contexts;
 use crate::commands::disconnect::needs_peer;
 use crate::{PROBLEMS, REFUSED, runtime};
@@ -72,6 +74,7 @@ impl Apply {
         let mesh = text.map_err(Into::into).and_then(|text| Mesh::parse(&text));
         let mesh = mesh.with_context(|| format!("cannot read the mesh {}", self.file.display()))?;
         let contexts = self.contexts.find_all(&mesh.clusters)?;
+
         runtime()?.block_on(async {
             let sides = try_join_all(contexts.into_iter().map(Side::open))
                 .await
@@ -80,6 +83,7 @@ impl Apply {
             let statuses = try_join_all(sides.iter().map(Side::status)).await?;
             let differences =
                 mesh.differences(&statuses.iter().map(|status| &**status).collect::<Vec<_>>());
+
             let document = self.output.document(
                 &json!({"apiVersion": API_VERSION, "kind": "MeshDifference", "items": differences}),
             )?;
@@ -88,10 +92,13 @@ impl Apply {
             } else {
                 Progress::Result
             };
-            document.map(print_line).transpose()?;
+            if let Some(document) = document {
+                print_line(document)?;
+            }
             for difference in &differences {
                 progress.result(format_args!("{}", escaped(&difference.to_string())))?;
             }
+
             if !self.change(&mesh, &sides, &differences, progress).await? {
                 eprintln!(
                     "these clusters stay connected; start backends elsewhere, or use --force"
@@ -102,7 +109,9 @@ impl Apply {
                 progress.result(format_args!("nothing was changed (--dry-run)"))?;
                 return Ok(ExitCode::from(PROBLEMS));
             }
-            let (clusters, pairs) = (mesh.clusters.len(), mesh.connections.len());
+
+            let clusters = mesh.clusters.len();
+            let pairs = mesh.connections.len();
             progress.result(format_args!(
                 "{} the mesh is as in the file: {clusters} clusters, {pairs} connected pairs",
                 Mark::Good
@@ -111,7 +120,8 @@ impl Apply {
         })
     }
 
-    /// Returns false if it has refused to disconnect a pair.
+    /// Applies the differences. Returns false if a pair stays connected because services would
+    /// otherwise lose their last healthy backends.
     async fn change(
         &self,
         mesh: &Mesh,
@@ -119,16 +129,16 @@ impl Apply {
         differences: &[Difference],
         progress: Progress,
     ) -> anyhow::Result<bool> {
-        let with = |action| {
+        let pairs_with = |action| {
             differences
                 .iter()
                 .filter(move |difference| difference.action == action)
                 .map(|difference| difference.pair)
         };
-        let pairs = [Action::Connect, Action::Repair, Action::Change]
-            .into_iter()
-            .flat_map(with)
-            .map(|pair| {
+
+        let mut new_connections = Vec::new();
+        for action in [Action::Connect, Action::Repair, Action::Change] {
+            for pair in pairs_with(action) {
                 let Settings {
                     encryption,
                     share_flows,
@@ -138,17 +148,16 @@ impl Apply {
                 } else {
                     progress
                 };
-                // The printed plan has announced each repair.
-                let is_repair = with(Action::Repair).any(|repaired| repaired == pair);
-                let consent = if is_repair {
+                // A repair needs no confirmation, because the printed plan has announced it.
+                let consent = if action == Action::Repair {
                     Consent::Given
                 } else {
                     Consent::Ask
                 };
-                (
-                    &sides[pair[0]],
-                    &sides[pair[1]],
-                    Options {
+                new_connections.push(ClusterPair {
+                    near: &sides[pair[0]],
+                    far: &sides[pair[1]],
+                    options: Options {
                         timeout: *self.timeout,
                         share_flows,
                         encryption,
@@ -156,21 +165,26 @@ impl Apply {
                         consent,
                         progress,
                     },
-                )
-            });
-        connect_all(pairs.collect()).await.map_err(|error| {
-            match with(Action::Disconnect).count() {
+                });
+            }
+        }
+        connect_all(&new_connections).await.map_err(|error| {
+            match pairs_with(Action::Disconnect).count() {
                 0 => error,
                 count => anyhow!("{error:#}; so {count} pairs were not disconnected"),
             }
         })?;
 
         let mut is_complete = true;
-        // One after the other, because each takes backends away that the next one may count on.
-        for [near, far] in with(Action::Disconnect).map(|pair| pair.map(|at| &sides[at])) {
-            let needs = async |own: &Side, peer: &Side| {
-                needs_peer(own.api.cluster(), &peer.description.name).await
+        // Disconnect one pair at a time, because each disconnect removes backends that the check
+        // for the next pair might otherwise count on.
+        for [near, far] in
+            pairs_with(Action::Disconnect).map(|pair| pair.map(|index| &sides[index]))
+        {
+            let needs = async |side: &Side, peer: &Side| {
+                needs_peer(side.api.cluster(), &peer.description.name).await
             };
+            // `|` runs both checks, so that the affected services of both clusters are printed.
             if !self.force && (needs(near, far).await? | needs(far, near).await?) {
                 // A dry run has not made the connections that may bring other backends.
                 is_complete = self.dry_run;
@@ -183,7 +197,7 @@ impl Apply {
     }
 }
 
-/// Peers are known by the names that clusters call themselves.
+/// Checks that no two listed clusters have the same cluster name, which identifies them as peers.
 fn check_names(mesh: &Mesh, sides: &[Side]) -> anyhow::Result<()> {
     let mut names = BTreeMap::new();
     for (listed, side) in mesh.clusters.iter().zip(sides) {

@@ -1,4 +1,5 @@
-//! A cluster that runs Cilium. It has no admin API, so this module makes the steps of `connect` with its Kubernetes objects.
+//! Connects a cluster that runs Cilium. Cilium has no admin API, so this module performs the steps
+//! of `connect` on Cilium's Kubernetes objects.
 //!
 //! | step | objects |
 //! |---|---|
@@ -15,7 +16,7 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, bail};
@@ -36,7 +37,7 @@ use self::peer_files::{AGENTS, Access, KVSTOREMESH, USERS, USERS_FILE};
 use crate::client::contexts::{self, ClusterContext};
 use crate::client::kubernetes::{self, NotInstalled, api_error};
 
-/// The name by which Kubernetes and Helm call the author of our changes.
+/// The field manager name under which Kubernetes records the changes of this command.
 const FIELD_MANAGER: &str = "clusterctl-connect";
 
 /// The flags for a cluster that runs Cilium.
@@ -56,7 +57,8 @@ pub(crate) struct Cilium {
     namespace: String,
     installation: Installation,
     options: CiliumOptions,
-    /// The keys for the stores of new peers. The lock also orders the changes of the list of users.
+    /// The private keys for reading the stores of new peers, by peer name. The lock also serializes
+    /// changes to Cilium's user list.
     keys: Mutex<BTreeMap<String, String>>,
 }
 
@@ -64,7 +66,7 @@ impl Cilium {
     /// Looks for Cilium in a cluster whose admin API has failed with `error`.
     ///
     /// # Errors
-    /// `error`, unless the cluster has Cilium and not Landbridge.
+    /// Returns the original `error` unless the cluster runs Cilium instead of Landbridge.
     pub(crate) async fn find(
         context: ClusterContext,
         options: &CiliumOptions,
@@ -72,17 +74,18 @@ impl Cilium {
     ) -> anyhow::Result<Self> {
         let namespace = error
             .downcast_ref::<NotInstalled>()
-            .and_then(|found| found.cilium.clone());
-        let (
-            contexts::Access::Kubernetes {
-                kubeconfig,
-                context,
-            },
-            Some(namespace),
-        ) = (context.access, namespace)
+            .and_then(|not_installed| not_installed.cilium.clone());
+        let Some(namespace) = namespace else {
+            return Err(error);
+        };
+        let contexts::Access::Kubernetes {
+            kubeconfig,
+            context,
+        } = context.access
         else {
             return Err(error);
         };
+
         let client = kubernetes::client(*kubeconfig, &context).await?;
         let installation = read(&client, &namespace)
             .await
@@ -105,12 +108,12 @@ impl Cilium {
             .describe(&self.options.cilium_pod_cidr, SystemTime::now())
     }
 
-    /// Has only the nodes. Those that are ready count as reporting.
+    /// Returns a status that lists only the nodes. Ready nodes count as reporting.
     pub(super) fn status(&self) -> GetStatusResponse {
         self.installation.status()
     }
 
-    /// Whether the user applies the changes.
+    /// Whether the command writes Helm values for the user to apply, instead of changing Cilium.
     pub(super) const fn writes_values(&self) -> bool {
         self.options.cilium_values.is_some()
     }
@@ -123,19 +126,19 @@ impl Cilium {
                 file.display()
             )];
         }
+
         let namespace = &self.namespace;
         let mut changes = vec![format!(
             "ConfigMap {namespace}/{USERS} gets the user remote-{peer}, who can only read"
         )];
-        let secrets = self
-            .installation
-            .has_kvstoremesh
-            .then_some(KVSTOREMESH)
-            .into_iter()
-            .chain([AGENTS]);
-        changes.extend(
-            secrets.map(|secret| format!("Secret {namespace}/{secret} gets the cluster {peer}")),
-        );
+        if self.installation.has_kvstoremesh {
+            changes.push(format!(
+                "Secret {namespace}/{KVSTOREMESH} gets the cluster {peer}"
+            ));
+        }
+        changes.push(format!(
+            "Secret {namespace}/{AGENTS} gets the cluster {peer}"
+        ));
         changes.push(
             "an upgrade of its chart then fails or undoes that; --cilium-values avoids it"
                 .to_owned(),
@@ -159,10 +162,12 @@ impl Cilium {
         signed.context("cannot sign with the Secret cilium-ca")
     }
 
-    /// A dry run also checks the permissions.
+    /// Adds a peer to Cilium, or writes the Helm values that add it. A dry run also checks that the
+    /// user has the permissions to change Cilium.
     pub(super) async fn add_peer(&self, request: &AddPeerRequest) -> anyhow::Result<()> {
         let peer = request.peer.as_ref().context("the request has no peer")?;
         self.installation.check_peer(peer)?;
+
         let mut keys = self.keys.lock().await;
         let key = if request.dry_run {
             String::new()
@@ -170,22 +175,28 @@ impl Cilium {
             keys.remove(&peer.name).context("the peer has no key")?
         };
         let access = Access::new(peer, &request.certificate, &key)?;
-        let Some(path) = &self.options.cilium_values else {
-            if let Some(manager) = self
-                .installation
-                .managers_of(&peer.name)
-                .find(|name| *name != FIELD_MANAGER)
-            {
-                bail!(
-                    "{manager} manages its connection to {}: use --cilium-values",
-                    peer.name
-                );
-            }
-            return self
-                .change(&peer.name, Some(&access), request.dry_run)
-                .await;
-        };
-        if !request.dry_run {
+
+        if let Some(path) = &self.options.cilium_values {
+            return self.write_values(path, &access, request.dry_run);
+        }
+        if let Some(manager) = self
+            .installation
+            .managers_of(&peer.name)
+            .find(|name| *name != FIELD_MANAGER)
+        {
+            bail!(
+                "{manager} manages its connection to {}: use --cilium-values",
+                peer.name
+            );
+        }
+        self.change(&peer.name, Some(&access), request.dry_run)
+            .await
+    }
+
+    /// Writes the Helm values for a peer to a new file. Only the owner can read the file, because
+    /// it contains a private key.
+    fn write_values(&self, path: &Path, access: &Access<'_>, dry_run: bool) -> anyhow::Result<()> {
+        if !dry_run {
             let file = OpenOptions::new()
                 .write(true)
                 .create_new(true)
@@ -207,7 +218,7 @@ impl Cilium {
         Ok(())
     }
 
-    /// Returns whether the cluster had the peer when the command began.
+    /// Removes a peer. Returns whether the cluster had the peer when the command began.
     pub(crate) async fn remove_peer(&self, peer: &str) -> anyhow::Result<bool> {
         let _lock = self.keys.lock().await;
         match &self.options.cilium_values {
@@ -226,7 +237,7 @@ impl Cilium {
         self.change(peer, None, true).await
     }
 
-    /// Adds a peer, or removes it without `access`.
+    /// Adds a peer to Cilium's user list and Secrets, or removes the peer if `access` is `None`.
     async fn change(
         &self,
         peer: &str,
@@ -244,6 +255,7 @@ impl Cilium {
             let patch = json!({"metadata": {"resourceVersion": users.metadata.resource_version}, "data": {USERS_FILE: text}});
             self.patch::<ConfigMap>(USERS, &patch, dry_run).await?;
         }
+
         for (secret, data) in peer_files::secrets(
             peer,
             access,
@@ -262,14 +274,12 @@ impl Cilium {
         patch: &Value,
         dry_run: bool,
     ) -> anyhow::Result<()> {
-        let (api, params) = (
-            Api::<K>::namespaced(self.client.clone(), &self.namespace),
-            PatchParams {
-                dry_run,
-                field_manager: Some(FIELD_MANAGER.to_owned()),
-                ..PatchParams::default()
-            },
-        );
+        let api = Api::<K>::namespaced(self.client.clone(), &self.namespace);
+        let params = PatchParams {
+            dry_run,
+            field_manager: Some(FIELD_MANAGER.to_owned()),
+            ..PatchParams::default()
+        };
         let patched = api.patch(name, &params, &Patch::Merge(patch)).await;
         patched
             .map(drop)
@@ -300,29 +310,31 @@ async fn get<K: Namespaced>(
         .map_err(api_error)
 }
 
+/// Reads the Kubernetes objects that describe a Cilium installation.
 async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> {
     let config_map = async |namespace, name| {
         anyhow::Ok(
             get::<ConfigMap>(client, namespace, name)
                 .await?
-                .map(|found| found.data.unwrap_or_default()),
+                .map(|object| object.data.unwrap_or_default()),
         )
     };
     let secret = async |name| {
         let data = get::<Secret>(client, namespace, name)
             .await?
-            .map(|found| found.data.unwrap_or_default());
+            .map(|object| object.data.unwrap_or_default());
         let texts = data.map(|data| {
             data.into_iter()
                 .map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()))
         });
         anyhow::Ok(texts.map(BTreeMap::from_iter))
     };
+
     Ok(Installation {
         config: config_map(namespace, "cilium-config")
             .await?
             .context("there is no ConfigMap cilium-config")?,
-        // Only a guess depends on it.
+        // Errors are ignored, because the kubeadm configuration only helps to guess pod CIDRs.
         kubeadm: config_map("kube-system", "kubeadm-config")
             .await
             .ok()
@@ -345,6 +357,7 @@ async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> 
     })
 }
 
+/// Returns the router IPs (`CiliumInternalIP`) of all Cilium nodes.
 async fn routers(client: &Client) -> anyhow::Result<Vec<IpAddr>> {
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("cilium.io", "v2", "CiliumNode"));
     let nodes = Api::<DynamicObject>::all_with(client.clone(), &kind)
@@ -353,6 +366,7 @@ async fn routers(client: &Client) -> anyhow::Result<Vec<IpAddr>> {
     let nodes = nodes
         .map_err(api_error)
         .context("cannot list CiliumNodes")?;
+
     let addresses = nodes
         .iter()
         .filter_map(|node| node.data["spec"]["addresses"].as_array())

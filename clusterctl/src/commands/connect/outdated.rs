@@ -16,17 +16,19 @@ pub(super) enum Consent {
     Impossible,
 }
 
-/// Returns why the record that `own` has of `peer` is outdated, if it is. `dry_run` is the response of `own` about that peer.
-pub(super) fn reason(own: &Side, peer: &Side, dry_run: &AddPeerResponse) -> Option<String> {
-    let has_peer = |own: &Side, peer: &Side| own.description.peers.contains(&peer.description.name);
+/// Returns why the record that `side` has of `peer` is outdated, or `None` if it is not.
+/// `dry_run` is the response of `side` to a dry run of adding the peer.
+pub(super) fn reason(side: &Side, peer: &Side, dry_run: &AddPeerResponse) -> Option<String> {
+    let has_peer =
+        |side: &Side, peer: &Side| side.description.peers.contains(&peer.description.name);
 
     if dry_run.needs_replacement {
         Some(format!(
-            "cluster {own} is connected to an earlier cluster {peer} with another CA or ID"
+            "cluster {side} is connected to an earlier cluster {peer} with another CA or ID"
         ))
-    } else if has_peer(own, peer) && !has_peer(peer, own) {
+    } else if has_peer(side, peer) && !has_peer(peer, side) {
         Some(format!(
-            "cluster {own} has the peer {peer}, but not the other way round"
+            "cluster {side} has the peer {peer}, but not the other way round"
         ))
     } else {
         None

@@ -41,37 +41,35 @@ pub(super) fn check(
     Ok(near.peers.contains(&far.name) && far.peers.contains(&near.name))
 }
 
-/// Checks that both clusters can encrypt, if they have to.
+/// Checks that both clusters support encryption, if encryption is requested.
 pub(super) fn check_encryption(
     clusters: [&DescribeClusterResponse; 2],
-    wanted: Option<Encryption>,
+    encryption: Option<Encryption>,
 ) -> anyhow::Result<()> {
-    if let Some(old) = clusters
-        .iter()
-        .find(|cluster| wanted == Some(Encryption::On) && !cluster.can_encrypt)
+    if encryption == Some(Encryption::On)
+        && let Some(cluster) = clusters.iter().find(|cluster| !cluster.can_encrypt)
     {
         ensure!(
-            !old.is_chained,
+            !cluster.is_chained,
             "cluster {} cannot encrypt behind another CNI: use --encryption off",
-            old.name
+            cluster.name
         );
         bail!(
             "cluster {} cannot encrypt with its version {}: upgrade it, or use --encryption off in a private network",
-            old.name,
-            old.version
+            cluster.name,
+            cluster.version
         );
     }
     Ok(())
 }
 
-/// Checks that both clusters can share their flows, if they have to.
+/// Checks that both clusters have a flow relay, if flow sharing is requested.
 pub(super) fn check_flows(
     clusters: [&DescribeClusterResponse; 2],
-    wanted: Option<bool>,
+    share_flows: Option<bool>,
 ) -> anyhow::Result<()> {
-    if let Some(cluster) = clusters
-        .iter()
-        .find(|cluster| wanted == Some(true) && cluster.lacks_flow_relay)
+    if share_flows == Some(true)
+        && let Some(cluster) = clusters.iter().find(|cluster| cluster.lacks_flow_relay)
     {
         bail!(
             "cluster {} has no flow relay, so it cannot share flows: set the chart value hubble.relay.enabled=true, or \
@@ -82,14 +80,14 @@ pub(super) fn check_flows(
     Ok(())
 }
 
-/// Checks the wishes for a pair of which one cluster runs Cilium, or both.
+/// Checks the requested options for a pair in which at least one cluster runs Cilium.
 pub(super) fn check_cilium(
-    are_both: bool,
+    both_run_cilium: bool,
     encryption: Option<Encryption>,
     share_flows: Option<bool>,
 ) -> anyhow::Result<()> {
     ensure!(
-        !are_both,
+        !both_run_cilium,
         "both clusters run Cilium: use `cilium clustermesh connect`"
     );
     ensure!(
@@ -103,45 +101,56 @@ pub(super) fn check_cilium(
     Ok(())
 }
 
-/// Checks that the new peers of each cluster fit together. The cluster itself would notice a conflict only after the first one.
+/// Checks that the new peers of each cluster do not conflict with each other. The cluster itself
+/// would notice a conflict only after it has added the first peer.
 pub(super) fn check_neighbours<'a>(
     pairs: impl Iterator<Item = [&'a DescribeClusterResponse; 2]>,
 ) -> anyhow::Result<()> {
     let mut peers: BTreeMap<&str, Vec<&DescribeClusterResponse>> = BTreeMap::new();
-    let cidrs = |cluster: &'a DescribeClusterResponse| {
-        cluster
-            .pod_cidrs
+    for (cluster, new_peer) in pairs.flat_map(|[near, far]| [(near, far), (far, near)]) {
+        let earlier_peers = peers.entry(&cluster.name).or_default();
+        for earlier_peer in earlier_peers
             .iter()
-            .filter_map(|cidr| cidr.parse::<IpPrefix>().ok())
-    };
-    for (own, new) in pairs.flat_map(|[near, far]| [(near, far), (far, near)]) {
-        let known = peers.entry(&own.name).or_default();
-        for other in known
-            .iter()
-            .filter(|other| other.ca_fingerprint != new.ca_fingerprint)
+            .filter(|earlier_peer| earlier_peer.ca_fingerprint != new_peer.ca_fingerprint)
         {
-            let overlaps = |one: &IpPrefix| {
-                cidrs(other).any(|two| one.contains(two.network()) || two.contains(one.network()))
-            };
-            let shared = (new.id == other.id).then(|| format!("the ID {}", new.id));
-            let shared =
-                shared.or_else(|| (new.name == other.name).then(|| "their name".to_owned()));
-            if let Some(shared) = shared.or_else(|| {
-                cidrs(new)
-                    .find(overlaps)
-                    .map(|cidr| format!("addresses in {cidr}"))
-            }) {
+            if let Some(shared) = conflict(new_peer, earlier_peer) {
                 bail!(
                     "clusters {} and {} share {shared}, so cluster {} cannot have both as peers: leave one of them out",
-                    other.name,
-                    new.name,
-                    own.name
+                    earlier_peer.name,
+                    new_peer.name,
+                    cluster.name
                 );
             }
         }
-        known.push(new);
+        earlier_peers.push(new_peer);
     }
     Ok(())
+}
+
+/// Describes the ID, name or pod CIDR that two clusters share, if any.
+fn conflict(cluster: &DescribeClusterResponse, other: &DescribeClusterResponse) -> Option<String> {
+    if cluster.id == other.id {
+        return Some(format!("the ID {}", cluster.id));
+    }
+    if cluster.name == other.name {
+        return Some("their name".to_owned());
+    }
+
+    let overlaps = |cidr: &IpPrefix| {
+        pod_cidrs(other).any(|other_cidr| {
+            cidr.contains(other_cidr.network()) || other_cidr.contains(cidr.network())
+        })
+    };
+    pod_cidrs(cluster)
+        .find(overlaps)
+        .map(|cidr| format!("addresses in {cidr}"))
+}
+
+fn pod_cidrs(cluster: &DescribeClusterResponse) -> impl Iterator<Item = IpPrefix> {
+    cluster
+        .pod_cidrs
+        .iter()
+        .filter_map(|cidr| cidr.parse::<IpPrefix>().ok())
 }
 
 #[cfg(test)]

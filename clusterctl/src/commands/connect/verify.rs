@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use landbridge_api::admin::{GetStatusResponse, NodeStatus, Path};
 use landbridge_kvstore_schema::EncryptionMode;
 
-/// One cluster, and how it sees the other one.
+/// One direction of a connection: how the cluster in `status` sees the `other` cluster.
 #[derive(Clone, Copy)]
 struct View<'a> {
     status: &'a GetStatusResponse,
@@ -21,7 +21,7 @@ pub(super) struct Proof {
     pub(super) paths: usize,
     /// The shortest and the longest round-trip time.
     pub(super) round_trips: String,
-    /// The kinds of devices that encrypt. Empty without encryption.
+    /// The kinds of WireGuard device that the nodes use. Empty if the traffic is not encrypted.
     pub(super) wireguard: Vec<String>,
     /// Nodes that were not checked, because their agents do not report.
     pub(super) missing_nodes: Vec<String>,
@@ -33,12 +33,13 @@ pub(super) struct Proof {
 /// checked. But at least one agent of each cluster has to report.
 ///
 /// # Errors
-/// A phrase for each thing that is missing.
+/// A message for each condition that is not met yet.
 pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
     verify_views(clusters, &views(clusters))
 }
 
-/// Like [`verify`], if only the first cluster measures. A reply shows that the other node has the records, too.
+/// Like [`verify`], but uses only the measurements of the first cluster. A reply to a probe shows
+/// that the remote node also has the records.
 pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
     if reporting(clusters[1]).next().is_none() {
         return Err(vec![format!(
@@ -53,7 +54,6 @@ fn verify_views(
     clusters: [&GetStatusResponse; 2],
     views: &[View<'_>],
 ) -> Result<Proof, Vec<String>> {
-    let mut missing = Vec::new();
     let [mode, other_mode] = modes(clusters);
     if mode != other_mode {
         let [near, far] = clusters.map(|status| &status.cluster);
@@ -63,6 +63,8 @@ fn verify_views(
             other_mode.name()
         )]);
     }
+
+    let mut missing = Vec::new();
     let mut round_trips = Vec::new();
     let mut records = Vec::new();
     let missing_nodes = clusters
@@ -71,13 +73,13 @@ fn verify_views(
         .filter(|node| !node.reporting);
     for view in views {
         match view.records() {
-            Ok(found) => records.push(found),
-            Err(what) => missing.push(what),
+            Ok(summary) => records.push(summary),
+            Err(problem) => missing.push(problem),
         }
         for node in reporting(view.status) {
             match view.round_trips(node) {
                 Ok(micros) => round_trips.extend(micros),
-                Err(what) => missing.push(what),
+                Err(problem) => missing.push(problem),
             }
         }
         if reporting(view.status).next().is_none() {
@@ -87,7 +89,8 @@ fn verify_views(
             ));
         }
     }
-    // Without a session, no path works.
+
+    // Missing WireGuard sessions are reported first, because no path works without a session.
     let is_synced = records.len() == views.len();
     if let Err(sessions) = sessions(clusters, mode, mode == EncryptionMode::On)
         && is_synced
@@ -97,19 +100,23 @@ fn verify_views(
     if !missing.is_empty() {
         return Err(missing);
     }
-    let devices = clusters
-        .into_iter()
-        .flat_map(reporting)
-        .map(|node| node.wireguard.clone());
-    let devices: BTreeSet<_> = devices.filter(|_| mode == EncryptionMode::On).collect();
-    let (shortest, longest) = (round_trips.iter().min(), round_trips.iter().max());
+
+    let devices: BTreeSet<_> = if mode == EncryptionMode::On {
+        clusters
+            .into_iter()
+            .flat_map(reporting)
+            .map(|node| node.wireguard.clone())
+            .collect()
+    } else {
+        BTreeSet::new()
+    };
+    let [near_nodes, far_nodes] = clusters.map(|status| reporting(status).count());
+    let shortest = round_trips.iter().min();
+    let longest = round_trips.iter().max();
     let millis = |micros: Option<&u32>| f64::from(*micros.unwrap_or(&0)) / 1_000.0;
     Ok(Proof {
         records: records.join(", "),
-        paths: 2 * clusters
-            .map(|status| reporting(status).count())
-            .iter()
-            .product::<usize>(),
+        paths: 2 * near_nodes * far_nodes,
         round_trips: format!(
             "round-trip time {:.2} to {:.2} ms",
             millis(shortest),
@@ -141,14 +148,16 @@ pub(super) fn modes(clusters: [&GetStatusResponse; 2]) -> [EncryptionMode; 2] {
     })
 }
 
-/// Checks that every node has a mode for the other cluster, and perhaps a session with each of its nodes that reports.
+/// Checks that every node uses the encryption `mode` for the other cluster. With `needs_sessions`,
+/// every node must also have a WireGuard session with each reporting node of that cluster.
 pub(super) fn sessions(
     clusters: [&GetStatusResponse; 2],
     mode: EncryptionMode,
-    are_needed: bool,
+    needs_sessions: bool,
 ) -> Result<(), Vec<String>> {
     let check = |view: View<'_>, node: &NodeStatus| {
-        let (name, other) = (&node.name, &view.other.cluster);
+        let name = &node.name;
+        let other = &view.other.cluster;
         let paths = node
             .encrypted_paths
             .iter()
@@ -159,16 +168,21 @@ pub(super) fn sessions(
                 mode.name()
             ));
         }
-        let paths = paths.filter(|_| are_needed)?;
+
+        if !needs_sessions {
+            return None;
+        }
+        let paths = paths?;
         if node.wireguard.is_empty() {
             return Some(format!("node {name} has no WireGuard device"));
         }
-        let lacks_one = (paths.sessions as usize) < reporting(view.other).count();
-        lacks_one.then(|| match &paths.missing[..] {
+        let lacks_session = (paths.sessions as usize) < reporting(view.other).count();
+        lacks_session.then(|| match &paths.missing[..] {
             [] => format!("node {name} does not know all nodes of cluster {other}"),
             missing => format!("node {name} {NO_HANDSHAKE} {}", missing.join(", ")),
         })
     };
+
     let missing = views(clusters)
         .into_iter()
         .flat_map(|view| reporting(view.status).filter_map(move |node| check(view, node)));
@@ -213,12 +227,14 @@ fn reporting(status: &GetStatusResponse) -> impl Iterator<Item = &NodeStatus> {
 impl View<'_> {
     /// Counts the records of the other cluster in this cluster's store.
     fn records(&self) -> Result<String, String> {
-        let (cluster, other) = (&self.status.cluster, &self.other.cluster);
+        let cluster = &self.status.cluster;
+        let other = &self.other.cluster;
         let Some(peer) = self.status.peers.iter().find(|peer| peer.name == *other) else {
             return Err(format!(
                 "cluster {cluster} does not read the records of {other} yet"
             ));
         };
+
         if peer.state != "synced" {
             let reason = if peer.message.is_empty() {
                 String::new()
@@ -230,12 +246,14 @@ impl View<'_> {
                 peer.state
             ));
         }
+
         // Without the record of a node, no other node can reach it.
         if let (0, Some(refusal)) = (peer.nodes, peer.refusals.first()) {
             return Err(format!(
                 "cluster {cluster} refuses the nodes of {other}: {refusal}"
             ));
         }
+
         Ok(format!(
             "{cluster} has {} nodes, {} identities, {} addresses and {} services of {other}",
             peer.nodes, peer.identities, peer.addresses, peer.services
@@ -245,62 +263,71 @@ impl View<'_> {
     /// Checks that a node reaches all nodes of the other cluster. Returns the round-trip times that its report has,
     /// in microseconds.
     fn round_trips(&self, node: &NodeStatus) -> Result<Vec<u32>, String> {
-        let (name, other) = (&node.name, &self.other.cluster);
+        let name = &node.name;
+        let other = &self.other.cluster;
         if !node.synced_peers.contains(other) {
             return Err(format!(
                 "node {name} does not have all records of cluster {other} yet"
             ));
         }
-        let listed: BTreeMap<&str, &Path> = node
+
+        let listed_paths: BTreeMap<&str, &Path> = node
             .paths
             .iter()
             .filter(|path| path.cluster == *other)
             .map(|path| (path.node.as_str(), path))
             .collect();
-        let (mut round_trips, mut silent, mut unlisted) = (Vec::new(), Vec::new(), Vec::new());
-        let mut unproven = Vec::new();
+        let mut round_trips = Vec::new();
+        let mut silent_nodes = Vec::new();
+        let mut unlisted_nodes = Vec::new();
+        let mut unproven_nodes = Vec::new();
         for target in reporting(self.other).map(|node| node.name.as_str()) {
-            match listed.get(target) {
+            match listed_paths.get(target) {
                 Some(path)
                     if path.reachable && path.round_trip_micros > 0 && path.fault == "unproven" =>
                 {
-                    unproven.push(target);
+                    unproven_nodes.push(target);
                 }
                 Some(path) if path.reachable && path.round_trip_micros > 0 => {
                     round_trips.push(path.round_trip_micros);
                 }
-                Some(_) => silent.push(target),
-                None => unlisted.push(target),
+                Some(_) => silent_nodes.push(target),
+                None => unlisted_nodes.push(target),
             }
         }
+
+        // A large report lists only some paths, and has counts for the omitted paths.
         match node
             .omitted_paths
             .iter()
             .find(|omitted| omitted.cluster == *other)
         {
-            None => silent.append(&mut unlisted),
-            Some(omitted) if silent.is_empty() && unlisted.len() > omitted.replying as usize => {
-                let count = unlisted.len() - omitted.replying as usize;
+            None => silent_nodes.append(&mut unlisted_nodes),
+            Some(omitted)
+                if silent_nodes.is_empty() && unlisted_nodes.len() > omitted.replying as usize =>
+            {
+                let count = unlisted_nodes.len() - omitted.replying as usize;
                 return Err(format!(
                     "node {name} {NO_RESPONSE} {count} nodes of cluster {other}"
                 ));
             }
             Some(omitted) => round_trips.push(omitted.longest_round_trip_micros),
         }
-        if !silent.is_empty() {
+
+        if !silent_nodes.is_empty() {
             let is_encrypted = node
                 .encrypted_paths
                 .iter()
                 .any(|paths| paths.cluster == *other && paths.mode == "on");
             Err(format!(
                 "node {name} {NO_RESPONSE} {}{}",
-                silent.join(", "),
+                silent_nodes.join(", "),
                 if is_encrypted { IN_WIREGUARD } else { "" }
             ))
-        } else if !unproven.is_empty() {
+        } else if !unproven_nodes.is_empty() {
             Err(format!(
                 "{LARGE_PACKETS} between node {name} and {}",
-                unproven.join(", ")
+                unproven_nodes.join(", ")
             ))
         } else {
             Ok(round_trips)
@@ -308,6 +335,7 @@ impl View<'_> {
     }
 }
 
+// `advice` recognizes the kind of an error by these phrases.
 const NO_RESPONSE: &str = "gets no response from";
 const LARGE_PACKETS: &str = "full-size packets do not pass";
 const IN_WIREGUARD: &str = " through WireGuard";
@@ -317,19 +345,13 @@ const OTHER_MODES: &str = "the clusters disagree about encryption";
 
 /// Joins the first errors of [`verify`], and adds the next step.
 pub(super) fn with_advice(missing: &[String]) -> String {
-    const SHOWN: usize = 10;
-    let more = missing
-        .len()
-        .checked_sub(SHOWN + 1)
-        .map(|more| format!("{} more", more + 1));
-    let all: Vec<_> = missing
-        .iter()
-        .take(SHOWN)
-        .cloned()
-        .chain(more)
-        .chain([advice(missing).to_owned()])
-        .collect();
-    all.join("; ")
+    const MAX_SHOWN_ERRORS: usize = 10;
+    let mut parts: Vec<_> = missing.iter().take(MAX_SHOWN_ERRORS).cloned().collect();
+    if missing.len() > MAX_SHOWN_ERRORS {
+        parts.push(format!("{} more", missing.len() - MAX_SHOWN_ERRORS));
+    }
+    parts.push(advice(missing).to_owned());
+    parts.join("; ")
 }
 
 fn advice(missing: &[String]) -> &'static str {

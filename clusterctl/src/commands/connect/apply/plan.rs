@@ -1,4 +1,4 @@
-//! The file of a mesh, and its difference to the clusters. Pure.
+//! Parses a mesh file and compares it with the state of the clusters. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,14 +16,14 @@ struct File {
     api_version: Option<String>,
     kind: Option<String>,
     clusters: Vec<String>,
-    /// Without it, all clusters are connected to each other.
+    /// If this field is omitted, all clusters are connected to each other.
     #[serde(default, deserialize_with = "present")]
     connections: Option<Vec<Group>>,
     encryption: Option<Encryption>,
     share_flows: Option<bool>,
 }
 
-/// An empty field is an error: it could mean all connections, or none.
+/// Rejects a `connections` field without a value, which could mean either all connections or none.
 fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<Vec<Group>>, D::Error> {
     let groups = Option::deserialize(field)?;
     groups.map(Some).ok_or_else(|| {
@@ -41,14 +41,14 @@ struct Group {
     share_flows: Option<bool>,
 }
 
-/// `None` leaves a connection as it is.
+/// The desired settings of a connection. A setting that is `None` stays unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) encryption: Option<Encryption>,
     pub(super) share_flows: Option<bool>,
 }
 
-/// Two positions in [`Mesh::clusters`], the lower one first.
+/// A pair of clusters, as two indexes into [`Mesh::clusters`] in ascending order.
 pub(super) type Pair = [usize; 2];
 
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(super) struct Mesh {
 #[serde(rename_all = "camelCase")]
 pub(super) enum Action {
     Connect,
-    /// Only one cluster has the other as its peer. That is removed first.
+    /// Only one cluster has the other as its peer. That peer is removed before reconnecting.
     Repair,
     Change,
     Disconnect,
@@ -94,12 +94,14 @@ impl fmt::Display for Difference {
 }
 
 fn all_pairs(count: usize) -> impl Iterator<Item = Pair> {
-    (0..count).flat_map(move |one| (one + 1..count).map(move |other| [one, other]))
+    (0..count).flat_map(move |first| (first + 1..count).map(move |second| [first, second]))
 }
 
 impl Mesh {
+    /// Parses a mesh file in YAML.
+    ///
     /// # Errors
-    /// The first mistake in the text.
+    /// The first mistake in the file.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: File = serde_saphyr::from_str(text).map_err(|error| anyhow!("{error}"))?;
         let File {
@@ -115,11 +117,13 @@ impl Mesh {
                 && kind.is_none_or(|kind| kind == "Mesh"),
             "this is no mesh: it needs apiVersion {API_VERSION} and kind Mesh"
         );
+
         let mut seen = BTreeSet::new();
-        if let Some(twice) = clusters.iter().find(|name| !seen.insert(*name)) {
-            bail!("clusters has {twice} twice");
+        if let Some(duplicate) = clusters.iter().find(|name| !seen.insert(*name)) {
+            bail!("clusters has {duplicate} twice");
         }
         ensure!(clusters.len() >= 2, "clusters needs at least two names");
+
         let groups = connections.unwrap_or_else(|| {
             vec![Group {
                 between: clusters.clone(),
@@ -127,39 +131,50 @@ impl Mesh {
             }]
         });
         let mut connections = BTreeMap::new();
-        for (at, group) in groups.iter().enumerate() {
+        for (index, group) in groups.iter().enumerate() {
             let names: Vec<[&String; 2]> = match (&group.between[..], &group.hub, &group.spokes[..])
             {
                 (between @ [_, _, ..], None, []) => all_pairs(between.len())
-                    .map(|pair| pair.map(|at| &between[at]))
+                    .map(|pair| pair.map(|position| &between[position]))
                     .collect(),
                 ([], Some(hub), spokes @ [_, ..]) => {
                     spokes.iter().map(|spoke| [hub, spoke]).collect()
                 }
                 _ => bail!(
-                    "connections[{at}] needs either `between` with two or more clusters, or `hub` and `spokes`"
+                    "connections[{index}] needs either `between` with two or more clusters, or `hub` and `spokes`"
                 ),
             };
             let settings = Settings {
                 encryption: group.encryption.or(encryption),
                 share_flows: group.share_flows.or(share_flows),
             };
+
             for [near, far] in names {
                 let position = |name| {
                     clusters
                         .iter()
                         .position(|known| known == name)
-                        .ok_or_else(|| anyhow!("connections[{at}] has {name}: add it to clusters"))
+                        .ok_or_else(|| {
+                            anyhow!("connections[{index}] has {name}: add it to clusters")
+                        })
                 };
-                let (one, other) = (position(near)?, position(far)?);
-                ensure!(one != other, "connections[{at}] connects {near} to itself");
-                let earlier = connections.insert([one.min(other), one.max(other)], settings);
+                let near_index = position(near)?;
+                let far_index = position(far)?;
+                ensure!(
+                    near_index != far_index,
+                    "connections[{index}] connects {near} to itself"
+                );
+                let earlier = connections.insert(
+                    [near_index.min(far_index), near_index.max(far_index)],
+                    settings,
+                );
                 ensure!(
                     earlier.is_none_or(|earlier| earlier == settings),
-                    "connections[{at}] has other settings for {near} and {far} than an earlier entry: keep one of them"
+                    "connections[{index}] has other settings for {near} and {far} than an earlier entry: keep one of them"
                 );
             }
         }
+
         Ok(Self {
             clusters,
             connections,
@@ -167,18 +182,19 @@ impl Mesh {
     }
 
     /// Compares the mesh with the status of each of its clusters.
-    pub(super) fn differences(&self, actual: &[&GetStatusResponse]) -> Vec<Difference> {
-        let peer = |own: usize, other: usize| {
-            actual[own]
+    pub(super) fn differences(&self, statuses: &[&GetStatusResponse]) -> Vec<Difference> {
+        let peer = |near_index: usize, far_index: usize| {
+            statuses[near_index]
                 .peers
                 .iter()
-                .find(|peer| peer.name == actual[other].cluster)
+                .find(|peer| peer.name == statuses[far_index].cluster)
         };
-        let compare = |pair @ [one, other]: Pair| {
-            let peers: Vec<&PeerStatus> = [peer(one, other), peer(other, one)]
-                .into_iter()
-                .flatten()
-                .collect();
+        let compare = |pair @ [near_index, far_index]: Pair| {
+            let peers: Vec<&PeerStatus> =
+                [peer(near_index, far_index), peer(far_index, near_index)]
+                    .into_iter()
+                    .flatten()
+                    .collect();
             let (action, details) = match (self.connections.get(&pair), peers.len()) {
                 (None, 0) => return None,
                 (None, _) => (Action::Disconnect, Vec::new()),
@@ -187,15 +203,18 @@ impl Mesh {
                     vec!["only one of them has the other as its peer".to_owned()],
                 ),
                 (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
-                (Some(settings), _) => (
-                    Action::Change,
-                    Some(settings.changes(&peers)).filter(|all| !all.is_empty())?,
-                ),
+                (Some(settings), _) => {
+                    let changes = settings.changes(&peers);
+                    if changes.is_empty() {
+                        return None;
+                    }
+                    (Action::Change, changes)
+                }
             };
             Some(Difference {
                 pair,
                 action,
-                clusters: pair.map(|at| self.clusters[at].clone()),
+                clusters: pair.map(|index| self.clusters[index].clone()),
                 details,
             })
         };
@@ -204,31 +223,35 @@ impl Mesh {
 }
 
 impl Settings {
-    /// Describes what differs in any of the records. Without records, all that is set.
+    /// Lists the settings that differ in any of the peer records. For a new connection, which has
+    /// no records, lists every setting that is specified.
     fn changes(self, peers: &[&PeerStatus]) -> Vec<String> {
         let differs = |is_same: &dyn Fn(&PeerStatus) -> bool| {
             peers.is_empty() || !peers.iter().all(|peer| is_same(peer))
         };
-        let mode = self
-            .encryption
-            .map(|mode| if mode == Encryption::On { "on" } else { "off" });
-        let mode = mode.filter(|mode| {
-            differs(&|peer| {
-                peer.encryption == *mode || peer.encryption.is_empty() && *mode == "off"
-            })
-        });
-        let flows = self
-            .share_flows
-            .filter(|shares| differs(&|peer| peer.reads_flows == *shares));
-        let changes = [
-            peers
-                .iter()
-                .any(|peer| !peer.confirmed)
-                .then(|| "not confirmed".to_owned()),
-            mode.map(|mode| format!("encryption {mode}")),
-            flows.map(|shares| format!("shareFlows {shares}")),
-        ];
-        changes.into_iter().flatten().collect()
+
+        let mut changes = Vec::new();
+        if peers.iter().any(|peer| !peer.confirmed) {
+            changes.push("not confirmed".to_owned());
+        }
+        if let Some(encryption) = self.encryption {
+            let mode = if encryption == Encryption::On {
+                "on"
+            } else {
+                "off"
+            };
+            if differs(&|peer| {
+                peer.encryption == mode || peer.encryption.is_empty() && mode == "off"
+            }) {
+                changes.push(format!("encryption {mode}"));
+            }
+        }
+        if let Some(share_flows) = self.share_flows
+            && differs(&|peer| peer.reads_flows == share_flows)
+        {
+            changes.push(format!("shareFlows {share_flows}"));
+        }
+        changes
     }
 }
 

@@ -1,4 +1,5 @@
-//! Describes a Cilium cluster from its objects, and finds the settings that Landbridge cannot work with. Pure.
+//! Describes a Cilium cluster from its objects, and finds the settings that are incompatible with
+//! Landbridge. This module does no I/O.
 //!
 //! Names and defaults are those of the Helm chart of Cilium 1.20.
 
@@ -17,46 +18,58 @@ use serde_json::Value;
 use crate::commands::install::from_cilium::setting;
 use crate::commands::install::rollout::is_ready;
 
-/// The Secret with the certificate of its store.
+/// The Secret with the server certificate of Cilium's store.
 pub(super) const STORE_CERTIFICATE: &str = "clustermesh-apiserver-server-cert";
-const END: &str = "-----END CERTIFICATE-----\n";
-/// Maximum number of URLs with a node port.
+const PEM_END: &str = "-----END CERTIFICATE-----\n";
+/// The maximum number of store URLs if the store is exposed through a node port.
 const MAX_NODE_URLS: usize = 5;
-/// Settings with a value that Landbridge cannot work with, and the way out in terms of the chart.
-const UNSUPPORTED: [(&str, &str, &str); 5] = [
-    ("cluster-id", "0", "it has no cluster ID: set cluster.id"),
-    (
-        "cluster-name",
-        "default",
-        "it has no name: set cluster.name",
-    ),
-    (
-        "enable-wireguard",
-        "true",
-        "it encrypts with WireGuard in its own way: set encryption.enabled=false",
-    ),
-    (
-        "enable-ipsec",
-        "true",
-        "it encrypts with IPsec: set encryption.enabled=false",
-    ),
-    (
-        "identity-allocation-mode",
-        "kvstore",
-        "it keeps identities in its own etcd: set identityAllocationMode=crd",
-    ),
+
+/// A value of a Cilium setting that prevents a connection with Landbridge.
+struct UnsupportedSetting {
+    key: &'static str,
+    value: &'static str,
+    /// Explains the problem, and names the value of Cilium's chart that fixes it.
+    problem: &'static str,
+}
+
+const UNSUPPORTED: [UnsupportedSetting; 5] = [
+    UnsupportedSetting {
+        key: "cluster-id",
+        value: "0",
+        problem: "it has no cluster ID: set cluster.id",
+    },
+    UnsupportedSetting {
+        key: "cluster-name",
+        value: "default",
+        problem: "it has no name: set cluster.name",
+    },
+    UnsupportedSetting {
+        key: "enable-wireguard",
+        value: "true",
+        problem: "it encrypts with WireGuard in its own way: set encryption.enabled=false",
+    },
+    UnsupportedSetting {
+        key: "enable-ipsec",
+        value: "true",
+        problem: "it encrypts with IPsec: set encryption.enabled=false",
+    },
+    UnsupportedSetting {
+        key: "identity-allocation-mode",
+        value: "kvstore",
+        problem: "it keeps identities in its own etcd: set identityAllocationMode=crd",
+    },
 ];
 
 /// The objects of a Cilium cluster.
 #[derive(Default)]
 pub(super) struct Installation {
-    /// Content of cilium-config.
+    /// The data of the `cilium-config` ConfigMap.
     pub(super) config: BTreeMap<String, String>,
-    /// Content of kubeadm-config.
+    /// The data of the `kubeadm-config` ConfigMap.
     pub(super) kubeadm: BTreeMap<String, String>,
-    /// Content of cilium-ca.
+    /// The data of the `cilium-ca` Secret.
     pub(super) ca: BTreeMap<String, String>,
-    /// The certificate of its store, if the chart has put it into the usual Secret.
+    /// The server certificate of Cilium's store, if it is in the [`STORE_CERTIFICATE`] Secret.
     pub(super) store_certificate: Option<String>,
     /// The Secret cilium-clustermesh.
     pub(super) peer_files: Option<Secret>,
@@ -65,7 +78,7 @@ pub(super) struct Installation {
     pub(super) has_users: bool,
     pub(super) service: Option<Service>,
     pub(super) nodes: Vec<Node>,
-    /// The addresses that the nodes have among those of their pods.
+    /// The router IPs of the nodes, which come from their pod CIDRs.
     pub(super) routers: Vec<IpAddr>,
 }
 
@@ -80,18 +93,16 @@ impl Installation {
             .iter()
             .flat_map(|secret| &secret.data)
             .flat_map(BTreeMap::keys);
-        // The others are certificates.
+        // Files whose name is not a cluster name hold certificates and keys.
         files
             .map(String::as_str)
             .filter(|name| ClusterName::new(name).is_ok())
     }
 
-    /// Returns the programs that have written the file of a peer.
+    /// Returns the field managers that own a peer's entry in the `cilium-clustermesh` Secret.
     pub(super) fn managers_of(&self, peer: &str) -> impl Iterator<Item = &str> {
-        let (entries, field) = (
-            self.peer_files.iter().flat_map(Secret::managed_fields),
-            format!("f:{peer}"),
-        );
+        let entries = self.peer_files.iter().flat_map(Secret::managed_fields);
+        let field = format!("f:{peer}");
         let owners = entries.filter(move |entry| {
             entry
                 .fields_v1
@@ -103,7 +114,7 @@ impl Installation {
 
     /// Returns the certificate of the CA, and its key.
     pub(super) fn ca(&self) -> anyhow::Result<(&str, &str)> {
-        // The second name is that of cert-manager.
+        // cert-manager names the files `tls.crt` and `tls.key` instead of `ca.crt` and `ca.key`.
         let pair = |name| {
             self.ca
                 .get(&format!("{name}.crt"))
@@ -115,22 +126,23 @@ impl Installation {
         Ok((certificate, key))
     }
 
-    /// Returns the CA, if we could read the store with a certificate that it signs.
+    /// Returns Cilium's CA, after checking that a certificate from this CA could read the store.
     fn usable_ca(&self, now: SystemTime) -> anyhow::Result<Certificate> {
-        let first = |chain: &str| {
-            Certificate::from_pem(chain.split_inclusive(END).next().unwrap_or_default())
+        let first_certificate = |chain: &str| {
+            Certificate::from_pem(chain.split_inclusive(PEM_END).next().unwrap_or_default())
         };
-        let ca = first(self.ca()?.0).and_then(|ca| ca.check_ca(now).map(|()| ca));
+        let ca = first_certificate(self.ca()?.0).and_then(|ca| ca.check_ca(now).map(|()| ca));
         let ca = ca.map_err(|error| match error {
             CertificateError::OtherCa { .. } => {
                 anyhow!("the Secret cilium-ca has an intermediate CA: give its store a self-signed one with tls.ca")
             }
             error => anyhow!("the CA in the Secret cilium-ca: {error}"),
         })?;
+
         let checked = self
             .store_certificate
             .as_deref()
-            .map(|store| first(store)?.check_signed_by(&ca, now));
+            .map(|store| first_certificate(store)?.check_signed_by(&ca, now));
         match checked {
             None | Some(Ok(())) => Ok(ca),
             Some(Err(CertificateError::OtherCa { .. })) => bail!(
@@ -140,7 +152,8 @@ impl Installation {
         }
     }
 
-    /// `pod_cidrs` replace those in the settings, unless they are empty.
+    /// Describes the cluster as the admin API would. If `pod_cidrs` is not empty, it overrides the
+    /// pod CIDRs in Cilium's settings.
     ///
     /// # Errors
     /// All reasons why the cluster cannot be a peer.
@@ -149,83 +162,20 @@ impl Installation {
         pod_cidrs: &[IpPrefix],
         now: SystemTime,
     ) -> anyhow::Result<DescribeClusterResponse> {
-        let (store_endpoints, pod_cidrs) = (
-            self.store_urls(),
-            if pod_cidrs.is_empty() {
-                self.pod_cidrs()
-            } else {
-                pod_cidrs.to_vec()
-            },
-        );
-        let has_tunnels = self.setting("routing-mode") != Some("native");
-        let settings = UNSUPPORTED
-            .iter()
-            .map(|(key, value, reason)| (self.setting(key) == Some(value), *reason));
-        let service = self
-            .service
-            .as_ref()
-            .and_then(|service| service.spec.as_ref()?.type_.as_deref());
-        let ca = self.usable_ca(now);
-        let ca_problem = ca
-            .as_ref()
-            .err()
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        let is_outside = |router: &&IpAddr| {
-            let mut of_family = pod_cidrs
-                .iter()
-                .filter(|cidr| cidr.network().is_ipv4() == router.is_ipv4())
-                .peekable();
-            of_family.peek().is_some() && !of_family.any(|cidr| cidr.contains(**router))
+        let store_endpoints = self.store_urls();
+        let pod_cidrs = if pod_cidrs.is_empty() {
+            self.pod_cidrs()
+        } else {
+            pod_cidrs.to_vec()
         };
-        let outside = self.routers.iter().find(is_outside).map(|router| {
-            format!(
-                "it has pods near {router}, outside of the pod CIDRs: name all of them with --cilium-pod-cidr"
-            )
-        });
-        let others = [
-            (outside.is_some(), outside.as_deref().unwrap_or_default()),
-            (
-                self.service.is_none(),
-                "it publishes no records: set clustermesh.useAPIServer=true",
-            ),
-            (
-                self.service.is_some() && store_endpoints.is_empty(),
-                match service {
-                    Some("LoadBalancer") => {
-                        "its Service clustermesh-apiserver waits for a load balancer: see its events"
-                    }
-                    Some("NodePort") => {
-                        "no node is ready to serve the node port of its store: see `kubectl get nodes`"
-                    }
-                    _ => {
-                        "its Service clustermesh-apiserver is internal: set clustermesh.apiserver.service.type=NodePort"
-                    }
-                },
-            ),
-            (
-                self.peer_files.is_none(),
-                "it reads no peers: set clustermesh.config.enabled=true",
-            ),
-            (
-                self.peer_files.is_some() && self.service.is_some() && !self.has_users,
-                "all its peers share one user: set clustermesh.apiserver.tls.authMode=migration",
-            ),
-            (self.service.is_some() && ca.is_err(), &ca_problem),
-            (
-                pod_cidrs.is_empty(),
-                "its settings have no pod CIDR: use --cilium-pod-cidr",
-            ),
-        ];
-        let reasons: Vec<_> = settings
-            .chain(others)
-            .filter_map(|(applies, reason)| applies.then_some(reason))
-            .collect();
+        let ca = self.usable_ca(now);
+        let reasons = self.problems(&store_endpoints, &pod_cidrs, ca.as_ref().err());
         ensure!(
             reasons.is_empty(),
             "Cilium's settings allow no connection:\n  - {}",
             reasons.join("\n  - ")
         );
+
         let ca = ca?;
         let protocol = self
             .setting("tunnel-protocol")
@@ -233,9 +183,12 @@ impl Installation {
             .parse::<TunnelProtocol>();
         let protocol =
             protocol.map_err(|error| anyhow!("tunnel-protocol in cilium-config: {error}"))?;
-        let tunnel_port = Some(self.number("tunnel-port", 0)?)
-            .filter(|port| *port != 0)
-            .unwrap_or(protocol.default_port().into());
+        let has_tunnels = self.setting("routing-mode") != Some("native");
+        let tunnel_port: u32 = match self.number("tunnel-port", 0)? {
+            0 => protocol.default_port().into(),
+            port => port,
+        };
+
         Ok(DescribeClusterResponse {
             name: self.name().to_owned(),
             id: self.number("cluster-id", 0)?,
@@ -259,18 +212,88 @@ impl Installation {
         })
     }
 
-    /// Checks that a peer routes in the same way.
+    /// Returns all reasons why the cluster cannot be a peer, each with its fix.
+    fn problems(
+        &self,
+        store_endpoints: &[String],
+        pod_cidrs: &[IpPrefix],
+        ca_error: Option<&anyhow::Error>,
+    ) -> Vec<String> {
+        let mut problems = Vec::new();
+        for UnsupportedSetting {
+            key,
+            value,
+            problem,
+        } in UNSUPPORTED
+        {
+            if self.setting(key) == Some(value) {
+                problems.push(problem.to_owned());
+            }
+        }
+        if let Some(router) = self
+            .routers
+            .iter()
+            .find(|router| is_outside(**router, pod_cidrs))
+        {
+            problems.push(format!(
+                "it has pods near {router}, outside of the pod CIDRs: name all of them with \
+                 --cilium-pod-cidr"
+            ));
+        }
+
+        let has_store = self.service.is_some();
+        if !has_store {
+            problems.push("it publishes no records: set clustermesh.useAPIServer=true".to_owned());
+        } else if store_endpoints.is_empty() {
+            problems.push(self.unreachable_store_problem().to_owned());
+        }
+        if self.peer_files.is_none() {
+            problems.push("it reads no peers: set clustermesh.config.enabled=true".to_owned());
+        } else if has_store && !self.has_users {
+            problems.push(
+                "all its peers share one user: set clustermesh.apiserver.tls.authMode=migration"
+                    .to_owned(),
+            );
+        }
+        if has_store && let Some(error) = ca_error {
+            problems.push(error.to_string());
+        }
+
+        if pod_cidrs.is_empty() {
+            problems.push("its settings have no pod CIDR: use --cilium-pod-cidr".to_owned());
+        }
+        problems
+    }
+
+    /// Explains why the Service of Cilium's store has no URL that other clusters can reach.
+    fn unreachable_store_problem(&self) -> &'static str {
+        let service_type = self
+            .service
+            .as_ref()
+            .and_then(|service| service.spec.as_ref()?.type_.as_deref());
+        match service_type {
+            Some("LoadBalancer") => {
+                "its Service clustermesh-apiserver waits for a load balancer: see its events"
+            }
+            Some("NodePort") => {
+                "no node is ready to serve the node port of its store: see `kubectl get nodes`"
+            }
+            _ => {
+                "its Service clustermesh-apiserver is internal: set clustermesh.apiserver.service.type=NodePort"
+            }
+        }
+    }
+
+    /// Checks that a peer uses the same routing mode as Cilium.
     pub(super) fn check_peer(&self, peer: &DescribeClusterResponse) -> anyhow::Result<()> {
-        let (mode, of_peer) = (
-            self.setting("routing-mode").unwrap_or("tunnel"),
-            if peer.tunnel_port == 0 {
-                "native"
-            } else {
-                "tunnel"
-            },
-        );
+        let mode = self.setting("routing-mode").unwrap_or("tunnel");
+        let peer_mode = if peer.tunnel_port == 0 {
+            "native"
+        } else {
+            "tunnel"
+        };
         ensure!(
-            mode == of_peer,
+            mode == peer_mode,
             "it has routingMode={mode}, but no agent of cluster {} reports that: check that they run, and use the same in both",
             peer.name
         );
@@ -303,7 +326,8 @@ impl Installation {
         self.setting(key).map_or(Ok(default), parse)
     }
 
-    /// Cilium knows them only if it gives the nodes their CIDRs. Otherwise, kubeadm may.
+    /// Returns the cluster's pod CIDRs. Cilium's settings have them only with `cluster-pool` IPAM.
+    /// With `kubernetes` IPAM, they come from the kubeadm configuration, if there is one.
     fn pod_cidrs(&self) -> Vec<IpPrefix> {
         let kubeadm = self
             .kubeadm
@@ -325,6 +349,7 @@ impl Installation {
             }
             _ => Vec::new(),
         };
+
         let cidrs = texts
             .into_iter()
             .flatten()
@@ -340,7 +365,7 @@ impl Installation {
         cidrs.filter(is_enabled).collect()
     }
 
-    /// Those of the load balancer, or else of the node port.
+    /// Returns the URLs of Cilium's store, at its load balancer or otherwise at its node port.
     fn store_urls(&self) -> Vec<String> {
         let service = serde_json::to_value(&self.service).unwrap_or_default();
         let url = |host: &str, port: &Value| {
@@ -350,6 +375,7 @@ impl Installation {
                 |ip| format!("https://{}", SocketAddr::new(ip, port)),
             ))
         };
+
         let ports = &service["spec"]["ports"][0];
         if service["spec"]["type"] == "LoadBalancer" {
             let balancers = service["status"]["loadBalancer"]["ingress"]
@@ -357,14 +383,17 @@ impl Installation {
                 .into_iter()
                 .flatten();
             return balancers
-                .filter_map(|at| {
+                .filter_map(|ingress| {
                     url(
-                        at["ip"].as_str().or_else(|| at["hostname"].as_str())?,
+                        ingress["ip"]
+                            .as_str()
+                            .or_else(|| ingress["hostname"].as_str())?,
                         &ports["port"],
                     )
                 })
                 .collect();
         }
+
         let nodes = self
             .nodes
             .iter()
@@ -375,6 +404,15 @@ impl Installation {
             .take(MAX_NODE_URLS)
             .collect()
     }
+}
+
+/// Whether an address is outside all CIDRs of its IP family. False if the family has no CIDR.
+fn is_outside(address: IpAddr, cidrs: &[IpPrefix]) -> bool {
+    let mut family_cidrs = cidrs
+        .iter()
+        .filter(|cidr| cidr.network().is_ipv4() == address.is_ipv4())
+        .peekable();
+    family_cidrs.peek().is_some() && !family_cidrs.any(|cidr| cidr.contains(address))
 }
 
 fn internal_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {

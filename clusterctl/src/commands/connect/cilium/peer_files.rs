@@ -1,4 +1,5 @@
-//! The files by which Cilium knows a peer, and the values from which its chart makes the same ones. Pure.
+//! Builds the files that configure a peer in Cilium, and the Helm values that produce the same
+//! files. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -8,7 +9,7 @@ use hyper::Uri;
 use landbridge_api::admin::DescribeClusterResponse;
 use serde_json::{Value, json};
 
-/// The Secret with the stores that agents read.
+/// The Secret that lists the stores that Cilium's agents read.
 pub(super) const AGENTS: &str = "cilium-clustermesh";
 /// The Secret with the stores that kvstoremesh copies. Agents then read the copies.
 pub(super) const KVSTOREMESH: &str = "cilium-kvstoremesh";
@@ -16,23 +17,25 @@ pub(super) const KVSTOREMESH: &str = "cilium-kvstoremesh";
 pub(super) const USERS: &str = "clustermesh-remote-users";
 pub(super) const USERS_FILE: &str = "users.yaml";
 
-/// Where pods have the files of both Secrets.
+/// The directory in which Cilium's pods mount the cluster mesh Secrets.
 const FOLDER: &str = "/var/lib/cilium/clustermesh";
+const HTTPS_PORT: u16 = 443;
 const CREDENTIALS: [&str; 3] = ["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"];
 
 /// How Cilium reads the store of a peer.
 pub(super) struct Access<'a> {
     peer: &'a str,
     host: String,
-    /// Of `host`, unless DNS knows it.
+    /// The IPs of `host`. Empty if `host` is resolved through DNS.
     addresses: Vec<IpAddr>,
     port: u16,
-    /// In the order of [`CREDENTIALS`].
+    /// The CA certificate, the client certificate and the key, in the order of [`CREDENTIALS`].
     credentials: [&'a str; 3],
 }
 
 impl<'a> Access<'a> {
-    /// Cilium takes one port for each peer, so URLs with another one than the first are left out.
+    /// Derives the settings from the peer's store URLs. Cilium supports only one port per peer, so
+    /// URLs whose port differs from the first URL's port are ignored.
     pub(super) fn new(
         peer: &'a DescribeClusterResponse,
         certificate: &'a str,
@@ -42,25 +45,26 @@ impl<'a> Access<'a> {
             .store_endpoints
             .iter()
             .filter_map(|url| url.parse::<Uri>().ok());
-        let places: Vec<_> = urls
+        let endpoints: Vec<_> = urls
             .filter_map(|url| {
                 Some((
                     url.host()?.trim_matches(['[', ']']).to_owned(),
-                    url.port_u16().unwrap_or(443),
+                    url.port_u16().unwrap_or(HTTPS_PORT),
                 ))
             })
             .collect();
-        let (first, port) = places
+        let (first_host, port) = endpoints
             .first()
             .cloned()
             .with_context(|| format!("the store of cluster {} has no URL", peer.name))?;
-        let addresses: Vec<_> = places
+
+        let addresses: Vec<_> = endpoints
             .iter()
-            .filter(|place| place.1 == port)
+            .filter(|(_, endpoint_port)| *endpoint_port == port)
             .filter_map(|(host, _)| host.parse().ok())
             .collect();
         let host = if addresses.is_empty() {
-            first
+            first_host
         } else {
             format!("{}.mesh.cilium.io", peer.name)
         };
@@ -73,6 +77,7 @@ impl<'a> Access<'a> {
         })
     }
 
+    /// Returns the values for Cilium's Helm chart that add this peer.
     pub(super) fn values(&self) -> Value {
         let [ca, certificate, key] = self.credentials.map(|text| BASE64_STANDARD.encode(text));
         let mut cluster =
@@ -85,7 +90,7 @@ impl<'a> Access<'a> {
         json!({"clustermesh": {"config": {"clusters": {self.peer: cluster}}}})
     }
 
-    /// Returns the content of the peer's own file, and then of its [`CREDENTIALS`].
+    /// Returns the content of the peer's client configuration, followed by its [`CREDENTIALS`].
     fn files(&self) -> [String; 4] {
         let mut config = client_config(
             &format!("{}:{}", self.host, self.port),
@@ -100,7 +105,8 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Cilium takes a file for the settings of a peer if it has the text `endpoints:`, so JSON would not do.
+/// Returns an etcd client configuration. It cannot be JSON, because Cilium recognizes a peer's
+/// configuration file by the text `endpoints:`.
 fn client_config(address: &str, prefix: &str) -> String {
     let [ca, certificate, key] = CREDENTIALS.map(|name| format!("{FOLDER}/{prefix}{name}"));
     format!(
@@ -108,7 +114,8 @@ fn client_config(address: &str, prefix: &str) -> String {
     )
 }
 
-/// Returns Secrets with a merge patch for their data, which adds a peer, or removes it without `access`.
+/// Returns the name of each Secret to change, with a merge patch for its data. The patches add the
+/// peer, or remove it if `access` is `None`.
 pub(super) fn secrets(
     peer: &str,
     access: Option<&Access<'_>>,
@@ -122,19 +129,20 @@ pub(super) fn secrets(
         .into_iter()
         .flat_map(Access::files)
         .map(|text| BASE64_STANDARD.encode(text));
-    let direct = names.map(|name| (name, contents.next())).collect();
+    let remote_store_files = names.map(|name| (name, contents.next())).collect();
     if !has_kvstoremesh {
-        return vec![(AGENTS, direct)];
+        return vec![(AGENTS, remote_store_files)];
     }
-    let copy = client_config(
+
+    let local_store_config = client_config(
         &format!("clustermesh-apiserver.{namespace}.svc:2379"),
         "local-",
     );
     vec![
-        (KVSTOREMESH, direct),
+        (KVSTOREMESH, remote_store_files),
         (
             AGENTS,
-            json!({peer: access.map(|_| BASE64_STANDARD.encode(copy))}),
+            json!({peer: access.map(|_| BASE64_STANDARD.encode(local_store_config))}),
         ),
     ]
 }
@@ -144,20 +152,23 @@ pub(super) fn user(peer: &str) -> String {
     format!("remote-{peer}")
 }
 
-/// Returns a list of users with or without that of a peer.
+/// Returns Cilium's user list with the peer's user added, or removed if `is_wanted` is false.
 pub(super) fn with_user(text: &str, peer: &str, is_wanted: bool) -> anyhow::Result<String> {
-    let found: Value = serde_saphyr::from_str(text)
+    let document: Value = serde_saphyr::from_str(text)
         .with_context(|| format!("cannot read {USERS_FILE} in ConfigMap {USERS}"))?;
-    let others = found["users"]
+    let mut users: Vec<_> = document["users"]
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|found| found["name"] != user(peer))
-        .cloned();
-    let users: Vec<_> = others
-        .chain(is_wanted.then(|| json!({"name": user(peer), "role": "remote"})))
+        .filter(|entry| entry["name"] != user(peer))
+        .cloned()
         .collect();
-    // As the chart writes it. Helm 4 refuses to upgrade a field that another program has given another value.
+    if is_wanted {
+        users.push(json!({"name": user(peer), "role": "remote"}));
+    }
+
+    // The text has to match the output of Cilium's chart, because Helm 4 refuses to upgrade a field
+    // that another program has set to a different value.
     Ok(if users.is_empty() {
         "users:\n".to_owned()
     } else {
