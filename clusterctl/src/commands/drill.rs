@@ -96,15 +96,15 @@ impl Drill {
 
 impl List {
     fn run(&self) -> anyhow::Result<()> {
-        let mut printed = None;
+        let mut printed_history = None;
         loop {
-            let found = self.folder.all()?;
-            if printed.as_ref() != Some(&found) {
+            let history = self.folder.all()?;
+            if printed_history.as_ref() != Some(&history) {
                 if self.watch {
                     clear_screen()?;
                 }
-                self.print(&found.0, &found.1)?;
-                printed = Some(found);
+                self.print(&history.reports, &history.unreadable)?;
+                printed_history = Some(history);
             }
             if !self.watch {
                 return Ok(());
@@ -130,6 +130,7 @@ impl List {
         for report in reports {
             list.push(escaped(&report.id), report, cells(report))?;
         }
+
         for error in unreadable {
             eprintln!("{} {}", Mark::Warning, escaped(error));
         }
@@ -165,6 +166,7 @@ impl Show {
         if self.output == Format::Name {
             return print_line(escaped(&report.id));
         }
+
         print_line(format_args!(
             "Drill {} at {}: {}",
             escaped(&report.id),
@@ -182,7 +184,7 @@ impl Show {
     }
 }
 
-/// The command that has started this program, to copy into a shell.
+/// Returns the command line of this process, quoted so that it can be pasted into a shell.
 fn command_line() -> String {
     let args = env::args().skip(1).map(|arg| quoted(&arg));
     std::iter::once("clusterctl".to_owned())
@@ -191,7 +193,7 @@ fn command_line() -> String {
         .join(" ")
 }
 
-/// Quotes an argument for a shell, if it needs that.
+/// Quotes an argument for a shell, unless it contains only safe characters.
 fn quoted(arg: &str) -> String {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_./:=,%@+".contains(char);
     if !arg.is_empty() && arg.chars().all(is_plain) {

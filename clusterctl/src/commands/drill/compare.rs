@@ -24,7 +24,7 @@ pub(super) struct Compare {
     output: Format,
 }
 
-/// A value of both drills.
+/// One metric, with its value in each of the two compared drills.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Difference {
@@ -44,10 +44,8 @@ enum Unit {
 
 impl Compare {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let (before, after) = (
-            self.folder.find(&self.before)?,
-            self.folder.find(&self.after)?,
-        );
+        let before = self.folder.find(&self.before)?;
+        let after = self.folder.find(&self.after)?;
         let differences = differences(&before, &after);
         if let Some(document) = self.output.document(&serde_json::json!({
             "apiVersion": landbridge_output::API_VERSION,
@@ -58,6 +56,7 @@ impl Compare {
         }))? {
             return print_line(document);
         }
+
         if before.fault != after.fault
             || before.service != after.service
             || before.rate != after.rate
@@ -72,6 +71,7 @@ impl Compare {
             }
             print_line("")?;
         }
+
         let rows: Vec<_> = differences.iter().map(Difference::cells).collect();
         print_line(table(
             &["", &escaped(&before.id), &escaped(&after.id), "CHANGE"],
@@ -86,10 +86,10 @@ fn differences(before: &Report, after: &Report) -> Vec<Difference> {
         reason = "times of a drill are far below 2^52"
     )]
     let number = |value: u64| value as f64;
-    let value = |name, unit, of: &dyn Fn(&Report) -> Option<f64>| Difference {
+    let compare = |name, unit, metric: &dyn Fn(&Report) -> Option<f64>| Difference {
         name,
-        before: of(before),
-        after: of(after),
+        before: metric(before),
+        after: metric(after),
         unit,
     };
     let p99 = |phase| {
@@ -97,26 +97,27 @@ fn differences(before: &Report, after: &Report) -> Vec<Difference> {
             Some(number(latency_of(report, phase).p99_micros)).filter(|micros| *micros > 0.0)
         }
     };
+
     vec![
-        value("errors", Unit::Percent, &|report| {
+        compare("errors", Unit::Percent, &|report| {
             Some(percent(report.budget.errors, report.budget.calls))
         }),
-        value("time to detect", Unit::Millis, &|report| {
+        compare("time to detect", Unit::Millis, &|report| {
             report.measurement.times.detect_millis.map(number)
         }),
-        value("time to recover", Unit::Millis, &|report| {
+        compare("time to recover", Unit::Millis, &|report| {
             report.measurement.times.recover_millis.map(number)
         }),
-        value("time to return", Unit::Millis, &|report| {
+        compare("time to return", Unit::Millis, &|report| {
             report.measurement.times.return_millis.map(number)
         }),
-        value(
+        compare(
             "p99 before the fault",
             Unit::Micros,
             &p99(PhaseName::Baseline),
         ),
-        value("p99 during the fault", Unit::Micros, &p99(PhaseName::Fault)),
-        value(
+        compare("p99 during the fault", Unit::Micros, &p99(PhaseName::Fault)),
+        compare(
             "p99 after the fault",
             Unit::Micros,
             &p99(PhaseName::Recovery),

@@ -1,4 +1,4 @@
-//! The fault of a drill: its flags, and what each cluster injects for it. Pure.
+//! The fault of a drill: its flags, and what each cluster injects for it. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,16 +13,17 @@ use landbridge_output::escaped;
 
 use crate::terminal::completion::clusters;
 
-/// All packets, in thousandths.
-const ALL: u32 = 1000;
-/// Names such as `arn:aws:eks:eu-west-1:1234:cluster/paris` would be ambiguous.
-const NAME_OF_CONTEXT: &str = "; for a context with ':' or '/', use the name of its cluster";
-/// Limit of the API.
+/// The loss rate at which all packets are lost, in thousandths.
+const TOTAL_LOSS: u32 = 1000;
+/// Added to parse errors, because a context name such as `arn:aws:eks:eu-west-1:1234:cluster/paris`
+/// contains the separators of the fault flags.
+const CONTEXT_NAME_HINT: &str = "; for a context with ':' or '/', use the name of its cluster";
+/// The longest delay that the faults API accepts.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// From this loss on, in thousandths, connections and health probes fail.
+/// The lowest packet loss, in thousandths, at which connections and health probes fail.
 const OUTAGE_LOSS: u32 = 200;
-/// From this delay on, clients and health probes run into timeouts.
+/// The shortest delay at which clients and health probes time out.
 const OUTAGE_DELAY: Duration = Duration::from_secs(1);
 
 /// The flags that select the fault.
@@ -37,13 +38,13 @@ pub(crate) struct FaultArgs {
     cut: Option<Link>,
     /// Lose a share of all packets to and from a cluster (b=5%) or a node (b/node1=5%), or between two clusters (a:b=5%)
     #[arg(long, value_name = "WHERE=PERCENT")]
-    loss: Option<At<Percent>>,
+    loss: Option<Placed<Percent>>,
     /// Delay all packets to a cluster (b=100ms) or a node (b/node1=100ms), or between two clusters (a:b=100ms)
     #[arg(long, value_name = "WHERE=DURATION")]
-    delay: Option<At<Delay>>,
+    delay: Option<Placed<Delay>>,
     /// Delay all packets to the backends of the service in a cluster
     #[arg(long, value_name = "CLUSTER=DURATION")]
-    slow_backends: Option<At<Delay>>,
+    slow_backends: Option<Placed<Delay>>,
     /// Refuse all connections to the backends of the service in a cluster
     #[arg(long, value_name = "CLUSTER", add = clusters())]
     refuse_backends: Option<String>,
@@ -70,7 +71,7 @@ impl FromStr for Place {
             .split_once('/')
             .map_or((text, None), |(cluster, node)| (cluster, Some(node)));
         if cluster.is_empty() || node.is_some_and(str::is_empty) || text.contains(':') {
-            return Err(format!("use CLUSTER or CLUSTER/NODE{NAME_OF_CONTEXT}"));
+            return Err(format!("use CLUSTER or CLUSTER/NODE{CONTEXT_NAME_HINT}"));
         }
         Ok(Self {
             cluster: cluster.to_owned(),
@@ -107,27 +108,27 @@ impl FromStr for Link {
                     to: to.to_owned(),
                 })
             }
-            _ => Err(format!("use two clusters, such as a:b{NAME_OF_CONTEXT}")),
+            _ => Err(format!("use two clusters, such as a:b{CONTEXT_NAME_HINT}")),
         }
     }
 }
 
-/// Where packets get lost or late.
+/// Where packets are lost or delayed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Where {
-    /// Between this place and all clusters.
+    /// The traffic between one cluster or node and the rest of the mesh.
     Place(Place),
     Link(Link),
 }
 
 /// The value of a flag like `--delay b=100ms`.
 #[derive(Clone, Debug)]
-struct At<T> {
+struct Placed<T> {
     place: Where,
     value: T,
 }
 
-impl<T: FromStr<Err = String>> FromStr for At<T> {
+impl<T: FromStr<Err = String>> FromStr for Placed<T> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -190,7 +191,7 @@ impl FromStr for Delay {
 /// What happens to packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
-    /// In thousandths.
+    /// Drops this share of the packets, in thousandths.
     Loss(u32),
     Delay(Duration),
 }
@@ -203,7 +204,7 @@ pub(crate) enum DrillFault {
         one_way: bool,
         disturbance: Disturbance,
     },
-    /// Without a delay, the backends refuse connections.
+    /// The service's backends in a cluster are slow, or refuse connections if `delay` is `None`.
     Backends {
         cluster: String,
         delay: Option<Duration>,
@@ -217,7 +218,7 @@ pub(crate) enum DrillFault {
 }
 
 impl FaultArgs {
-    /// `one_way`: a link has the fault in one direction only.
+    /// Returns the fault that the flags select. `one_way` limits a link fault to one direction.
     pub(crate) fn fault(&self, one_way: bool) -> anyhow::Result<DrillFault> {
         let packets = |place, disturbance| DrillFault::Packets {
             place,
@@ -233,15 +234,16 @@ impl FaultArgs {
             let thousandths = (percent.0 * 10.0).round() as u32;
             Disturbance::Loss(thousandths)
         };
+
         let fault = if let Some(place) = &self.kill {
-            packets(Where::Place(place.clone()), Disturbance::Loss(ALL))
+            packets(Where::Place(place.clone()), Disturbance::Loss(TOTAL_LOSS))
         } else if let Some(link) = &self.cut {
-            packets(Where::Link(link.clone()), Disturbance::Loss(ALL))
-        } else if let Some(At { place, value }) = &self.loss {
+            packets(Where::Link(link.clone()), Disturbance::Loss(TOTAL_LOSS))
+        } else if let Some(Placed { place, value }) = &self.loss {
             packets(place.clone(), loss(*value))
-        } else if let Some(At { place, value }) = &self.delay {
+        } else if let Some(Placed { place, value }) = &self.delay {
             packets(place.clone(), Disturbance::Delay(value.0))
-        } else if let Some(At { place, value }) = &self.slow_backends {
+        } else if let Some(Placed { place, value }) = &self.slow_backends {
             let Where::Place(Place {
                 cluster,
                 node: None,
@@ -269,6 +271,7 @@ impl FaultArgs {
         } else {
             bail!("name a fault, such as --kill b");
         };
+
         match &fault {
             DrillFault::Packets {
                 disturbance: Disturbance::Loss(0),
@@ -291,13 +294,13 @@ impl FaultArgs {
 
 /// A cluster of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct KnownCluster {
     pub(crate) name: String,
     pub(crate) peers: Vec<String>,
 }
 
 impl DrillFault {
-    /// Replaces the names that the user knows by those of the mesh.
+    /// Replaces the cluster names that the user gave, such as context names, with their mesh names.
     pub(crate) fn rename(&mut self, own_name: impl Fn(&str) -> String) {
         let names: Vec<&mut String> = match self {
             Self::Packets {
@@ -361,7 +364,7 @@ impl DrillFault {
         matches!(self, Self::Packets { place: Where::Place(Place { cluster, node: None }), .. } if cluster == client)
     }
 
-    /// Whether clients lose the backends: only then others have to take over.
+    /// Whether the fault makes backends unusable, so that other backends have to take over.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Packets {
@@ -380,7 +383,7 @@ impl DrillFault {
         }
     }
 
-    /// Clusters that the fault names.
+    /// Returns the clusters that the user has named in the fault flag.
     pub(crate) fn clusters(&self) -> Vec<&str> {
         match self {
             Self::Packets {
@@ -391,7 +394,7 @@ impl DrillFault {
         }
     }
 
-    /// Returns what each cluster injects.
+    /// Returns the fault to inject, by the name of each cluster that has to inject it.
     ///
     /// # Errors
     /// If the clusters are not connected.
@@ -399,7 +402,7 @@ impl DrillFault {
         &self,
         id: &str,
         service: &str,
-        clusters: &[Known],
+        clusters: &[KnownCluster],
     ) -> anyhow::Result<BTreeMap<String, Fault>> {
         let fault = |target, effect| Fault {
             id: id.to_owned(),
@@ -420,17 +423,20 @@ impl DrillFault {
                 .filter(|known| known.peers.iter().any(|peer| peer == cluster));
             peers.map(|known| known.name.clone()).collect::<Vec<_>>()
         };
-        let (injecting, fault) = match self {
+
+        let (injecting_clusters, fault) = match self {
             Self::Packets {
                 place: Where::Place(place),
                 disturbance,
                 ..
             } => {
-                let mut injecting = peers_of(&place.cluster);
+                let mut injecting_clusters = peers_of(&place.cluster);
                 // The other nodes of the cluster lose the node, too.
-                injecting.extend(place.node.is_some().then(|| place.cluster.clone()));
+                if place.node.is_some() {
+                    injecting_clusters.push(place.cluster.clone());
+                }
                 let target = remote(&place.cluster, place.node.as_ref(), "");
-                (injecting, fault(target, disturbance.effect(false)))
+                (injecting_clusters, fault(target, disturbance.effect(false)))
             }
             Self::Packets {
                 place: Where::Link(link),
@@ -438,23 +444,21 @@ impl DrillFault {
                 disturbance,
             } => {
                 let is_connected = peers_of(&link.to).contains(&link.from);
-                let injecting = is_connected
-                    .then(|| link.from.clone())
-                    .into_iter()
-                    .collect();
+                let injecting_clusters = if is_connected {
+                    vec![link.from.clone()]
+                } else {
+                    Vec::new()
+                };
                 (
-                    injecting,
+                    injecting_clusters,
                     fault(remote(&link.to, None, ""), disturbance.effect(*one_way)),
                 )
             }
             Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
-                let mut injecting = peers_of(cluster);
-                injecting.extend(
-                    clusters
-                        .iter()
-                        .any(|known| known.name == *cluster)
-                        .then(|| cluster.clone()),
-                );
+                let mut injecting_clusters = peers_of(cluster);
+                if clusters.iter().any(|known| known.name == *cluster) {
+                    injecting_clusters.push(cluster.clone());
+                }
                 let effect = match self {
                     Self::Backends {
                         delay: Some(delay), ..
@@ -468,26 +472,30 @@ impl DrillFault {
                         ..Effect::default()
                     },
                 };
-                (injecting, fault(remote(cluster, None, service), effect))
+                (
+                    injecting_clusters,
+                    fault(remote(cluster, None, service), effect),
+                )
             }
             Self::StoreLeader { cluster } => {
-                let effect = Disturbance::Loss(ALL).effect(false);
+                let effect = Disturbance::Loss(TOTAL_LOSS).effect(false);
                 (
                     vec![cluster.clone()],
                     fault(Target::StoreLeader(StoreLeader {}), effect),
                 )
             }
         };
-        if injecting.is_empty() {
-            let [one, other] = match self.clusters()[..] {
-                [from, to] => [from, to],
-                _ => ["CLUSTER", self.cluster("")],
+
+        if injecting_clusters.is_empty() {
+            let arguments = match self.clusters()[..] {
+                [from, to] => format!("{from} {to}"),
+                _ => format!("CLUSTER {}", self.cluster("")),
             };
             bail!(
-                "{self}: the clusters are not connected; connect them with `clusterctl connect {one} {other}`"
+                "{self}: the clusters are not connected; connect them with `clusterctl connect {arguments}`"
             );
         }
-        Ok(injecting
+        Ok(injecting_clusters
             .into_iter()
             .map(|cluster| (cluster, fault.clone()))
             .collect())
@@ -527,7 +535,7 @@ impl fmt::Display for DrillFault {
                 disturbance,
                 ..
             } => match disturbance {
-                Disturbance::Loss(ALL) => write!(f, "{place} is unreachable for all others"),
+                Disturbance::Loss(TOTAL_LOSS) => write!(f, "{place} is unreachable for all others"),
                 Disturbance::Loss(loss) => {
                     write!(
                         f,
@@ -548,13 +556,14 @@ impl fmt::Display for DrillFault {
                 one_way,
                 disturbance,
             } => {
-                let (from, to) = (escaped(from), escaped(to));
+                let from = escaped(from);
+                let to = escaped(to);
                 let path = match (one_way, disturbance) {
                     (false, Disturbance::Loss(_)) => format!("between clusters {from} and {to}"),
                     _ => format!("from cluster {from} to cluster {to}"),
                 };
                 match disturbance {
-                    Disturbance::Loss(ALL) => write!(f, "all packets {path} get lost"),
+                    Disturbance::Loss(TOTAL_LOSS) => write!(f, "all packets {path} get lost"),
                     Disturbance::Loss(loss) => {
                         write!(
                             f,
@@ -631,7 +640,7 @@ mod tests {
 
     /// What each cluster injects, in a mesh of a, b and c.
     fn injected(args: &str) -> Vec<(String, Remote, Effect)> {
-        let known = |name: &str| Known {
+        let known = |name: &str| KnownCluster {
             name: name.to_owned(),
             peers: ["a", "b", "c"]
                 .into_iter()
@@ -720,7 +729,7 @@ mod tests {
             let error = parse(args).unwrap_err();
             assert!(error.contains(expected), "{args}: {error}");
         }
-        let alone = [Known {
+        let alone = [KnownCluster {
             name: "a".to_owned(),
             peers: Vec::new(),
         }];

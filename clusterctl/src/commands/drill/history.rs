@@ -1,4 +1,4 @@
-//! The reports of former drills: `ID.json` and `ID.html` in a folder.
+//! Stores the reports of past drills as `ID.json` and `ID.html` in a folder.
 
 use std::env;
 use std::fs::{self, File};
@@ -12,8 +12,17 @@ use landbridge_output::escaped;
 use super::page::page;
 use super::report::{KIND, Report};
 
-/// Drills on one day, so that a full folder ends the search for a free number.
+/// The limit on reports per day, which bounds the search for a free report ID.
 const MAX_PER_DAY: u32 = 10_000;
+
+/// The content of the reports folder.
+#[derive(Default, PartialEq)]
+pub(super) struct History {
+    /// The reports, oldest first.
+    pub(super) reports: Vec<Report>,
+    /// An error message for each file that cannot be read.
+    pub(super) unreadable: Vec<String>,
+}
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Folder {
@@ -27,15 +36,16 @@ impl Folder {
         if let Some(path) = &self.reports {
             return Ok(path.clone());
         }
-        let data = env::var_os("XDG_DATA_HOME")
+
+        let data_home = env::var_os("XDG_DATA_HOME")
             .filter(|path| Path::new(path).is_absolute())
             .map(PathBuf::from);
-        let data = data
+        let data_home = data_home
             .or_else(|| env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share")));
-        let data = data.context(
+        let data_home = data_home.context(
             "cannot find the folder for reports, because HOME is not set: use --reports",
         )?;
-        Ok(data.join("landbridge/drills"))
+        Ok(data_home.join("landbridge/drills"))
     }
 
     /// Creates the folder, so that a drill does not end without a report.
@@ -46,12 +56,15 @@ impl Folder {
         Ok(path)
     }
 
-    /// Saves a report. One without an ID gets the next free one of its day. Returns the path without the ending.
+    /// Saves a report, and returns its path without an extension. A report without an ID gets the
+    /// next free ID of its day.
     pub(super) fn save(&self, report: &mut Report) -> anyhow::Result<PathBuf> {
         let folder = self.create()?;
         if report.id.is_empty() {
-            report.id = reserve_id(&folder, report.started.get(..10).unwrap_or("drill"))?;
+            let day = report.started.get(.."YYYY-MM-DD".len()).unwrap_or("drill");
+            report.id = reserve_id(&folder, day)?;
         }
+
         let path = folder.join(&report.id);
         let text = serde_json::to_string_pretty(report).context("cannot write the report")?;
         fs::write(path.with_extension("json"), text)
@@ -60,12 +73,12 @@ impl Folder {
         Ok(path)
     }
 
-    /// Reads all reports, the latest last. Also returns the names of files that cannot be read.
-    pub(super) fn all(&self) -> anyhow::Result<(Vec<Report>, Vec<String>)> {
+    /// Reads all reports in the folder.
+    pub(super) fn all(&self) -> anyhow::Result<History> {
         let folder = self.path()?;
         let files = match fs::read_dir(&folder) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok((Vec::new(), Vec::new()));
+                return Ok(History::default());
             }
             files => files.with_context(|| format!("cannot read {}", folder.display()))?,
         };
@@ -74,7 +87,9 @@ impl Folder {
             path.extension()
                 .is_some_and(|extension| extension == "json")
         });
-        let (mut reports, mut unreadable) = (Vec::new(), Vec::new());
+
+        let mut reports = Vec::new();
+        let mut unreadable = Vec::new();
         for path in paths {
             match read(&path) {
                 Ok(report) => reports.push(report),
@@ -83,10 +98,13 @@ impl Folder {
         }
         reports.sort_by(|a, b| a.started.cmp(&b.started));
         unreadable.sort();
-        Ok((reports, unreadable))
+        Ok(History {
+            reports,
+            unreadable,
+        })
     }
 
-    /// Returns the report with this ID, or with `latest` the newest one.
+    /// Returns the report with this ID. The ID `latest` selects the newest report.
     pub(super) fn find(&self, id: &str) -> anyhow::Result<Report> {
         if id != "latest" {
             let is_plain = !id.is_empty()
@@ -98,7 +116,8 @@ impl Folder {
                 return read(&path);
             }
         }
-        let (mut reports, _) = self.all()?;
+
+        let mut reports = self.all()?.reports;
         match reports.pop() {
             Some(latest) if id == "latest" => Ok(latest),
             Some(latest) => bail!(
@@ -185,7 +204,10 @@ mod tests {
             );
         }
         fs::write(folder.path().join("drills/other.json"), "{}").unwrap();
-        let (reports, unreadable) = history.all().unwrap();
+        let History {
+            reports,
+            unreadable,
+        } = history.all().unwrap();
         assert_eq!((reports.len(), unreadable.len()), (3, 1));
         assert!(unreadable[0].contains("other.json"), "{unreadable:?}");
     }

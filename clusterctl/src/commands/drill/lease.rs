@@ -1,4 +1,5 @@
-//! The fault in the clusters that inject it. It ends without this program, because it has a lease.
+//! Injects a fault into clusters and renews its lease. If this program dies, the lease expires and
+//! the fault ends.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,7 +23,8 @@ use crate::terminal::reading::SUMMARY;
 /// The fault ends after this time if this program dies.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for a cluster to respond, which waits up to 3 seconds for a silent node. A second attempt fits into the lease.
+/// The timeout of a call to a cluster, which itself waits up to 3 seconds for an unresponsive node.
+/// The timeout is short enough for a second attempt before the lease expires.
 const CALL_TIMEOUT: Duration = Duration::from_millis(3500);
 
 /// The fault in all clusters that inject it.
@@ -44,6 +46,14 @@ impl fmt::Display for Stopped {
 
 impl std::error::Error for Stopped {}
 
+/// Identifies a node across all clusters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NodeKey {
+    cluster: String,
+    node: String,
+}
+
+/// The fault that one cluster injects.
 struct Injection {
     cluster: Cluster,
     fault: Fault,
@@ -72,7 +82,7 @@ impl Injection {
         }
     }
 
-    /// Extends the lease. Fails if a node does not, unless it is one of `missing`.
+    /// Renews the lease. Fails if any node that is not listed in `missing` fails to renew it.
     async fn renew(&self, missing: &[MissingNode]) -> anyhow::Result<()> {
         let mut response = self.inject(false).await?;
         response
@@ -81,6 +91,30 @@ impl Injection {
         self.missing(&response)
             .first()
             .map_or(Ok(()), |node| Err(anyhow!("{node}")))
+    }
+
+    /// Renews the lease periodically. Failed renewals are retried while the lease leaves time.
+    async fn keep_renewing(&self, missing: &[MissingNode]) -> anyhow::Result<Infallible> {
+        let mut renewed_at = Timestamp::now();
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            let requested_at = Timestamp::now();
+            // Renewing an expired lease would inject the fault a second time.
+            if renewed_at.elapsed() > LEASE {
+                bail!("the fault has ended with its lease, because this program was suspended");
+            }
+
+            let response = self.renew(missing).await;
+            let age = renewed_at.elapsed();
+            match response {
+                Ok(()) => renewed_at = requested_at,
+                Err(error) if error.is::<Stopped>() => return Err(error),
+                Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
+                    return Err(error.context("cannot renew the fault"));
+                }
+                Err(_) => {}
+            }
+        }
     }
 
     /// Names the nodes that do not inject the fault, with the reason.
@@ -97,43 +131,51 @@ impl Injection {
     }
 }
 
-/// A time by two clocks: `Instant` stands still while a laptop sleeps, and the time of day can step back.
+/// A point in time on two clocks. Neither is enough alone: the monotonic clock stops while a laptop
+/// sleeps, and the wall clock can step back.
 #[derive(Clone, Copy)]
-struct Timestamp(Instant, SystemTime);
+struct Timestamp {
+    monotonic: Instant,
+    wall_clock: SystemTime,
+}
 
 impl Timestamp {
     fn now() -> Self {
-        Self(Instant::now(), SystemTime::now())
+        Self {
+            monotonic: Instant::now(),
+            wall_clock: SystemTime::now(),
+        }
     }
 
     fn elapsed(self) -> Duration {
-        self.0.elapsed().max(self.1.elapsed().unwrap_or_default())
+        self.monotonic
+            .elapsed()
+            .max(self.wall_clock.elapsed().unwrap_or_default())
     }
 }
 
 impl Lease {
-    /// `faults`: by the name of the cluster that injects it. `clusters`: all known ones.
+    /// Prepares the lease without injecting anything. `faults` is keyed by the name of the
+    /// injecting cluster, and `clusters` lists all known clusters.
     pub(super) fn new(
         faults: BTreeMap<String, Fault>,
         clusters: Vec<Cluster>,
-        cluster: impl Fn(&str) -> anyhow::Result<Cluster>,
+        find_cluster: impl Fn(&str) -> anyhow::Result<Cluster>,
     ) -> anyhow::Result<Self> {
-        let injection = |(name, fault): (String, Fault)| {
-            Ok(Injection {
-                cluster: cluster(&name)?,
+        let mut injections = Vec::new();
+        for (name, fault) in faults {
+            injections.push(Injection {
+                cluster: find_cluster(&name)?,
                 fault,
-            })
-        };
+            });
+        }
         Ok(Self {
-            injections: faults
-                .into_iter()
-                .map(injection)
-                .collect::<anyhow::Result<_>>()?,
+            injections,
             clusters,
         })
     }
 
-    /// Checks that there is no other fault, and that all nodes can inject this one. Returns the nodes that cannot.
+    /// Checks that no other drill is running, and returns the nodes that cannot inject the fault.
     pub(super) async fn check(&self) -> anyhow::Result<Vec<String>> {
         self.check_other_drills().await?;
         let mut missing = Vec::new();
@@ -148,13 +190,15 @@ impl Lease {
         self.look_for_other_drills(true).await
     }
 
+    /// Fails if a cluster has the fault of another drill. Clusters that return an error are ignored
+    /// unless `must_respond` is set.
     async fn look_for_other_drills(&self, must_respond: bool) -> anyhow::Result<()> {
         let check = async |cluster: &Cluster| -> anyhow::Result<()> {
             let active = match FaultsClient::new(cluster.channel.clone())
                 .list(ListRequest {})
                 .await
             {
-                // An older version has no faults.
+                // Older versions do not implement the faults API.
                 Err(status) if status.code() == Code::Unimplemented || !must_respond => {
                     return Ok(());
                 }
@@ -165,23 +209,29 @@ impl Lease {
                         .faults
                 }
             };
-            let is_own = |fault: &Fault| self.injections.iter().any(|own| own.fault.id == fault.id);
-            let mut others = active
+
+            let is_own = |fault: &Fault| {
+                self.injections
+                    .iter()
+                    .any(|injection| injection.fault.id == fault.id)
+            };
+            let mut other_faults = active
                 .iter()
                 .filter(|active| !active.fault.as_ref().is_some_and(is_own));
-            let Some(active) = others.next() else {
+            let Some(active) = other_faults.next() else {
                 return Ok(());
             };
+
             let id = active
                 .fault
                 .as_ref()
                 .map(|fault| escaped(&fault.id))
                 .unwrap_or_default();
-            let left = humantime::format_duration(Duration::from_secs(
+            let time_left = humantime::format_duration(Duration::from_secs(
                 u64::from(active.remaining_millis).div_ceil(1000),
             ));
             bail!(
-                "cluster {cluster} has the fault {id} of another drill; it ends within {left}, unless that drill goes on"
+                "cluster {cluster} has the fault {id} of another drill; it ends within {time_left}, unless that drill goes on"
             );
         };
         try_join_all(self.clusters.iter().map(check))
@@ -189,10 +239,10 @@ impl Lease {
             .map(drop)
     }
 
-    /// Injects the fault in all clusters. If one fails, removes it from the others.
+    /// Injects the fault in all clusters, and removes it everywhere if any cluster fails. Returns,
+    /// for each cluster, the nodes that did not inject the fault.
     ///
-    /// `on_all_nodes`: also fails if a node does not inject it. Its clients would notice nothing.
-    /// Returns these nodes, for each cluster.
+    /// With `on_all_nodes`, such a node is an error, because its clients would not see the fault.
     pub(super) async fn inject(&self, on_all_nodes: bool) -> anyhow::Result<Vec<Vec<MissingNode>>> {
         let inject = async |injection: &Injection| {
             let response = injection.inject(false).await?;
@@ -201,53 +251,37 @@ impl Lease {
                 _ => Ok(response.missing_nodes),
             }
         };
+
         let injected: anyhow::Result<_> = join_all(self.injections.iter().map(inject))
             .await
             .into_iter()
             .collect();
         if injected.is_err() {
-            // What remains ends with the lease.
+            // A fault that cannot be removed now ends when its lease expires.
             drop(self.remove().await);
         }
         injected.context("cannot inject the fault")
     }
 
-    /// Renews the lease. Returns the error after which the fault may have ended somewhere, or has to end.
+    /// Keeps renewing the lease, and returns only if the fault may have ended somewhere or must
+    /// end.
     ///
     /// `missing` is the result of [`Self::inject`]. All other nodes have to keep the fault.
     pub(super) async fn keep(&self, missing: &[Vec<MissingNode>]) -> anyhow::Error {
-        let renew =
-            async |(injection, missing): (&Injection, &Vec<MissingNode>)| -> anyhow::Result<Infallible> {
-                let mut renewed = Timestamp::now();
-                loop {
-                    sleep(RENEWAL_INTERVAL).await;
-                    let asked = Timestamp::now();
-                    // Another request would begin the fault again.
-                    if renewed.elapsed() > LEASE {
-                        bail!("the fault has ended with its lease, because this program was suspended");
-                    }
-                    let response = injection.renew(missing).await;
-                    let age = renewed.elapsed();
-                    match response {
-                        Ok(()) => renewed = asked,
-                        Err(error) if error.is::<Stopped>() => return Err(error),
-                        Err(error) if age + RENEWAL_INTERVAL + CALL_TIMEOUT > LEASE => {
-                            return Err(error.context("cannot renew the fault"));
-                        }
-                        Err(_) => {}
-                    }
-                }
-            };
-        // Two drills that start together both pass the check before their faults.
-        let renewals = try_join_all(self.injections.iter().zip(missing).map(renew));
+        let injections = self.injections.iter().zip(missing);
+        let renewals =
+            try_join_all(injections.map(|(injection, nodes)| injection.keep_renewing(nodes)));
+
+        // Look for other drills again: two drills that start together both pass the earlier check.
         match tokio::try_join!(self.look_for_other_drills(false), renewals) {
             Err(error) => error,
             Ok(_) => anyhow!("no cluster injects the fault"),
         }
     }
 
-    /// Returns how many connections of real clients the agent of each node has closed so far. Silent clusters are missing.
-    pub(super) async fn aborted_connections(&self) -> BTreeMap<(String, String), u64> {
+    /// Returns how many connections of real clients each node's agent has closed so far. Clusters
+    /// that do not respond are left out.
+    pub(super) async fn aborted_connections(&self) -> BTreeMap<NodeKey, u64> {
         let statuses = self.clusters.iter().map(async |cluster| {
             timeout(CALL_TIMEOUT, cluster.api.clone().get_status(SUMMARY)).await
         });
@@ -257,16 +291,18 @@ impl Lease {
             .flatten()
             .flatten()
             .map(tonic::Response::into_inner);
-        let nodes = statuses.flat_map(|status| {
-            let reporting = status.nodes.into_iter().filter(|node| node.reporting);
-            reporting.map(move |node| {
-                (
-                    (status.cluster.clone(), node.name),
-                    node.aborted_connections,
-                )
-            })
-        });
-        nodes.collect()
+
+        let mut counts = BTreeMap::new();
+        for status in statuses {
+            for node in status.nodes.into_iter().filter(|node| node.reporting) {
+                let key = NodeKey {
+                    cluster: status.cluster.clone(),
+                    node: node.name,
+                };
+                counts.insert(key, node.aborted_connections);
+            }
+        }
+        counts
     }
 
     /// Ends the fault in all clusters.
@@ -285,6 +321,7 @@ impl Lease {
                 Ok(_) => Ok(()),
             }
         };
+
         let removed = join_all(self.injections.iter().map(remove)).await;
         match removed.into_iter().find_map(Result::err) {
             None => Ok(()),

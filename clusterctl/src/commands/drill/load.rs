@@ -16,27 +16,35 @@ use tonic::Status;
 use super::measure::{Call, Cause};
 use crate::client::admin::Cluster;
 
-/// Responses that wait for this program. When the queue is full, the agent waits.
+/// The maximum number of unread responses. A full queue applies backpressure to the agent.
 const QUEUE_LEN: usize = 256;
-/// Longest time without a response. The agent sends ten a second, also without calls.
-const SILENCE: Duration = Duration::from_secs(5);
+/// The timeout for the next response. The agent sends ten responses a second, even without calls.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A running load. It ends when this is dropped.
+/// The node that has the fault.
+#[derive(Clone)]
+pub(super) struct TargetNode {
+    /// The node's name in the form `CLUSTER/NODE`.
+    pub(super) name: String,
+    /// The node's pod CIDR and node IP, which identify the backends on the node.
+    pub(super) ranges: Vec<IpPrefix>,
+}
+
+/// A load generator that runs in an agent. Dropping this handle stops the load.
 pub(super) struct Load {
     responses: mpsc::Receiver<Result<RunResponse, Status>>,
     reader: JoinHandle<()>,
     cluster: Cluster,
-    /// Start of the drill, which is that of the load.
+    /// The time at which the load started, which is also the start of the drill.
     pub(super) start: Instant,
-    /// The node that calls.
+    /// The node that calls the service.
     pub(super) node: String,
     names: BTreeSet<Arc<str>>,
-    /// The node with the fault, as `CLUSTER/NODE`, and its addresses.
-    target_node: Option<(String, Vec<IpPrefix>)>,
+    target_node: Option<TargetNode>,
     pub(super) calls: Vec<Call>,
     /// Long-lived connections that have broken.
     pub(super) broken: Vec<Call>,
-    /// Calls that the agent left out, because too many were open.
+    /// The number of calls that the agent skipped because too many calls were in flight.
     pub(super) skipped: u32,
 }
 
@@ -45,7 +53,7 @@ impl Load {
     pub(super) async fn start(
         cluster: &Cluster,
         request: RunRequest,
-        target_node: Option<(String, Vec<IpPrefix>)>,
+        target_node: Option<TargetNode>,
     ) -> anyhow::Result<Self> {
         let mut client = LoadClient::new(cluster.channel.clone());
         let responses = client
@@ -53,9 +61,10 @@ impl Load {
             .await
             .map_err(|status| cluster.error(&status))?;
         let start = Instant::now();
+
         let mut stream = responses.into_inner();
         let (sender, responses) = mpsc::channel(QUEUE_LEN);
-        // A task of its own, so that the load goes on while this program waits for other clusters.
+        // Read in a separate task, so that the load continues during calls to other clusters.
         let reader = tokio::spawn(async move {
             while let Some(response) = stream.message().await.transpose() {
                 let has_failed = response.is_err();
@@ -64,6 +73,7 @@ impl Load {
                 }
             }
         });
+
         let mut load = Self {
             responses,
             reader,
@@ -80,12 +90,12 @@ impl Load {
         Ok(load)
     }
 
-    /// Waits for more calls. Returns the number of the new ones.
+    /// Waits for the agent's next response, and returns the number of new calls.
     ///
     /// # Errors
     /// If the load has ended.
     pub(super) async fn read(&mut self) -> anyhow::Result<usize> {
-        let response = match timeout(SILENCE, self.responses.recv()).await {
+        let response = match timeout(RESPONSE_TIMEOUT, self.responses.recv()).await {
             Ok(Some(Ok(response))) => response,
             Ok(Some(Err(status))) => {
                 return Err(self.cluster.error(&status).context("the load has ended"));
@@ -96,6 +106,7 @@ impl Load {
                 self.cluster
             ),
         };
+
         let count = response.calls.len();
         self.skipped += response.skipped;
         self.node = response.node;
@@ -110,6 +121,7 @@ impl Load {
         Ok(count)
     }
 
+    /// Converts a call from its API representation.
     fn call(&mut self, call: load::Call) -> Call {
         let error = match call.outcome() {
             Outcome::Success => None,
@@ -120,26 +132,28 @@ impl Load {
             Outcome::HttpError => Some(Cause::HttpError),
             Outcome::Other => Some(Cause::Other),
         };
+
         let backend = call.backend.parse::<SocketAddr>().ok();
-        let has = |ranges: &[IpPrefix]| {
+        let contains_backend = |ranges: &[IpPrefix]| {
             backend.is_some_and(|backend| ranges.iter().any(|range| range.contains(backend.ip())))
         };
         let node = self
             .target_node
             .as_ref()
-            .filter(|(_, ranges)| has(ranges))
-            .map(|(node, _)| node.clone());
+            .filter(|node| contains_backend(&node.ranges))
+            .map(|node| node.name.clone());
+
         Call {
             start: Duration::from_micros(call.start_micros),
             duration: Duration::from_micros(call.duration_micros.into()),
             error,
-            cluster: self.name(call.cluster),
-            node: self.name(node.unwrap_or_default()),
+            cluster: self.intern(call.cluster),
+            node: self.intern(node.unwrap_or_default()),
         }
     }
 
-    /// Returns the same text for all calls with it.
-    fn name(&mut self, name: String) -> Arc<str> {
+    /// Interns a cluster or node name, so that all calls share one copy of it.
+    fn intern(&mut self, name: String) -> Arc<str> {
         if let Some(known) = self.names.get(name.as_str()) {
             return Arc::clone(known);
         }

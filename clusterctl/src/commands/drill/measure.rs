@@ -1,4 +1,4 @@
-//! Evaluates the calls of a drill. Pure: all times are arguments.
+//! Evaluates the calls of a drill. This module does no I/O and reads no clock.
 //!
 //! ```text
 //!  0           fault on                                       fault off
@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Time without a connection to the target, after which the traffic counts as moved.
-const MOVED: Duration = Duration::from_secs(1);
+/// How long there must be no new connection to the target, or no error, before the traffic counts
+/// as moved, or as recovered.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Time between two points of the curves in a short drill.
 const SHORTEST_STEP: Duration = Duration::from_millis(500);
 /// Largest number of points in a curve.
@@ -48,12 +49,12 @@ impl Cause {
 /// One call to the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Call {
-    /// Since the start of the drill.
+    /// The start time of the call, relative to the start of the drill.
     pub(crate) start: Duration,
     pub(crate) duration: Duration,
-    /// `None` if it succeeded.
+    /// Why the call failed, or `None` if it succeeded.
     pub(crate) error: Option<Cause>,
-    /// Cluster of the backend, empty without one.
+    /// The cluster of the backend. Empty if the call had no backend.
     pub(crate) cluster: Arc<str>,
     /// `CLUSTER/NODE` of the backend if that node has the fault, otherwise empty.
     pub(crate) node: Arc<str>,
@@ -64,17 +65,18 @@ impl Call {
         self.start + self.duration
     }
 
-    /// Whether its backend is in a `CLUSTER[/NODE]`.
+    /// Whether the call went to a backend in `place`, which has the form `CLUSTER[/NODE]`.
     pub(crate) fn is_to(&self, place: &str) -> bool {
         *self.cluster == *place || *self.node == *place
     }
 
-    /// The time that decides about the phase of the call: its start. But a call that is open when the fault begins may be
-    /// hit by it, and counts from then.
+    /// Returns the time that assigns the call to a phase. This is the call's start, except that a
+    /// call in flight when the fault begins may be hit by the fault, and belongs to the fault
+    /// phase.
     pub(crate) fn counts_at(&self, phases: Phases) -> Duration {
         phases
             .fault_on
-            .filter(|on| (self.start..self.end()).contains(on))
+            .filter(|fault_start| (self.start..self.end()).contains(fault_start))
             .unwrap_or(self.start)
     }
 }
@@ -87,7 +89,7 @@ pub(crate) struct Phases {
     pub(crate) end: Duration,
 }
 
-/// The result of the calls.
+/// The statistics of all calls of a drill.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Measurement {
@@ -97,7 +99,7 @@ pub(crate) struct Measurement {
     pub(crate) curve: Vec<Point>,
 }
 
-/// What the failover took, in milliseconds.
+/// How long the steps of the failover took, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[allow(clippy::struct_field_names, reason = "JSON has the unit in each name")]
@@ -138,7 +140,7 @@ pub(crate) struct Phase {
     pub(crate) summary: Summary,
 }
 
-/// Calls that started in the same time.
+/// The statistics of the calls that started in one interval.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
@@ -147,11 +149,11 @@ pub(crate) struct Summary {
     pub(crate) causes: BTreeMap<Cause, u32>,
     /// Successful calls by cluster of the backend.
     pub(crate) clusters: BTreeMap<String, u32>,
-    /// Of successful calls.
+    /// The latency of the successful calls.
     pub(crate) latency: Latency,
 }
 
-/// In microseconds; 0 without calls.
+/// Latency percentiles in microseconds. All values are 0 if there were no calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[allow(clippy::struct_field_names, reason = "JSON has the unit in each name")]
@@ -162,7 +164,7 @@ pub(crate) struct Latency {
     pub(crate) max_micros: u64,
 }
 
-/// A part of the curves.
+/// One interval of the time series that the report's charts show.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Point {
@@ -173,7 +175,8 @@ pub(crate) struct Point {
 
 impl Summary {
     pub(crate) fn of<'a>(calls: impl IntoIterator<Item = &'a Call>) -> Self {
-        let (mut summary, mut durations) = (Self::default(), Vec::new());
+        let mut summary = Self::default();
+        let mut durations = Vec::new();
         for call in calls {
             summary.calls += 1;
             match call.error {
@@ -198,8 +201,11 @@ impl Summary {
 
     /// Share of a cluster in the successful calls, in percent.
     pub(crate) fn share(&self, cluster: &str) -> f64 {
-        let all: u32 = self.clusters.values().sum();
-        percent(self.clusters.get(cluster).copied().unwrap_or_default(), all)
+        let total: u32 = self.clusters.values().sum();
+        percent(
+            self.clusters.get(cluster).copied().unwrap_or_default(),
+            total,
+        )
     }
 
     /// Share of calls that failed, in percent.
@@ -208,54 +214,56 @@ impl Summary {
     }
 }
 
-pub(crate) fn percent(part: u32, all: u32) -> f64 {
-    if all == 0 {
+pub(crate) fn percent(part: u32, total: u32) -> f64 {
+    if total == 0 {
         0.0
     } else {
-        f64::from(part) * 100.0 / f64::from(all)
+        f64::from(part) * 100.0 / f64::from(total)
     }
 }
 
 impl Latency {
     fn of(mut micros: Vec<u64>) -> Self {
         micros.sort_unstable();
-        // The nearest rank: the smallest value that is not below this share of all values.
-        let at = |percent: usize| {
+        // Percentiles use the nearest-rank method.
+        let percentile = |percent: usize| {
             let rank = (micros.len() * percent).div_ceil(100).max(1);
             micros.get(rank - 1).copied().unwrap_or_default()
         };
         Self {
-            p50_micros: at(50),
-            p90_micros: at(90),
-            p99_micros: at(99),
-            max_micros: at(100),
+            p50_micros: percentile(50),
+            p90_micros: percentile(90),
+            p99_micros: percentile(99),
+            max_micros: percentile(100),
         }
     }
 }
 
-/// Evaluates the calls of a drill, in any order. `target` is the `CLUSTER[/NODE]` that they should avoid, if any.
+/// Evaluates the calls of a drill, which may be in any order. `target` is the `CLUSTER[/NODE]` that
+/// the calls should avoid during the fault, if any.
 pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> Measurement {
     let fault_off = phases.fault_off.unwrap_or(phases.end);
-    let spans = match phases.fault_on {
-        None => vec![(PhaseName::Baseline, Duration::ZERO, phases.end)],
-        Some(on) => vec![
-            (PhaseName::Baseline, Duration::ZERO, on),
-            (PhaseName::Fault, on, fault_off),
-            (PhaseName::Recovery, fault_off, phases.end),
-        ],
+    let mut measured_phases = Vec::new();
+    let mut add_phase = |name: PhaseName, start: Duration, end: Duration| {
+        if start < end {
+            measured_phases.push(Phase {
+                name,
+                start_millis: millis(start),
+                end_millis: millis(end),
+                summary: Summary::of(counted_in(calls, phases, start, end)),
+            });
+        }
     };
-    let phase = |(name, start, end): (PhaseName, Duration, Duration)| Phase {
-        name,
-        start_millis: millis(start),
-        end_millis: millis(end),
-        summary: Summary::of(counted_in(calls, phases, start, end)),
-    };
+    if let Some(fault_on) = phases.fault_on {
+        add_phase(PhaseName::Baseline, Duration::ZERO, fault_on);
+        add_phase(PhaseName::Fault, fault_on, fault_off);
+        add_phase(PhaseName::Recovery, fault_off, phases.end);
+    } else {
+        add_phase(PhaseName::Baseline, Duration::ZERO, phases.end);
+    }
+
     Measurement {
-        phases: spans
-            .into_iter()
-            .filter(|(_, start, end)| start < end)
-            .map(phase)
-            .collect(),
+        phases: measured_phases,
         times: times(calls, phases, target),
         curve: curve(calls, phases.end),
     }
@@ -263,74 +271,100 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
 
 /// Computes how long the failover took.
 pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Times {
-    let Some(on) = phases.fault_on else {
+    let Some(fault_start) = phases.fault_on else {
         return Times::default();
     };
-    let off = phases.fault_off.unwrap_or(phases.end);
+    let fault_end = phases.fault_off.unwrap_or(phases.end);
     let is_affected = |call: &&Call| target.is_some_and(|target| call.is_to(target));
-    let trials = first_trial(
-        counted_in(calls, phases, on, off)
-            .map(|call| (call.start, is_affected(&call)))
+
+    // Trial calls to ejected backends are left out, because they do not mean a slow failover.
+    let trials_start = first_trial(
+        counted_in(calls, phases, fault_start, fault_end)
+            .map(|call| CallStart {
+                time: call.start,
+                is_to_target: is_affected(&call),
+            })
             .collect(),
     );
-    let during = || {
-        counted_in(calls, phases, on, off)
-            .filter(|call| !is_affected(call) || trials.is_none_or(|first| call.start < first))
+    let fault_calls = || {
+        counted_in(calls, phases, fault_start, fault_end).filter(|call| {
+            !is_affected(call) || trials_start.is_none_or(|first| call.start < first)
+        })
     };
-    let had_traffic = counted_in(calls, phases, Duration::ZERO, on).any(|call| is_affected(&call));
-    let last_affected = during().filter(is_affected).map(|call| call.start).max();
-    let detect = match last_affected {
-        Some(last) => (off.saturating_sub(last) >= MOVED).then(|| last.saturating_sub(on)),
-        None => (had_traffic && off.saturating_sub(on) >= MOVED).then_some(Duration::ZERO),
+
+    let had_traffic =
+        counted_in(calls, phases, Duration::ZERO, fault_start).any(|call| is_affected(&call));
+    let last_affected = fault_calls()
+        .filter(is_affected)
+        .map(|call| call.start)
+        .max();
+    let time_to_detect = match last_affected {
+        Some(last) => (fault_end.saturating_sub(last) >= QUIET_PERIOD)
+            .then(|| last.saturating_sub(fault_start)),
+        None => (had_traffic && fault_end.saturating_sub(fault_start) >= QUIET_PERIOD)
+            .then_some(Duration::ZERO),
     };
-    let last_error = during()
+
+    let last_error = fault_calls()
         .filter(|call| call.error.is_some())
         .max_by_key(|call| call.start);
-    // Calls that start shortly before the end of the fault may succeed because of that.
-    let recover = match last_error {
-        Some(last) => {
-            (off.saturating_sub(last.end()) >= MOVED).then(|| last.end().saturating_sub(on))
-        }
+    // Calls that start just before the fault ends may succeed only because it ends, so the errors
+    // must have stopped some time earlier.
+    let time_to_recover = match last_error {
+        Some(last) => (fault_end.saturating_sub(last.end()) >= QUIET_PERIOD)
+            .then(|| last.end().saturating_sub(fault_start)),
         None => Some(Duration::ZERO),
     };
-    let after = phases
-        .fault_off
-        .filter(|_| detect.is_some())
-        .and_then(|off| {
-            let again = counted_in(calls, phases, off, Duration::MAX).filter(is_affected);
-            again
-                .filter(|call| call.error.is_none())
-                .map(|call| call.start.saturating_sub(off))
-                .min()
-        });
+
+    let time_to_return = if phases.fault_off.is_some() && time_to_detect.is_some() {
+        counted_in(calls, phases, fault_end, Duration::MAX)
+            .filter(is_affected)
+            .filter(|call| call.error.is_none())
+            .map(|call| call.start.saturating_sub(fault_end))
+            .min()
+    } else {
+        None
+    };
+
     Times {
-        detect_millis: detect.map(millis),
-        recover_millis: recover.map(millis),
-        return_millis: after.map(millis),
+        detect_millis: time_to_detect.map(millis),
+        recover_millis: time_to_recover.map(millis),
+        return_millis: time_to_return.map(millis),
     }
 }
 
-/// Returns when a node has begun to give ejected backends single calls again, which is no sign of a slow failover. `calls` are the
-/// starts of those during the fault, and whether they went to its target.
-fn first_trial(mut calls: Vec<(Duration, bool)>) -> Option<Duration> {
-    const MIN_PAUSE: Duration = Duration::from_secs(5);
-    const MAX_PERCENT: usize = 2;
-    calls.sort_unstable();
-    let affected: Vec<Duration> = calls
-        .iter()
-        .filter(|(_, is_affected)| *is_affected)
-        .map(|(start, _)| *start)
-        .collect();
-    let last = affected
-        .windows(2)
-        .position(|pair| pair[0] + MIN_PAUSE <= pair[1])?;
-    let later = calls
-        .iter()
-        .filter(|(start, _)| *start > affected[last])
-        .count();
-    ((affected.len() - last - 1) * 100 <= later * MAX_PERCENT).then(|| affected[last + 1])
+/// The start of a call during the fault.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CallStart {
+    time: Duration,
+    is_to_target: bool,
 }
 
+/// Returns the time at which the node began to send trial calls to ejected backends.
+///
+/// Calls to the target count as trials if they follow a long pause, and make up only a small share
+/// of the calls since the pause began.
+fn first_trial(mut calls: Vec<CallStart>) -> Option<Duration> {
+    const MIN_PAUSE: Duration = Duration::from_secs(5);
+    const MAX_PERCENT: usize = 2;
+
+    calls.sort_unstable();
+    let target_starts: Vec<Duration> = calls
+        .iter()
+        .filter(|call| call.is_to_target)
+        .map(|call| call.time)
+        .collect();
+    let pause_index = target_starts
+        .windows(2)
+        .position(|pair| pair[0] + MIN_PAUSE <= pair[1])?;
+
+    let pause_start = target_starts[pause_index];
+    let trials = &target_starts[pause_index + 1..];
+    let calls_since_pause = calls.iter().filter(|call| call.time > pause_start).count();
+    (trials.len() * 100 <= calls_since_pause * MAX_PERCENT).then(|| trials[0])
+}
+
+/// Returns the calls that [`Call::counts_at`] places in the interval `start..end`.
 fn counted_in(
     calls: &[Call],
     phases: Phases,
@@ -342,22 +376,23 @@ fn counted_in(
         .filter(move |call| (start..end).contains(&call.counts_at(phases)))
 }
 
+/// Groups the calls into equal intervals by their start time, and summarizes each interval.
 fn curve(calls: &[Call], end: Duration) -> Vec<Point> {
     let step = millis((end / MAX_POINTS).max(SHORTEST_STEP));
-    let mut parts: BTreeMap<u64, Vec<&Call>> = (0..millis(end).div_ceil(step))
-        .map(|at| (at, Vec::new()))
+    let mut intervals: BTreeMap<u64, Vec<&Call>> = (0..millis(end).div_ceil(step))
+        .map(|index| (index, Vec::new()))
         .collect();
     for call in calls {
         // Calls after the end are in no phase.
-        if let Some(part) = parts.get_mut(&(millis(call.start) / step)) {
-            part.push(call);
+        if let Some(interval) = intervals.get_mut(&(millis(call.start) / step)) {
+            interval.push(call);
         }
     }
-    let point = |(at, calls)| Point {
-        start_millis: at * step,
+    let point = |(index, calls)| Point {
+        start_millis: index * step,
         summary: Summary::of(calls),
     };
-    parts.into_iter().map(point).collect()
+    intervals.into_iter().map(point).collect()
 }
 
 pub(crate) fn millis(time: Duration) -> u64 {
@@ -369,7 +404,7 @@ pub(crate) fn millis(time: Duration) -> u64 {
 pub(crate) struct Budget(u32);
 
 impl Budget {
-    /// The share `max_percent` of the calls that are planned from the start of the fault to the end of the drill.
+    /// Allows `max_percent` of the calls that are planned at `rate` calls per second for `time`.
     pub(crate) fn new(max_percent: f64, rate: u32, time: Duration) -> Self {
         let errors = f64::from(rate) * time.as_secs_f64() * max_percent / 100.0;
         #[expect(
@@ -390,14 +425,25 @@ impl Budget {
     }
 }
 
-/// Returns the calls per second that a node can make: `planned`, or fewer if it is clearly too busy for them.
+/// The number of calls in a phase, and the duration of the phase so far.
+#[derive(Clone, Copy)]
+pub(crate) struct PhaseLoad {
+    pub(crate) calls: u32,
+    pub(crate) duration: Duration,
+}
+
+/// Returns the calls per second that a node can make: `planned`, or fewer if it is clearly too
+/// busy.
 ///
-/// `phases` has the calls and the length of each phase so far. The best one counts, because a single stall empties a short phase.
-pub(crate) fn achieved_rate(planned: u32, phases: [(u32, Duration); 2]) -> u32 {
-    let rates = phases.map(|(calls, time)| u64::from(calls) * 1000 / millis(time).max(1000));
-    let best = rates.into_iter().max().unwrap_or_default();
-    if best * 5 < u64::from(planned) * 4 {
-        u32::try_from(best).unwrap_or(planned)
+/// The phase with the highest rate counts, because a single stall can empty a short phase.
+pub(crate) fn achieved_rate(planned: u32, phases: [PhaseLoad; 2]) -> u32 {
+    const BUSY_BELOW_PERCENT: u64 = 80;
+
+    let rates =
+        phases.map(|phase| u64::from(phase.calls) * 1000 / millis(phase.duration).max(1000));
+    let best_rate = rates.into_iter().max().unwrap_or_default();
+    if best_rate * 100 < u64::from(planned) * BUSY_BELOW_PERCENT {
+        u32::try_from(best_rate).unwrap_or(planned)
     } else {
         planned
     }
@@ -546,7 +592,10 @@ pub(crate) mod tests {
         let rate = |phases: [(u32, u64); 2]| {
             achieved_rate(
                 200,
-                phases.map(|(calls, time)| (calls, Duration::from_millis(time))),
+                phases.map(|(calls, time)| PhaseLoad {
+                    calls,
+                    duration: Duration::from_millis(time),
+                }),
             )
         };
         assert_eq!(rate([(1900, 10_000), (0, 0)]), 200);

@@ -9,39 +9,41 @@ use super::measure::{Call, Phases, Summary, Times, times};
 use super::report::{latency, seconds};
 use crate::commands::services::shares;
 
-/// Time between two looks at all calls.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest time without a line.
-const SILENCE: Duration = Duration::from_secs(10);
+/// The minimum time between two evaluations of all calls.
+const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
+/// A summary line is printed after this time even if there is no event.
+const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// Prints each event once, with a summary of the calls since the line before.
 pub(super) struct Narrator {
     is_for_people: bool,
-    /// Number of calls that former lines have summarised.
-    told: usize,
+    /// The number of calls that earlier lines have summarized.
+    summarized_calls: usize,
     last_line: Duration,
-    last_look: Duration,
-    known: Times,
-    has_told_error: bool,
+    last_evaluation: Duration,
+    /// The failover times whose events have already been printed.
+    announced_times: Times,
+    has_announced_error: bool,
 }
 
 impl Narrator {
     pub(super) const fn new(format: Format) -> Self {
         Self {
             is_for_people: format.is_for_people(),
-            told: 0,
+            summarized_calls: 0,
             last_line: Duration::ZERO,
-            last_look: Duration::ZERO,
-            known: Times {
+            last_evaluation: Duration::ZERO,
+            announced_times: Times {
                 detect_millis: None,
                 recover_millis: None,
                 return_millis: None,
             },
-            has_told_error: false,
+            has_announced_error: false,
         }
     }
 
-    /// Prints a line. Standard output is for the report if a program reads it.
+    /// Prints a line. With a machine-readable format, the line goes to standard error, so that
+    /// standard output contains only the report.
     pub(super) fn say(&self, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
         if self.is_for_people {
             return print_line(line);
@@ -50,26 +52,34 @@ impl Narrator {
         Ok(())
     }
 
-    /// Prints an event.
-    pub(super) fn event(&mut self, at: Duration, event: &str, calls: &[Call]) {
-        let new = Summary::of(calls.iter().skip(self.told));
-        (self.told, self.last_line) = (calls.len(), at);
-        let at = seconds(super::measure::millis(at));
-        let line = if new.calls == 0 {
-            format!("{at:>8}  {event}")
+    /// Prints an event, with a summary of the calls since the previous line.
+    pub(super) fn event(&mut self, elapsed: Duration, event: &str, calls: &[Call]) {
+        let summary = Summary::of(calls.iter().skip(self.summarized_calls));
+        self.summarized_calls = calls.len();
+        self.last_line = elapsed;
+
+        let time = seconds(super::measure::millis(elapsed));
+        let line = if summary.calls == 0 {
+            format!("{time:>8}  {event}")
         } else {
-            let errors = if new.errors == 1 { "error" } else { "errors" };
-            let (p99, shares) = (latency(new.latency.p99_micros), shares(&new.clusters));
+            let errors = if summary.errors == 1 {
+                "error"
+            } else {
+                "errors"
+            };
+            let p99 = latency(summary.latency.p99_micros);
+            let shares = shares(&summary.clusters);
             format!(
-                "{at:>8}  {event:<38}  {:>4} {errors:<6}  p99 {p99:<8}  {shares}",
-                new.errors
+                "{time:>8}  {event:<38}  {:>4} {errors:<6}  p99 {p99:<8}  {shares}",
+                summary.errors
             )
         };
         // The drill has to end its fault even if standard output is closed.
         drop(self.say(format_args!("{}", line.trim_end())));
     }
 
-    /// Prints what the latest calls show. Those that have started within `timeout` may still be open.
+    /// Prints the events that the latest calls reveal. Calls that started less than `timeout` ago
+    /// may still be in flight, so that period does not count towards the failover times yet.
     pub(super) fn observe(
         &mut self,
         calls: &[Call],
@@ -78,21 +88,24 @@ impl Narrator {
         timeout: Duration,
     ) {
         let now = phases.end;
-        if now.saturating_sub(self.last_look) < LOOK_INTERVAL {
+        if now.saturating_sub(self.last_evaluation) < EVALUATION_INTERVAL {
             return;
         }
-        self.last_look = now;
-        if phases.fault_on.is_some() {
-            let since = phases.fault_on.unwrap_or_default();
-            let first = calls
+        self.last_evaluation = now;
+
+        if let Some(fault_start) = phases.fault_on {
+            let first_error = calls
                 .iter()
-                .filter(|call| call.start >= since)
+                .filter(|call| call.start >= fault_start)
                 .find_map(|call| call.error);
-            if let Some(cause) = first.filter(|_| !self.has_told_error) {
-                self.has_told_error = true;
+            if !self.has_announced_error
+                && let Some(cause) = first_error
+            {
+                self.has_announced_error = true;
                 self.event(now, &format!("first error: {}", cause.text()), calls);
             }
-            let found = times(
+
+            let current_times = times(
                 calls,
                 Phases {
                     end: now.saturating_sub(timeout),
@@ -101,7 +114,8 @@ impl Narrator {
                 target,
             );
             if phases.fault_off.is_none()
-                && let (None, Some(_)) = (self.known.detect_millis, found.detect_millis)
+                && self.announced_times.detect_millis.is_none()
+                && current_times.detect_millis.is_some()
             {
                 let name = escaped(target.unwrap_or_default());
                 let place = format!(
@@ -113,14 +127,16 @@ impl Narrator {
                     }
                 );
                 self.event(now, &format!("new connections avoid {place}"), calls);
-                self.known.detect_millis = found.detect_millis;
+                self.announced_times.detect_millis = current_times.detect_millis;
             }
-            if let (None, Some(_)) = (self.known.return_millis, found.return_millis) {
+            if self.announced_times.return_millis.is_none() && current_times.return_millis.is_some()
+            {
                 self.event(now, "new connections return", calls);
-                self.known.return_millis = found.return_millis;
+                self.announced_times.return_millis = current_times.return_millis;
             }
         }
-        if now.saturating_sub(self.last_line) >= SILENCE {
+
+        if now.saturating_sub(self.last_line) >= MAX_SILENCE {
             self.event(now, "", calls);
         }
     }

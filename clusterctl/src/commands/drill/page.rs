@@ -1,4 +1,4 @@
-//! The report as one HTML page: no scripts, and nothing from elsewhere. Pure.
+//! Renders a report as a self-contained HTML page, without scripts or external resources.
 
 mod chart;
 
@@ -11,7 +11,7 @@ use super::measure::{PhaseName, Point, percent};
 use super::report::{DrillResult, Report, latency, percent_text};
 use crate::commands::services::shares;
 
-/// Number of colours in the style.
+/// The number of cluster colours in `style.css`.
 const COLORS: usize = 8;
 
 #[derive(Template)]
@@ -38,7 +38,7 @@ fn charts(report: &Report) -> [Chart; 3] {
     let curve = &report.measurement.curve;
     let mut phases = report.measurement.phases.iter();
     let fault = phases.find(|phase| phase.name == PhaseName::Fault);
-    let fault = fault.map(|phase| (phase.start_millis, phase.end_millis));
+    let fault = fault.map(|phase| phase.start_millis..phase.end_millis);
     let end_millis = report
         .measurement
         .phases
@@ -49,72 +49,78 @@ fn charts(report: &Report) -> [Chart; 3] {
         title,
         unit,
         series,
-        fault,
+        fault: fault.clone(),
         end_millis,
     };
-    let values = |value: &dyn Fn(&Point) -> f64| -> Vec<(u64, f64)> {
-        curve
+
+    let errors = series("failed calls", "errors", Shape::Area, curve, |point| {
+        point.summary.error_percent()
+    });
+    [
+        chart("Share of each cluster", "%", share_series(curve)),
+        chart("Errors", "%", vec![errors]),
+        chart("Latency of successful calls", "ms", latency_series(curve)),
+    ]
+}
+
+/// Builds a series from one value of each point of the curve.
+fn series(
+    name: &str,
+    class: &str,
+    shape: Shape,
+    curve: &[Point],
+    value: impl Fn(&Point) -> f64,
+) -> Series {
+    Series {
+        name: name.to_owned(),
+        class: class.to_owned(),
+        shape,
+        values: curve
             .iter()
             .map(|point| (point.start_millis, value(point)))
-            .collect()
-    };
+            .collect(),
+    }
+}
+
+fn latency_series(curve: &[Point]) -> Vec<Series> {
     #[expect(
         clippy::cast_precision_loss,
         reason = "latencies are far below 2^52 µs"
     )]
     let millis = |micros: u64| micros as f64 / 1000.0;
-    let line = |name: &str, class: &str, values| Series {
-        name: name.to_owned(),
-        class: class.to_owned(),
-        shape: Shape::Line,
-        values,
-    };
-    let latencies = vec![
-        line(
-            "99 % of calls",
-            "p99",
-            values(&|point| millis(point.summary.latency.p99_micros)),
-        ),
-        line(
-            "50 % of calls",
-            "p50",
-            values(&|point| millis(point.summary.latency.p50_micros)),
-        ),
-    ];
-    let errors = Series {
-        shape: Shape::Area,
-        ..line(
-            "failed calls",
-            "errors",
-            values(&|point| point.summary.error_percent()),
-        )
-    };
+    vec![
+        series("99 % of calls", "p99", Shape::Line, curve, |point| {
+            millis(point.summary.latency.p99_micros)
+        }),
+        series("50 % of calls", "p50", Shape::Line, curve, |point| {
+            millis(point.summary.latency.p50_micros)
+        }),
+    ]
+}
+
+/// Returns stacked areas that show the share of each cluster in the successful calls.
+fn share_series(curve: &[Point]) -> Vec<Series> {
     let clusters: BTreeSet<&String> = curve
         .iter()
         .flat_map(|point| point.summary.clusters.keys())
         .collect();
-    // Each area covers the lower part of the one before.
+
+    // The tallest area comes first, and each later area covers the lower part of the previous area.
     let mut shares = Vec::new();
-    let mut left: Vec<&String> = clusters.iter().copied().collect();
-    while let Some(cluster) = left.last().copied() {
-        let class = format!("c{}", (left.len() - 1) % COLORS);
+    let mut remaining_clusters: Vec<&String> = clusters.iter().copied().collect();
+    while let Some(cluster) = remaining_clusters.last().copied() {
+        let class = format!("c{}", (remaining_clusters.len() - 1) % COLORS);
         let sum = |point: &Point| {
-            left.iter()
+            remaining_clusters
+                .iter()
                 .map(|cluster| point.summary.share(cluster))
                 .sum::<f64>()
                 .min(100.0)
         };
-        shares.push(Series {
-            shape: Shape::Area,
-            ..line(cluster, &class, values(&sum))
-        });
-        left.pop();
+        shares.push(series(cluster, &class, Shape::Area, curve, sum));
+        remaining_clusters.pop();
     }
-    [
-        chart("Share of each cluster", "%", shares),
-        chart("Errors", "%", vec![errors]),
-        chart("Latency of successful calls", "ms", latencies),
-    ]
+    shares
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use landbridge_kvstore_schema::IpPrefix;
 use landbridge_output::{Mark, eprintln, escaped};
 use tonic::Code;
 
-use super::fault::{DrillFault, Known, Place, Where};
+use super::fault::{DrillFault, KnownCluster, Place, Where};
 use super::lease::Lease;
+use super::load::TargetNode;
 use crate::client::admin::CALL_TIMEOUT;
 use crate::client::contexts::Contexts;
 use crate::client::mesh::{Member, Mesh};
@@ -22,38 +23,43 @@ pub(super) struct Plan {
     pub(super) injecting: Vec<String>,
     /// The cluster whose node calls the service.
     pub(super) source: Member,
-    /// Empty for any.
+    /// The node that calls the service. Empty if any node of the source cluster will do.
     pub(super) node: String,
-    /// The node with the fault, as `CLUSTER/NODE`, and its addresses.
-    pub(super) target_node: Option<(String, Vec<IpPrefix>)>,
-    /// Reasons against the drill. It needs `--force` if there are any.
+    /// The node that has the fault, if the fault targets a single node.
+    pub(super) target_node: Option<TargetNode>,
+    /// Reasons not to run the drill. If there are any, the drill needs `--force`.
     pub(super) dangers: Vec<String>,
     /// Whether all clusters belong to `clusterctl demo up`.
     pub(super) is_demo: bool,
 }
 
 /// What the user has asked for.
-pub(super) struct Wish<'a> {
+pub(super) struct DrillRequest<'a> {
     pub(super) fault: DrillFault,
     pub(super) service: &'a str,
     /// Where the calls come from.
     pub(super) from: Option<&'a Place>,
     pub(super) fault_id: &'a str,
-    /// Whether the drill starts also if there are dangers.
+    /// Whether to start the drill even if it is dangerous.
     pub(super) force: bool,
 }
 
 impl Plan {
+    /// Checks a requested drill against the mesh, and chooses the node that calls the service.
+    ///
     /// # Errors
     /// If a cluster does not respond, or the drill makes no sense.
-    pub(super) async fn new(contexts: &Contexts, wish: Wish<'_>) -> anyhow::Result<Self> {
-        let Wish {
+    pub(super) async fn new(
+        contexts: &Contexts,
+        request: DrillRequest<'_>,
+    ) -> anyhow::Result<Self> {
+        let DrillRequest {
             mut fault,
             service,
             from,
             fault_id,
             force,
-        } = wish;
+        } = request;
         let names = fault
             .clusters()
             .into_iter()
@@ -67,19 +73,21 @@ impl Plan {
         if let Some(error) = mesh.unreachable.first() {
             bail!("{error:#}; a drill needs all clusters, because each of them injects the fault");
         }
+
         fault.rename(|name| mesh.own_name(name));
-        let known: Vec<_> = mesh.members.iter().map(known).collect();
-        check_names(&fault, &known, &mesh.cilium_peers())?;
+        let known_clusters: Vec<_> = mesh.members.iter().map(known_cluster).collect();
+        check_names(&fault, &known_clusters, &mesh.cilium_peers())?;
         for peer in mesh.cilium_peers().into_iter().map(escaped) {
             eprintln!(
                 "{} cluster {peer} runs Cilium: it injects no fault, and its clients are neither checked nor measured",
                 Mark::Warning
             );
         }
-        let faults = fault.injections(fault_id, service, &known)?;
+
+        let faults = fault.injections(fault_id, service, &known_clusters)?;
         let injecting = faults.keys().cloned().collect();
         let from_cluster = from.map(|from| mesh.own_name(&from.cluster));
-        let source = source(&fault, from_cluster.as_deref(), &known)?;
+        let source = source(&fault, from_cluster.as_deref(), &known_clusters)?;
         let is_demo = mesh
             .members
             .iter()
@@ -90,23 +98,25 @@ impl Plan {
             .map(|member| member.cluster.clone())
             .collect();
         let lease = Lease::new(faults, clusters, |name| {
-            let found = mesh.members.iter().find(|member| member.name == name);
-            Ok(found
+            let member = mesh.members.iter().find(|member| member.name == name);
+            Ok(member
                 .with_context(|| format!("cluster {name} does not respond"))?
                 .cluster
                 .clone())
         })?;
+
         let target_node = target_node(&mesh, &fault).await?;
         let status = status(&mesh, &source).await?;
-        let found = find_service(&status, service)?;
+        let service_status = find_service(&status, service)?;
         let node = match from.and_then(|from| from.node.clone()) {
             Some(node) => node,
             None => other_node(&fault, &status)?,
         };
-        let mut dangers = outages(&mesh, &fault, service, found, &source).await?;
+        let mut dangers = outages(&mesh, &fault, service, service_status, &source).await?;
         if dangers.is_empty() || force {
             dangers.extend(lease.check().await?);
         }
+
         let source = mesh
             .members
             .into_iter()
@@ -124,17 +134,18 @@ impl Plan {
     }
 }
 
-fn known(member: &Member) -> Known {
-    Known {
+fn known_cluster(member: &Member) -> KnownCluster {
+    KnownCluster {
         name: member.name.clone(),
         peers: member.peers.clone(),
     }
 }
 
-/// Refuses unknown clusters, and those with a peer that should inject the fault, but is not configured.
+/// Checks that the clusters of the fault exist, and that `clusterctl` is configured for each of
+/// their peers that has to inject the fault.
 fn check_names(
     fault: &DrillFault,
-    known: &[Known],
+    known: &[KnownCluster],
     with_cilium: &BTreeSet<&str>,
 ) -> anyhow::Result<()> {
     let names: BTreeSet<&str> = known
@@ -151,20 +162,23 @@ fn check_names(
                 names.join(", ")
             );
         }
+
         let peers = known
             .iter()
             .filter(|known| known.name == cluster)
             .flat_map(|known| &known.peers);
-        if matches!(
+        let peers_inject_fault = matches!(
             fault,
             DrillFault::Packets {
                 place: Where::Place(_),
                 ..
             } | DrillFault::Backends { .. }
                 | DrillFault::RemovedBackends { .. }
-        ) && let Some(peer) = peers
-            .into_iter()
-            .find(|peer| !names.contains(peer.as_str()))
+        );
+        if peers_inject_fault
+            && let Some(peer) = peers
+                .into_iter()
+                .find(|peer| !names.contains(peer.as_str()))
         {
             bail!(
                 "cluster {} is connected to {}, which also has to inject the fault; add it to the configuration of clusterctl",
@@ -177,7 +191,11 @@ fn check_names(
 }
 
 /// Returns the cluster that calls the service: by default the first that does not have the fault.
-fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Result<String> {
+fn source(
+    fault: &DrillFault,
+    from: Option<&str>,
+    known: &[KnownCluster],
+) -> anyhow::Result<String> {
     let avoided = match fault {
         DrillFault::Packets {
             place:
@@ -203,16 +221,17 @@ fn source(fault: &DrillFault, from: Option<&str>, known: &[Known]) -> anyhow::Re
     {
         return Ok(link.from.clone());
     }
-    // Its own clients lose the most.
+    // Removing the backends of a cluster affects the clients in that cluster most.
     if let DrillFault::RemovedBackends { cluster } = fault {
         return Ok(cluster.clone());
     }
-    let is_candidate = |known: &&Known| match avoided {
+
+    let is_candidate = |known: &&KnownCluster| match avoided {
         Some(avoided) => known.name != avoided && known.peers.iter().any(|peer| peer == avoided),
         None => known.name == fault.cluster(""),
     };
-    let found = known.iter().find(is_candidate);
-    Ok(found
+    let candidate = known.iter().find(is_candidate);
+    Ok(candidate
         .context("no other cluster can call the service")?
         .name
         .clone())
@@ -231,10 +250,8 @@ async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse>
         .into_inner())
 }
 
-async fn target_node(
-    mesh: &Mesh,
-    fault: &DrillFault,
-) -> anyhow::Result<Option<(String, Vec<IpPrefix>)>> {
+/// Looks up the addresses of the faulty node. Returns `None` unless the fault targets one node.
+async fn target_node(mesh: &Mesh, fault: &DrillFault) -> anyhow::Result<Option<TargetNode>> {
     let DrillFault::Packets {
         place: Where::Place(Place {
             cluster,
@@ -245,6 +262,7 @@ async fn target_node(
     else {
         return Ok(None);
     };
+
     let node = status(mesh, cluster)
         .await?
         .nodes
@@ -257,7 +275,10 @@ async fn target_node(
         .ok()
         .into_iter()
         .chain(node.address.parse().ok().map(IpPrefix::host));
-    Ok(Some((format!("{cluster}/{name}"), ranges.collect())))
+    Ok(Some(TargetNode {
+        name: format!("{cluster}/{name}"),
+        ranges: ranges.collect(),
+    }))
 }
 
 fn find_service<'a>(
@@ -265,55 +286,59 @@ fn find_service<'a>(
     name: &str,
 ) -> anyhow::Result<&'a ServiceStatus> {
     let full_name = |service: &ServiceStatus| format!("{}/{}", service.namespace, service.name);
-    if let Some(found) = status
+    if let Some(service) = status
         .services
         .iter()
         .find(|service| full_name(service) == name)
     {
-        return Ok(found);
+        return Ok(service);
     }
-    let global = status.services.iter().filter(|service| service.global);
-    let global: Vec<_> = global.map(|service| escaped(&full_name(service))).collect();
+
+    let global_services = status.services.iter().filter(|service| service.global);
+    let global_services: Vec<_> = global_services
+        .map(|service| escaped(&full_name(service)))
+        .collect();
     bail!(
         "cluster {} has no service {:?}; its global services are {}",
         escaped(&status.cluster),
         escaped(name),
-        if global.is_empty() {
+        if global_services.is_empty() {
             "none".to_owned()
         } else {
-            global.join(", ")
+            global_services.join(", ")
         }
     );
 }
 
-/// Returns a node that can call the service while another one of its cluster has the fault. Empty if any can.
+/// Returns a healthy node to call the service from, if a node of the source cluster has the fault.
+/// Otherwise returns an empty name, which selects any node.
 fn other_node(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::Result<String> {
     match fault {
         DrillFault::Packets {
             place:
                 Where::Place(Place {
                     cluster,
-                    node: Some(failed),
+                    node: Some(failed_node),
                 }),
             ..
         } if *cluster == status.cluster => {
-            let found = status
+            let healthy_node = status
                 .nodes
                 .iter()
-                .find(|node| node.reporting && node.name != *failed);
-            let found = found.with_context(|| {
+                .find(|node| node.reporting && node.name != *failed_node);
+            let healthy_node = healthy_node.with_context(|| {
                 format!(
                     "cluster {} has no other node that can call the service; use --from with another cluster",
                     escaped(cluster)
                 )
             })?;
-            Ok(found.name.clone())
+            Ok(healthy_node.name.clone())
         }
         _ => Ok(String::new()),
     }
 }
 
-/// Returns what the fault would take away completely.
+/// Returns a warning for each service or store that the fault would take down completely.
 async fn outages(
     mesh: &Mesh,
     fault: &DrillFault,
@@ -321,17 +346,18 @@ async fn outages(
     service: &ServiceStatus,
     source: &str,
 ) -> anyhow::Result<Vec<String>> {
-    let healthy: u32 = service.backends.values().sum();
-    if healthy == 0 {
+    let healthy_backends: u32 = service.backends.values().sum();
+    if healthy_backends == 0 {
         bail!(
             "service {} has no healthy backend; a drill needs a service that works",
             escaped(name)
         );
     }
+
     if let DrillFault::StoreLeader { cluster } = fault {
         let replicas = status(mesh, cluster).await?.replicas;
         let ready = replicas.iter().filter(|replica| replica.ready).count();
-        // Without its leader, a majority of all members has to be left.
+        // The ready members must still form a quorum without the leader.
         let is_safe = ready > replicas.len() / 2 + 1;
         // An apiserver that is alone reports no replicas.
         let members = match replicas.len() {
@@ -339,7 +365,7 @@ async fn outages(
                 "the store of cluster {} has a single member, so no other can take over; run 3 apiservers",
                 escaped(cluster)
             ),
-            all => format!("{ready} of {all} members ready"),
+            total => format!("{ready} of {total} members ready"),
         };
         let danger = format!(
             "the store of cluster {} has {members}, and would stop without its leader",
@@ -350,34 +376,37 @@ async fn outages(
     if !fault.is_outage() {
         return Ok(Vec::new());
     }
+
     let mut dangers = Vec::new();
     for member in &mesh.members {
         let lost = lost_services(mesh, member, fault, name, fault.cluster(source)).await?;
         dangers.extend(lost.iter().map(|service| {
-            let (cluster, service) = (escaped(&member.name), escaped(service));
+            let cluster = escaped(&member.name);
+            let service = escaped(service);
             format!("clients in cluster {cluster} lose the last healthy backends of {service}")
         }));
     }
     Ok(dangers)
 }
 
-/// Returns the services that the clients of `member` lose, if cluster `failed` has the fault. `measured` is the drill's service.
+/// Returns the services whose last healthy backends the clients of `member` lose with the fault.
 async fn lost_services(
     mesh: &Mesh,
     member: &Member,
     fault: &DrillFault,
-    measured: &str,
-    failed: &str,
+    measured_service: &str,
+    failed_cluster: &str,
 ) -> anyhow::Result<Vec<String>> {
-    let is_failed = member.name == failed;
-    let of_peer = |peer: &str| {
+    let is_failed = member.name == failed_cluster;
+    let drain_peer = |peer: &str| {
         let is_peer = member.peers.iter().any(|known| known == peer);
         is_peer.then(|| DrainRequest {
             peer: peer.to_owned(),
             ..DrainRequest::default()
         })
     };
-    // The same question as before a drain: does a service lose its last healthy backends?
+
+    // A dry run of the equivalent drain reports the services that would lose their last backends.
     let request = match fault {
         DrillFault::Packets {
             place: Where::Place(Place {
@@ -392,33 +421,40 @@ async fn lost_services(
             place: Where::Place(_),
             ..
         } if is_failed => {
-            return Ok(only_in_peers(&status(mesh, failed).await?));
+            return Ok(only_in_peers(&status(mesh, failed_cluster).await?));
         }
         DrillFault::Packets {
             place: Where::Link(link),
             ..
-        } if link.from == member.name => of_peer(&link.to),
+        } if link.from == member.name => drain_peer(&link.to),
         DrillFault::Packets {
             place: Where::Link(link),
             ..
-        } => of_peer(&link.from).filter(|_| link.to == member.name),
+        } => {
+            if link.to == member.name {
+                drain_peer(&link.from)
+            } else {
+                None
+            }
+        }
         DrillFault::Backends { .. } | DrillFault::RemovedBackends { .. } => {
             let request = if is_failed {
                 Some(DrainRequest::default())
             } else {
-                of_peer(failed)
+                drain_peer(failed_cluster)
             };
             request.map(|request| DrainRequest {
-                service: measured.to_owned(),
+                service: measured_service.to_owned(),
                 ..request
             })
         }
-        _ => of_peer(failed),
+        _ => drain_peer(failed_cluster),
     };
     let Some(request) = request else {
         return Ok(Vec::new());
     };
-    let is_of_service = !request.service.is_empty();
+
+    let is_for_one_service = !request.service.is_empty();
     match member
         .cluster
         .api
@@ -431,7 +467,9 @@ async fn lost_services(
     {
         Ok(response) => Ok(response.into_inner().last_backends),
         // This cluster does not use the service.
-        Err(status) if is_of_service && status.code() == Code::FailedPrecondition => Ok(Vec::new()),
+        Err(status) if is_for_one_service && status.code() == Code::FailedPrecondition => {
+            Ok(Vec::new())
+        }
         Err(status) => Err(member.cluster.error(&status)),
     }
 }
@@ -458,8 +496,8 @@ mod tests {
     use super::super::fault::{Disturbance, Link};
     use super::*;
 
-    fn mesh() -> Vec<Known> {
-        let known = |name: &str, peers: &[&str]| Known {
+    fn mesh() -> Vec<KnownCluster> {
+        let known = |name: &str, peers: &[&str]| KnownCluster {
             name: name.to_owned(),
             peers: peers.iter().map(|&peer| peer.to_owned()).collect(),
         };

@@ -1,9 +1,9 @@
-//! The report of a drill, and its text for people.
+//! The report of a drill, and its human-readable form.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use landbridge_output::{API_VERSION, Mark, Tone, escaped, table};
+use landbridge_output::{Mark, Tone, escaped, table};
 use serde::{Deserialize, Serialize};
 
 use super::measure::{Cause, Latency, Measurement, PhaseName, Summary, percent};
@@ -19,24 +19,24 @@ pub(super) struct Report {
     pub(super) kind: String,
     /// Date and number, such as `2026-11-20-3`.
     pub(super) id: String,
-    /// RFC 3339
+    /// The start time of the drill, in RFC 3339 format.
     pub(super) started: String,
-    /// One sentence.
+    /// A one-sentence description of the fault.
     pub(super) fault: String,
     /// The cluster that has the fault.
     pub(super) cluster: String,
     /// The command that repeats the drill.
     pub(super) command: String,
-    /// NAMESPACE/NAME
+    /// The measured service, as `NAMESPACE/NAME`.
     pub(super) service: String,
-    /// CLUSTER/NODE that has called the service.
+    /// The node that called the service, as `CLUSTER/NODE`.
     pub(super) source: String,
-    /// Calls per second, as they were asked for.
+    /// The requested rate, in calls per second.
     pub(super) rate: u32,
-    /// What the drill has seen beside its calls, and what it could not see. One sentence each.
+    /// Notes on broken connections and on the limits of the measurement, one sentence each.
     #[serde(default)]
     pub(super) notes: Vec<String>,
-    /// Calls that were left out, because too many were open.
+    /// The number of calls that were skipped because too many calls were in flight.
     pub(super) skipped: u32,
     pub(super) result: DrillResult,
     /// Why the drill has ended early. Empty if it has not.
@@ -86,18 +86,13 @@ impl DrillResult {
 #[serde(rename_all = "camelCase")]
 pub(super) struct BudgetUse {
     pub(super) max_percent: f64,
-    /// The same as a number of calls.
+    /// The number of failed calls that `max_percent` allows.
     pub(super) max_errors: u32,
     pub(super) errors: u32,
     pub(super) calls: u32,
 }
 
 impl Report {
-    /// Returns `apiVersion` and `kind`.
-    pub(super) fn version() -> (String, String) {
-        (API_VERSION.to_owned(), KIND.to_owned())
-    }
-
     /// Errors since the start of the fault by cause, the most frequent first.
     pub(super) fn causes(&self) -> Vec<(Cause, u32)> {
         let mut causes: BTreeMap<Cause, u32> = BTreeMap::new();
@@ -109,12 +104,13 @@ impl Report {
         for (cause, count) in phases.flat_map(|phase| &phase.summary.causes) {
             *causes.entry(*cause).or_default() += count;
         }
+
         let mut causes: Vec<_> = causes.into_iter().collect();
         causes.sort_by_key(|(cause, count)| (std::cmp::Reverse(*count), *cause));
         causes
     }
 
-    /// Calls per second that were made. A busy node makes fewer than it was asked for.
+    /// Returns the achieved calls per second. A busy node stays below the requested rate.
     pub(super) fn measured_rate(&self) -> u64 {
         let calls: u64 = self
             .measurement
@@ -132,13 +128,13 @@ impl Report {
             .unwrap_or_default()
     }
 
-    /// Whether the traffic could move: it used the cluster with the fault before.
+    /// Whether any call in the baseline phase went to the cluster that gets the fault.
     pub(super) fn had_traffic(&self) -> bool {
-        let before = self.measurement.phases.first();
-        before.is_some_and(|phase| phase.summary.clusters.contains_key(&self.cluster))
+        let baseline = self.measurement.phases.first();
+        baseline.is_some_and(|phase| phase.summary.clusters.contains_key(&self.cluster))
     }
 
-    /// The result in a few lines.
+    /// Formats the report for the terminal: the result, the failover times and a table of phases.
     pub(super) fn text(&self) -> String {
         let BudgetUse {
             max_percent,
@@ -159,6 +155,7 @@ impl Report {
                 ": {errors} of {calls} calls failed since the start of the fault, {share}; the limit is {max_percent} %"
             );
         }
+
         if !self.message.is_empty() {
             let _ = write!(text, "\n  {}", escaped(&self.message));
         }
@@ -173,6 +170,7 @@ impl Report {
                 .collect();
             let _ = write!(text, "\n  errors: {}", causes.join(", "));
         }
+
         for note in &self.notes {
             let _ = write!(text, "\n  {}", escaped(note));
         }
@@ -183,6 +181,7 @@ impl Report {
                 self.skipped
             );
         }
+
         let rows: Vec<_> = self
             .measurement
             .phases
@@ -202,6 +201,7 @@ impl Report {
         if self.measurement.phases.len() < 2 {
             return lines;
         }
+
         match times.detect_millis {
             Some(millis) => lines.push(format!(
                 "time to detect: {}, until new connections avoided the fault",
@@ -217,6 +217,7 @@ impl Report {
                 "cluster {cluster} had no connections before the fault, so that this drill shows no failover"
             )),
         }
+
         match times.recover_millis {
             Some(0) => {
                 lines.push("time to recover: none needed, because no call failed".to_owned());
@@ -234,12 +235,13 @@ impl Report {
                 );
             }
         }
-        lines.extend(times.return_millis.map(|millis| {
-            format!(
+
+        if let Some(millis) = times.return_millis {
+            lines.push(format!(
                 "new connections returned {} after the end of the fault",
                 seconds(millis)
-            )
-        }));
+            ));
+        }
         lines
     }
 }
@@ -263,13 +265,13 @@ pub(super) fn latency(micros: u64) -> String {
     }
 }
 
-/// Seconds with one decimal place.
+/// Formats milliseconds as seconds with one decimal place.
 pub(super) fn seconds(millis: u64) -> String {
     let tenths = (millis + 50) / 100;
     format!("{}.{} s", tenths / 10, tenths % 10)
 }
 
-/// A percentage with as many places as it needs.
+/// Formats a percentage. Nonzero values below 10 % get two decimal places.
 pub(super) fn percent_text(percent: f64) -> String {
     if percent == 0.0 || percent >= 10.0 {
         format!("{percent:.0} %")
@@ -278,7 +280,7 @@ pub(super) fn percent_text(percent: f64) -> String {
     }
 }
 
-/// Returns the latencies of a phase. They are 0 without it.
+/// Returns the latencies of a phase, or zeros if the drill did not reach the phase.
 pub(super) fn latency_of(report: &Report, name: PhaseName) -> Latency {
     let phase = report
         .measurement
@@ -296,10 +298,9 @@ pub(super) mod tests {
 
     /// The report of a drill that kills cluster b.
     pub(in super::super) fn report() -> Report {
-        let (api_version, kind) = Report::version();
         Report {
-            api_version,
-            kind,
+            api_version: landbridge_output::API_VERSION.to_owned(),
+            kind: KIND.to_owned(),
             id: "2026-11-20-3".to_owned(),
             started: "2026-11-20T15:04:05Z".to_owned(),
             fault: "cluster b is unreachable for all others".to_owned(),

@@ -12,17 +12,19 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_api::load::RunRequest;
-use landbridge_output::{Format, Mark, Progress, eprintln, escaped, print_line};
+use landbridge_output::{API_VERSION, Format, Mark, Progress, eprintln, escaped, print_line};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::fault::{DrillFault, FaultArgs, Percent, Place};
 use super::history::Folder;
 use super::lease::{LEASE, Stopped};
 use super::load::Load;
-use super::measure::{Budget, Call, Phases, achieved_rate, measure, millis, percent};
+use super::measure::{
+    Budget, Call, Measurement, PhaseLoad, Phases, achieved_rate, measure, millis, percent,
+};
 use super::narrator::Narrator;
-use super::preflight::{Plan, Wish};
-use super::report::{BudgetUse, DrillResult, Report, seconds};
+use super::preflight::{DrillRequest, Plan};
+use super::report::{BudgetUse, DrillResult, KIND, Report, seconds};
 use crate::client::contexts::Contexts;
 use crate::terminal::completion::services;
 use crate::terminal::signals::Signals;
@@ -30,12 +32,15 @@ use crate::{PROBLEMS, REFUSED, runtime};
 
 /// Exit code after Ctrl-C, as in shells.
 const INTERRUPTED: u8 = 130;
-/// All calls are kept in memory.
+/// The maximum number of calls in a drill, because all calls are kept in memory.
 const MAX_CALLS: u64 = 1_000_000;
-/// Time for clusters to inject and remove the fault.
+/// Extra running time of the load, which covers injecting and removing the fault.
 const MARGIN: Duration = Duration::from_secs(25);
-/// The baseline takes up to this much longer if no call has reached the cluster yet. It may just return from another drill.
-const LONGER_BASELINE: Duration = Duration::from_secs(5);
+/// How much the baseline is extended at most while no call has reached the target cluster. The
+/// cluster may still be recovering from another drill.
+const MAX_BASELINE_EXTENSION: Duration = Duration::from_secs(5);
+/// The report notes an overloaded node if it achieves less than this percentage of `--rate`.
+const OVERLOADED_RATE_PERCENT: u64 = 90;
 
 /// Cause a fault on purpose, and measure what clients notice
 ///
@@ -160,6 +165,7 @@ impl LoadArgs {
             "--baseline {}: use at least 1s",
             self.baseline
         );
+
         let calls = u64::from(self.rate).saturating_mul(self.total().as_secs());
         ensure!(
             calls <= MAX_CALLS,
@@ -216,16 +222,17 @@ impl Run {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let fault_id = format!("drill-{}-{}", now.as_millis(), std::process::id());
+
         runtime()?.block_on(async {
-            let (service, from) = (self.load.service.as_str(), self.load.from.as_ref());
-            let wish = Wish {
+            let request = DrillRequest {
                 fault,
-                service,
-                from,
+                service: &self.load.service,
+                from: self.load.from.as_ref(),
                 fault_id: &fault_id,
                 force: self.consent.force,
             };
-            let plan = Plan::new(&self.contexts, wish).await?;
+            let plan = Plan::new(&self.contexts, request).await?;
+
             for danger in &plan.dangers {
                 eprintln!(
                     "{} {danger}",
@@ -240,6 +247,7 @@ impl Run {
                 eprintln!("nothing has changed; use --force to start the drill nevertheless");
                 return Ok(ExitCode::from(REFUSED));
             }
+
             let narrator = Narrator::new(self.output);
             self.describe(&plan, &narrator)?;
             if self.consent.dry_run {
@@ -249,6 +257,7 @@ impl Run {
                 eprintln!("nothing has changed; use --yes to start the drill without a question");
                 return Ok(ExitCode::from(REFUSED));
             }
+
             self.folder.create()?;
             self.drill(&plan, narrator).await
         })
@@ -279,14 +288,15 @@ impl Run {
             escaped(service),
             escaped(&plan.source.name)
         ))?;
+
         let budget = self.limit().budget(*rate);
-        let end = if self.keep_going {
+        let consequence = if self.keep_going {
             "are too many"
         } else {
             "end the fault"
         };
         narrator.say(format_args!(
-            "Limit: more than {} errors ({}) {end}; Ctrl-C ends it, too",
+            "Limit: more than {} errors ({}) {consequence}; Ctrl-C ends it, too",
             budget.errors(),
             self.max_errors
         ))
@@ -306,6 +316,7 @@ impl Run {
         }
     }
 
+    /// Runs the drill, and then saves and prints its report.
     async fn drill(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<ExitCode> {
         let started = Timestamp::now();
         let load = Load::start(
@@ -330,22 +341,28 @@ impl Run {
             errors: 0,
             calls: 0,
             baseline_calls: 0,
-            progress: Some((Progress::start("drill"), self.load.total())),
+            progress: Some(Progress::start("drill")),
+            planned_duration: self.load.total(),
         };
-        // In case this program is killed.
+
+        // Save a preliminary report, so that the drill leaves a record if this program is killed.
         let mut unfinished = Report {
             result: DrillResult::Unfinished,
             message: String::new(),
             ..self.report(plan, &drill, started, None)
         };
         self.folder.save(&mut unfinished)?;
+
         let stop = drill.phases(plan, self).await;
         drill.progress = None;
+
         let mut report = Report {
             id: unfinished.id,
             ..self.report(plan, &drill, started, stop.as_ref())
         };
+        // Print the report even if it cannot be saved.
         let saved = self.folder.save(&mut report);
+
         match self.output {
             Format::Table | Format::Wide => print_line(format_args!("\n{}", report.text()))?,
             Format::Name => print_line(&report.id)?,
@@ -360,6 +377,7 @@ impl Run {
             "\nReport: {}",
             path.with_extension("html").display()
         ))?;
+
         match (report.result, stop) {
             (_, Some(Stop::Failed(error))) => Err(error),
             (DrillResult::Interrupted, _) => Ok(ExitCode::from(INTERRUPTED)),
@@ -369,6 +387,7 @@ impl Run {
         }
     }
 
+    /// Builds the report from the calls so far. `stop` is the reason for an early end, if any.
     fn report(
         &self,
         plan: &Plan,
@@ -377,14 +396,19 @@ impl Run {
         stop: Option<&Stop>,
     ) -> Report {
         let measurement = measure(&drill.load.calls, drill.phases, drill.avoided.as_deref());
-        let since_fault = measurement
-            .phases
-            .iter()
-            .skip(1)
-            .map(|phase| &phase.summary);
-        let (calls, errors) = since_fault.fold((0, 0), |(calls, errors), summary| {
-            (calls + summary.calls, errors + summary.errors)
-        });
+        let mut budget = BudgetUse {
+            max_percent: self.max_errors.0,
+            max_errors: drill.budget().errors(),
+            errors: 0,
+            calls: 0,
+        };
+        // The first phase is the baseline, which does not count against the budget.
+        for phase in measurement.phases.iter().skip(1) {
+            budget.calls += phase.summary.calls;
+            budget.errors += phase.summary.errors;
+        }
+        let BudgetUse { errors, calls, .. } = budget;
+
         let (result, message) = match stop {
             Some(Stop::Failed(error)) => (DrillResult::Failed, format!("{error:#}")),
             Some(Stop::Interrupted) => (DrillResult::Interrupted, String::new()),
@@ -400,15 +424,11 @@ impl Run {
                 DrillResult::Failed,
                 "no call was measured since the start of the fault".to_owned(),
             ),
-            // There can be fewer calls than planned.
+            // The percentage is checked as well, because there can be fewer calls than planned.
             None if drill.budget().allows(errors)
                 && percent(errors, calls) <= self.max_errors.0 =>
             {
-                let during = measurement
-                    .phases
-                    .get(1)
-                    .map_or(0, |fault| fault.end_millis - fault.start_millis);
-                if measurement.times.recover_millis.unwrap_or(during) > millis(*self.max_recovery) {
+                if recovery_millis(&measurement) > millis(*self.max_recovery) {
                     (
                         DrillResult::TooSlow,
                         format!(
@@ -422,10 +442,10 @@ impl Run {
             }
             None => (DrillResult::BudgetExceeded, String::new()),
         };
-        let (api_version, kind) = Report::version();
+
         let mut report = Report {
-            api_version,
-            kind,
+            api_version: API_VERSION.to_owned(),
+            kind: KIND.to_owned(),
             id: String::new(),
             started: started.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
             fault: plan.fault.to_string(),
@@ -438,21 +458,16 @@ impl Run {
             skipped: drill.load.skipped,
             result,
             message,
-            budget: BudgetUse {
-                max_percent: self.max_errors.0,
-                max_errors: drill.budget().errors(),
-                errors,
-                calls,
-            },
+            budget,
             measurement,
         };
         report.notes = self.notes(drill, report.measured_rate());
         report
     }
 
-    /// Describes what the drill has seen beside its calls, and what it could not see.
+    /// Returns the report's notes on broken connections and on the limits of the measurement.
     fn notes(&self, drill: &Running, measured_rate: u64) -> Vec<String> {
-        let Some(on) = drill.phases.fault_on else {
+        let Some(fault_start) = drill.phases.fault_on else {
             return Vec::new();
         };
         let LoadArgs {
@@ -461,34 +476,67 @@ impl Run {
             http,
             ..
         } = &self.load;
-        let broken: Vec<_> = drill
-            .load
-            .broken
-            .iter()
-            .filter(|broken| broken.start + broken.duration >= on)
-            .collect();
-        let hung = seconds(
-            broken
-                .iter()
-                .map(|broken| millis(broken.duration))
-                .max()
-                .unwrap_or_default(),
-        );
-        let notes = [
-            (*long_lived > 0).then(|| match broken.len() {
-                0 => format!("long-lived connections: none of {long_lived} broke"),
-                count => format!("long-lived connections: {count} broke, with {long_lived} open at a time; they hung for up to {hung}"),
-            }),
-            (drill.aborted > 0).then(|| format!("agents closed {} connections of real clients, whose backend was lost", drill.aborted)),
-            http.is_none().then(|| "only handshakes were tested, which a hanging process completes; --http sends requests".to_owned()),
-            (measured_rate * 10 < u64::from(*rate) * 9)
-                .then(|| format!("the node made {measured_rate} calls per second instead of {rate}, because it is overloaded")),
-        ];
-        notes.into_iter().flatten().collect()
+
+        let mut notes = Vec::new();
+        if *long_lived > 0 {
+            notes.push(long_lived_note(
+                &drill.load.broken,
+                *long_lived,
+                fault_start,
+            ));
+        }
+        if drill.aborted > 0 {
+            notes.push(format!(
+                "agents closed {} connections of real clients, whose backend was lost",
+                drill.aborted
+            ));
+        }
+        if http.is_none() {
+            notes.push(
+                "only handshakes were tested, which a hanging process completes; \
+                 --http sends requests"
+                    .to_owned(),
+            );
+        }
+        if measured_rate * 100 < u64::from(*rate) * OVERLOADED_RATE_PERCENT {
+            notes.push(format!(
+                "the node made {measured_rate} calls per second instead of {rate}, \
+                 because it is overloaded"
+            ));
+        }
+        notes
     }
 }
 
-/// `--max-errors`, and the planned calls that it is a share of.
+/// Returns the time to recover, or the length of the fault phase if the errors never ended.
+fn recovery_millis(measurement: &Measurement) -> u64 {
+    let fault_millis = measurement
+        .phases
+        .get(1)
+        .map_or(0, |fault| fault.end_millis - fault.start_millis);
+    measurement.times.recover_millis.unwrap_or(fault_millis)
+}
+
+/// Describes the long-lived connections that have broken since the start of the fault.
+fn long_lived_note(broken_connections: &[Call], open_count: u32, fault_start: Duration) -> String {
+    let hang_millis: Vec<_> = broken_connections
+        .iter()
+        .filter(|connection| connection.start + connection.duration >= fault_start)
+        .map(|connection| millis(connection.duration))
+        .collect();
+    let Some(&longest_millis) = hang_millis.iter().max() else {
+        return format!("long-lived connections: none of {open_count} broke");
+    };
+
+    format!(
+        "long-lived connections: {} broke, with {open_count} open at a time; \
+         they hung for up to {}",
+        hang_millis.len(),
+        seconds(longest_millis)
+    )
+}
+
+/// The `--max-errors` percentage, with the planned rate and duration of the calls it applies to.
 #[derive(Clone, Copy)]
 struct Limit {
     max_percent: f64,
@@ -503,14 +551,14 @@ impl Limit {
     }
 }
 
-/// A drill with its load.
+/// The state of a drill in progress.
 struct Running {
     load: Load,
     signals: Signals,
     narrator: Narrator,
     phases: Phases,
     limit: Limit,
-    /// Of a call.
+    /// The timeout of a single call.
     timeout: Duration,
     /// Connections of real clients that agents have closed since the start of the fault.
     aborted: u64,
@@ -518,17 +566,19 @@ struct Running {
     force: bool,
     /// The `CLUSTER[/NODE]` whose backends clients should avoid.
     avoided: Option<String>,
-    /// In this phase and the former ones since the start of the fault.
+    /// The number of failed calls. The count restarts when the fault is injected.
     errors: u32,
-    /// In the same time as `errors`.
+    /// The number of calls, including failed calls. The count restarts when the fault is injected.
     calls: u32,
     baseline_calls: u32,
-    /// With the planned time of all phases. `None` after them.
-    progress: Option<(Progress, Duration)>,
+    /// The progress bar, which is removed after the last phase.
+    progress: Option<Progress>,
+    /// The planned duration of all phases together.
+    planned_duration: Duration,
 }
 
 impl Running {
-    /// Runs all phases. Returns why the drill has ended early.
+    /// Runs the baseline, fault and recovery phases. Returns the reason if the drill ends early.
     async fn phases(&mut self, plan: &Plan, run: &Run) -> Option<Stop> {
         let times = &run.load;
         self.tell("calls without a fault");
@@ -543,29 +593,17 @@ impl Running {
                 .err()
                 .map(Stop::Failed);
         }
+
         if stop.is_none() {
-            self.errors = 0;
-            self.baseline_calls = std::mem::take(&mut self.calls);
-            self.phases.fault_on = Some(self.load.start.elapsed());
-            // With dangers, the user has accepted nodes without the fault.
-            stop = match plan.lease.inject(plan.dangers.is_empty()).await {
-                Ok(missing) => {
-                    self.tell("fault on");
-                    let end = Instant::now() + *times.duration;
-                    tokio::select! {
-                        stop = self.watch(end) => stop,
-                        error = plan.lease.keep(&missing) => Some(if error.is::<Stopped>() { Stop::Interrupted } else { Stop::Failed(error) }),
-                    }
-                }
-                Err(error) => Some(Stop::Failed(error)),
-            };
-            stop = self.end_fault(plan, stop).await;
+            stop = self.fault_phase(plan, *times.duration).await;
         }
+
         if matches!(stop, None | Some(Stop::TooManyErrors)) && self.phases.fault_off.is_some() {
             self.keep_going = true;
-            let later = self.watch(Instant::now() + *times.recovery).await;
-            stop = stop.or(later);
+            let recovery_stop = self.watch(Instant::now() + *times.recovery).await;
+            stop = stop.or(recovery_stop);
         }
+
         self.phases.end = self.load.start.elapsed();
         if !matches!(stop, Some(Stop::Interrupted | Stop::Failed(_))) {
             // Calls that are still open count, too.
@@ -573,34 +611,38 @@ impl Running {
                 while self.load.read().await.is_ok() {}
             })
             .await;
-            let now = plan.lease.aborted_connections().await;
+            let aborted_after = plan.lease.aborted_connections().await;
             self.aborted = aborted_before
                 .iter()
-                .filter_map(|(node, before)| now.get(node)?.checked_sub(*before))
+                .filter_map(|(node, before)| aborted_after.get(node)?.checked_sub(*before))
                 .sum();
         }
         stop
     }
 
-    /// Measures without the fault. Stops the drill if no call goes to the cluster with the fault: it would prove nothing.
+    /// Runs the baseline phase. Stops the drill if the fault would affect none of the calls,
+    /// because such a drill would prove nothing.
     async fn baseline(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
         let cluster = plan.fault.cluster(&plan.source.name);
         let needs_calls = !self.force && !matches!(plan.fault, DrillFault::StoreLeader { .. });
         let is_isolated = plan.fault.isolates(&plan.source.name);
+
         let mut end = self.load.start + *times.baseline;
-        let latest = end + LONGER_BASELINE;
-        while end <= latest {
+        let latest_end = end + MAX_BASELINE_EXTENSION;
+        while end <= latest_end {
             let stop = self.watch(end).await;
-            // The calls within a cluster do not notice that it is cut off.
+            // If the source cluster itself is isolated, only calls to other clusters are affected.
             let is_affected = |call: &Call| {
                 !call.cluster.is_empty() && (*call.cluster == *cluster) != is_isolated
             };
             if stop.is_some() || !needs_calls || self.load.calls.iter().any(is_affected) {
                 return stop;
             }
-            end += LONGER_BASELINE / 10;
+            end += MAX_BASELINE_EXTENSION / 10;
         }
-        let (cluster, source) = (escaped(cluster), escaped(&plan.source.name));
+
+        let cluster = escaped(cluster);
+        let source = escaped(&plan.source.name);
         Some(Stop::Failed(anyhow::anyhow!(
             "no call {} cluster {cluster}, so the fault would prove nothing; `clusterctl status` shows drains, weights and avoided paths, \
              --remove-backends {source} takes the backends of the clients' own cluster away, and --force starts the drill nevertheless",
@@ -608,7 +650,35 @@ impl Running {
         )))
     }
 
-    /// Ends the fault. A second Ctrl-C leaves this to its lease.
+    /// Injects the fault, renews its lease for `duration` or until the drill stops, and removes it.
+    async fn fault_phase(&mut self, plan: &Plan, duration: Duration) -> Option<Stop> {
+        self.errors = 0;
+        self.baseline_calls = std::mem::take(&mut self.calls);
+        self.phases.fault_on = Some(self.load.start.elapsed());
+
+        // If there are dangers, `--force` has accepted that some nodes may not inject the fault.
+        let needs_all_nodes = plan.dangers.is_empty();
+        let stop = match plan.lease.inject(needs_all_nodes).await {
+            Ok(missing_nodes) => {
+                self.tell("fault on");
+                let end = Instant::now() + duration;
+                tokio::select! {
+                    stop = self.watch(end) => stop,
+                    error = plan.lease.keep(&missing_nodes) => {
+                        if error.is::<Stopped>() {
+                            Some(Stop::Interrupted)
+                        } else {
+                            Some(Stop::Failed(error))
+                        }
+                    }
+                }
+            }
+            Err(error) => Some(Stop::Failed(error)),
+        };
+        self.end_fault(plan, stop).await
+    }
+
+    /// Removes the fault. After a second Ctrl-C, the fault is left to expire with its lease.
     async fn end_fault(&mut self, plan: &Plan, stop: Option<Stop>) -> Option<Stop> {
         let removed = tokio::select! {
             removed = plan.lease.remove() => removed,
@@ -629,7 +699,7 @@ impl Running {
         }
     }
 
-    /// Reads calls until a time, or until the drill has to end.
+    /// Reads and counts calls until the given time. Returns the reason if the drill must end early.
     async fn watch(&mut self, until: Instant) -> Option<Stop> {
         loop {
             let count = tokio::select! {
@@ -643,15 +713,16 @@ impl Running {
                     Err(error) => return Some(Stop::Failed(error)),
                 },
             };
-            let from = self.phases.fault_on.unwrap_or_default();
-            let new = self
+
+            let counted_since = self.phases.fault_on.unwrap_or_default();
+            let new_calls = self
                 .load
                 .calls
                 .iter()
                 .rev()
                 .take(count)
-                .filter(|call| call.counts_at(self.phases) >= from);
-            for call in new {
+                .filter(|call| call.counts_at(self.phases) >= counted_since);
+            for call in new_calls {
                 self.calls = self.calls.saturating_add(1);
                 self.errors = self.errors.saturating_add(call.error.is_some().into());
             }
@@ -659,9 +730,10 @@ impl Running {
                 self.tell("too many errors");
                 return Some(Stop::TooManyErrors);
             }
+
             let now = self.load.start.elapsed();
-            if let Some((progress, total)) = &self.progress {
-                progress.set(now.as_secs(), total.as_secs());
+            if let Some(progress) = &self.progress {
+                progress.set(now.as_secs(), self.planned_duration.as_secs());
             }
             let phases = Phases {
                 end: now,
@@ -676,19 +748,25 @@ impl Running {
         }
     }
 
-    /// A busy node makes fewer calls than planned, so fewer may fail.
+    /// Returns the error budget. The budget shrinks if a busy node makes fewer calls than planned.
     fn budget(&self) -> Budget {
         let now = if self.phases.end.is_zero() {
             self.load.start.elapsed()
         } else {
             self.phases.end
         };
-        let rate = self.phases.fault_on.map_or(self.limit.rate, |on| {
+        let rate = self.phases.fault_on.map_or(self.limit.rate, |fault_start| {
             achieved_rate(
                 self.limit.rate,
                 [
-                    (self.baseline_calls, on),
-                    (self.calls, now.saturating_sub(on)),
+                    PhaseLoad {
+                        calls: self.baseline_calls,
+                        duration: fault_start,
+                    },
+                    PhaseLoad {
+                        calls: self.calls,
+                        duration: now.saturating_sub(fault_start),
+                    },
                 ],
             )
         });

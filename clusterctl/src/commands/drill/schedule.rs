@@ -18,13 +18,14 @@ use super::run::Run;
 
 /// Longest name of a CronJob (Kubernetes, "CronJob").
 const MAX_NAME_LEN: usize = 52;
-/// A drill that has missed its time by more than this is left out. It must not surprise anyone hours later.
+/// A drill that misses its scheduled time by more than this is skipped, so that it does not
+/// surprise anyone hours later.
 const STARTING_DEADLINE_SECONDS: i64 = 300;
 /// Folder of the reports in the CronJob's container.
 const REPORTS: &str = "/reports";
 /// Secret with the kubeconfig and `clusterctl.yaml`.
 const SECRET: &str = "landbridge-drill";
-/// Folder of the configuration of all programs. `clusterctl` has its own one in there.
+/// The `XDG_CONFIG_HOME` of the CronJob's container. `clusterctl` reads its `landbridge` subfolder.
 const CONFIG_HOME: &str = "/etc/drill";
 
 /// Print a CronJob or a systemd timer that repeats a drill
@@ -71,8 +72,12 @@ Examples:
   clusterctl drill schedule --calendar 'Mon 03:00' --name cart-drill --into /etc/systemd/system -- --kill b --service shop/cart
   systemctl enable --now cart-drill.timer";
 
-/// A file with its name.
-type NamedFile = (String, String);
+/// A generated manifest or unit file.
+#[derive(Debug)]
+struct NamedFile {
+    name: String,
+    text: String,
+}
 
 impl Schedule {
     pub(super) fn run(&self) -> anyhow::Result<()> {
@@ -81,16 +86,18 @@ impl Schedule {
             (None, Some(event)) => self.units(event)?.into(),
             (None, None) => bail!("use --cron or --calendar"),
         };
+
         let Some(folder) = &self.into else {
             // A single file can be piped to kubectl.
             return match &files[..] {
-                [(_, text)] => print_line(text.trim_end()),
-                files => files
-                    .iter()
-                    .try_for_each(|(name, text)| print_line(format_args!("# {name}\n{text}"))),
+                [file] => print_line(file.text.trim_end()),
+                files => files.iter().try_for_each(|file| {
+                    print_line(format_args!("# {}\n{}", file.name, file.text))
+                }),
             };
         };
-        for (name, text) in files {
+
+        for NamedFile { name, text } in files {
             let path = folder.join(name);
             fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
             print_line(format_args!("{} {}", Mark::Good, path.display()))?;
@@ -98,7 +105,8 @@ impl Schedule {
         Ok(())
     }
 
-    /// Each drill has its own name, so that it does not replace another one.
+    /// Returns the name of the CronJob or the units. The default name depends on the fault and the
+    /// service, so that different drills do not replace each other.
     fn name(&self) -> anyhow::Result<String> {
         let mut checksum = Crc::new();
         checksum.update(self.check_drill()?.subject()?.as_bytes());
@@ -106,6 +114,7 @@ impl Schedule {
             .name
             .clone()
             .unwrap_or_else(|| format!("landbridge-drill-{:08x}", checksum.sum()));
+
         let is_valid =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !(1..=MAX_NAME_LEN).contains(&name.len()) || !name.bytes().all(is_valid) {
@@ -116,29 +125,31 @@ impl Schedule {
         Ok(name)
     }
 
-    /// Finds wrong flags now, and not when the drill starts.
+    /// Parses the drill's flags, so that mistakes show up now and not at the scheduled time.
     fn check_drill(&self) -> anyhow::Result<Run> {
         let command = Run::augment_args(clap::Command::new("clusterctl drill run"));
-        // With the flags of this program, which must not be there twice.
+        // Parse the full command, so that repeating a flag that `command` adds is an error, too.
         let args = self.command();
         let args =
             std::iter::once("clusterctl drill run").chain(args.iter().skip(3).map(String::as_str));
         let matches = command.try_get_matches_from(args);
         let matches = matches.map_err(|error| anyhow::anyhow!("the flags after `--`: {error}"))?;
+
         let run = Run::from_arg_matches(&matches)?;
         run.check()?;
         Ok(run)
     }
 
+    /// Returns the full command line of the scheduled drill.
     fn command(&self) -> Vec<String> {
-        let more: &[&str] = if self.cron.is_some() {
+        let report_flags: &[&str] = if self.cron.is_some() {
             &["--reports", REPORTS, "--output", "json"]
         } else {
             &["--reports", "/var/lib/landbridge/drills"]
         };
         let command = ["clusterctl", "drill", "run", "--yes"]
             .iter()
-            .chain(more)
+            .chain(report_flags)
             .map(|&arg| arg.to_owned());
         command
             .chain(
@@ -150,11 +161,8 @@ impl Schedule {
             .collect()
     }
 
-    fn cron_job(&self, schedule: &str) -> anyhow::Result<NamedFile> {
-        if schedule.split_whitespace().count() != 5 && !schedule.starts_with('@') {
-            bail!("--cron {schedule:?} needs five fields, such as '0 3 * * 1' for Monday at 3:00");
-        }
-        let name = self.name()?;
+    /// Returns the pod that runs the drill, with volumes for its configuration and its reports.
+    fn pod_spec(&self) -> PodSpec {
         let folder = format!("{CONFIG_HOME}/landbridge");
         let variable = |name: &str, value: String| EnvVar {
             name: name.to_owned(),
@@ -176,6 +184,7 @@ impl Schedule {
             ]),
             ..Container::default()
         };
+
         let volumes = vec![
             Volume {
                 name: "config".to_owned(),
@@ -200,18 +209,27 @@ impl Schedule {
                 ..Volume::default()
             },
         ];
-        let pod = PodSpec {
+
+        PodSpec {
             containers: vec![container],
             restart_policy: Some("Never".to_owned()),
             volumes: Some(volumes),
             ..PodSpec::default()
-        };
+        }
+    }
+
+    fn cron_job(&self, schedule: &str) -> anyhow::Result<NamedFile> {
+        if schedule.split_whitespace().count() != 5 && !schedule.starts_with('@') {
+            bail!("--cron {schedule:?} needs five fields, such as '0 3 * * 1' for Monday at 3:00");
+        }
+        let name = self.name()?;
+
         let job = JobSpec {
-            // A failed drill is a result, and no reason to repeat it.
+            // A failed drill is a valid result, so Kubernetes must not retry the job.
             backoff_limit: Some(0),
             template: PodTemplateSpec {
                 metadata: None,
-                spec: Some(pod),
+                spec: Some(self.pod_spec()),
             },
             ..JobSpec::default()
         };
@@ -232,15 +250,21 @@ impl Schedule {
             }),
             status: None,
         };
+
         let text =
             serde_saphyr::to_string(&cron_job).context("cannot write the CronJob as YAML")?;
-        Ok((format!("{name}.yaml"), text))
+        Ok(NamedFile {
+            name: format!("{name}.yaml"),
+            text,
+        })
     }
 
+    /// Returns the systemd service that runs the drill, and its timer.
     fn units(&self, event: &str) -> anyhow::Result<[NamedFile; 2]> {
         if event.trim().is_empty() || event.contains('\n') {
             bail!("--calendar {event:?}: use an event such as 'Mon 03:00'");
         }
+
         let command = self.command();
         let command: Vec<_> = command
             .iter()
@@ -256,10 +280,17 @@ impl Schedule {
             "[Unit]\nDescription=Repeats a Landbridge drill\n\n[Timer]\nOnCalendar={event}\n\n\
              [Install]\nWantedBy=timers.target\n"
         );
+
         let name = self.name()?;
         Ok([
-            (format!("{name}.service"), service),
-            (format!("{name}.timer"), timer),
+            NamedFile {
+                name: format!("{name}.service"),
+                text: service,
+            },
+            NamedFile {
+                name: format!("{name}.timer"),
+                text: timer,
+            },
         ])
     }
 }
@@ -327,7 +358,7 @@ mod tests {
     fn a_cron_job_runs_the_drill() {
         let schedule = schedule(&["--cron", "0 3 * * 1", "--volume-claim", "drills"]);
         schedule.check_drill().unwrap();
-        let (_, text) = schedule.cron_job("0 3 * * 1").unwrap();
+        let text = schedule.cron_job("0 3 * * 1").unwrap().text;
         let cron_job: CronJob = serde_saphyr::from_str(&text).unwrap();
         let spec = cron_job.spec.unwrap();
         assert_eq!(spec.schedule, "0 3 * * 1");
@@ -399,7 +430,7 @@ mod tests {
         schedule
             .drill
             .extend(["--http", "/a b$c"].map(str::to_owned));
-        for (name, text) in schedule.units("Mon 03:00").unwrap() {
+        for NamedFile { name, text } in schedule.units("Mon 03:00").unwrap() {
             // The program need not be installed.
             fs::write(
                 folder.path().join(name),
@@ -420,7 +451,7 @@ mod tests {
             output.status.success() && !text.contains("landbridge-drill"),
             "{text}"
         );
-        let (_, service) = &schedule.units("daily").unwrap()[0];
+        let service = &schedule.units("daily").unwrap()[0].text;
         assert!(
             service.contains("--max-errors 0.1%% --http \"/a b$$c\""),
             "{service}"

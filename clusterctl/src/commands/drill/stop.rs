@@ -31,14 +31,15 @@ impl Stop {
                 self.asking.timeout().max(CALL_TIMEOUT),
             )
             .await;
-            let mut stopped = BTreeSet::new();
+            let mut stopped_ids = BTreeSet::new();
             for member in &mesh.members {
                 match stop(&member.cluster).await {
-                    Ok(ids) => stopped.extend(ids),
+                    Ok(ids) => stopped_ids.extend(ids),
                     Err(status) => mesh.unreachable.push(member.cluster.error(&status)),
                 }
             }
-            for id in &stopped {
+
+            for id in &stopped_ids {
                 print_line(format_args!(
                     "{} stopped the fault {}",
                     Mark::Good,
@@ -48,9 +49,10 @@ impl Stop {
             for error in &mesh.unreachable {
                 eprintln!("{} {error:#}", Mark::Bad);
             }
-            if stopped.is_empty() && mesh.unreachable.is_empty() {
+            if stopped_ids.is_empty() && mesh.unreachable.is_empty() {
                 print_line("no drill has a fault at the moment")?;
             }
+
             Ok(if mesh.unreachable.is_empty() {
                 ExitCode::SUCCESS
             } else {
@@ -60,7 +62,7 @@ impl Stop {
     }
 }
 
-/// Returns the IDs of the faults that the cluster had.
+/// Stops all faults in a cluster, and returns their IDs.
 async fn stop(cluster: &Cluster) -> Result<Vec<String>, tonic::Status> {
     let mut client = FaultsClient::new(cluster.channel.clone());
     let faults = client.list(ListRequest {}).await?.into_inner().faults;
@@ -68,6 +70,7 @@ async fn stop(cluster: &Cluster) -> Result<Vec<String>, tonic::Status> {
         .into_iter()
         .filter_map(|active| Some(active.fault?.id))
         .collect();
+
     for id in &ids {
         client
             .remove(RemoveRequest {

@@ -1,20 +1,21 @@
 //! Curves over the time of a drill, as SVG.
 
 use std::fmt::Write as _;
+use std::ops::Range;
 
 use askama::Template;
 
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 190.0;
-/// Space for the labels.
+/// The left margin, which holds the labels of the y-axis.
 const LEFT: f64 = 76.0;
 const BOTTOM: f64 = 24.0;
-/// With room for the label of the fault: the curves would hide it.
+/// The top margin. It holds the "fault" label, which the curves would otherwise hide.
 const TOP: f64 = 18.0;
 const RIGHT: f64 = 12.0;
-/// Lines across a chart.
+/// The number of horizontal grid lines above the zero line.
 const GRID: u32 = 2;
-/// Labels below a chart, at most.
+/// The maximum number of labeled intervals on the time axis.
 const MAX_LABELS: u64 = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub(super) enum Shape {
 /// Values over time.
 pub(super) struct Series {
     pub(super) name: String,
-    /// Class of the style, which has the colour.
+    /// The CSS class that sets the colour of the series.
     pub(super) class: String,
     pub(super) shape: Shape,
     /// Milliseconds since the start, and the value.
@@ -39,27 +40,29 @@ pub(super) struct Series {
 pub(super) struct Chart {
     pub(super) title: &'static str,
     pub(super) unit: &'static str,
-    /// Later ones cover earlier ones.
+    /// The series in drawing order. Later series cover earlier series.
     pub(super) series: Vec<Series>,
-    /// Start and end of the fault.
-    pub(super) fault: Option<(u64, u64)>,
+    /// The period of the fault, in milliseconds since the start of the drill.
+    pub(super) fault: Option<Range<u64>>,
     pub(super) end_millis: u64,
 }
 
 impl Chart {
-    /// The value at the upper end of the axis.
+    /// Returns the value at the upper end of the y-axis.
     fn top(&self) -> f64 {
         let values = self.series.iter().flat_map(|series| &series.values);
         round_up(values.map(|(_, value)| *value).fold(0.0, f64::max))
     }
 
-    /// The position and the width of the fault.
+    /// Returns the x coordinate and the width of the rectangle that marks the fault.
     fn fault_span(&self) -> Option<(f64, f64)> {
-        self.fault
-            .map(|(start, end)| (self.x(start).round(), (self.x(end) - self.x(start)).round()))
+        let fault = self.fault.as_ref()?;
+        let start_x = self.x(fault.start);
+        let width = self.x(fault.end) - start_x;
+        Some((start_x.round(), width.round()))
     }
 
-    /// The value and the position of each line across the chart.
+    /// Returns the value and the y coordinate of each horizontal grid line.
     fn grid(&self) -> impl Iterator<Item = (f64, f64)> {
         let top = self.top();
         (0..=GRID)
@@ -67,7 +70,7 @@ impl Chart {
             .map(move |value| (value, y(value, top)))
     }
 
-    /// The labels below the chart, with their positions.
+    /// Returns the labels of the time axis in seconds, each with its x coordinate.
     fn seconds(&self) -> impl Iterator<Item = (u64, f64)> {
         let steps = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600];
         let seconds = self.end_millis / 1000;
@@ -84,6 +87,7 @@ impl Chart {
         LEFT + (WIDTH - LEFT - RIGHT) * millis as f64 / self.end_millis.max(1) as f64
     }
 
+    /// Returns the SVG path data of a series. An area is closed along the x-axis.
     fn path(&self, series: &Series, top: f64) -> String {
         let mut path = String::new();
         for (millis, value) in &series.values {
@@ -95,6 +99,7 @@ impl Chart {
                 y(*value, top)
             );
         }
+
         if let (Shape::Area, Some((first, _)), Some((last, _))) =
             (series.shape, series.values.first(), series.values.last())
         {
@@ -115,7 +120,7 @@ fn y(value: f64, top: f64) -> f64 {
     bottom - (bottom - TOP) * value / top
 }
 
-/// Returns the next 1, 2 or 5 with zeros, so that labels are short. At least 1.
+/// Rounds up to 1, 2 or 5 times a power of ten, which keeps axis labels short. Returns at least 1.
 fn round_up(value: f64) -> f64 {
     let mut power = 1.0;
     loop {
@@ -125,7 +130,7 @@ fn round_up(value: f64) -> f64 {
             .find(|next| *next >= value);
         match next {
             Some(next) if next.is_finite() => return next,
-            // No latency is that long.
+            // The value is too large to round up, which no real latency is.
             Some(_) => return 1.0,
             None => power *= 10.0,
         }
