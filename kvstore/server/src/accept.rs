@@ -5,9 +5,10 @@
 //! ```
 //!
 //! Invariants:
-//! - A client with a slow handshake does not delay others: handshakes have a timeout, and one IP address gets
-//!   a part of the permits only. When all permits are taken, new connections wait in the kernel.
-//! - Every handshake ends with the loop.
+//! - A client with a slow handshake does not delay other clients: handshakes have a timeout, and
+//!   one IP address gets only a share of the permits. When all permits are taken, new connections
+//!   wait in the kernel's backlog.
+//! - Handshakes in progress are aborted when the accept loop ends.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,13 +29,14 @@ use crate::fair_semaphore::FairSemaphore;
 use crate::tls::{self, TlsSource};
 use crate::transport::{Listener, Stream};
 
-/// Connections that are ready and wait to be served. When the queue is full, handshakes wait.
+/// Capacity of the queue of connections that wait to be served. When it is full, handshakes wait.
 pub(crate) const READY_CONNECTIONS: usize = 16;
 /// Pause after `accept` fails, most likely because the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Time between two messages about refused connections of one address, and the number of addresses in this time.
+/// Minimum time between two warnings about rejected connections from the same IP address.
 const REPORT_INTERVAL: Duration = Duration::from_mins(1);
+/// Maximum number of IP addresses that get a warning within one [`REPORT_INTERVAL`].
 const MAX_REPORTED: usize = 100;
 
 /// First byte of a TLS connection: the record type "handshake". No HTTP request begins with it.
@@ -43,9 +45,9 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Limits for the handshakes of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AcceptOptions {
-    /// `client` or `peer`, for the log.
+    /// The listener's name in log messages: `client` or `peer`.
     pub(crate) endpoint: &'static str,
-    /// Handshakes in progress at a time.
+    /// Maximum number of concurrent handshakes.
     pub(crate) max_handshakes: usize,
     pub(crate) handshake_timeout: Duration,
 }
@@ -55,7 +57,7 @@ pub(crate) struct AcceptOptions {
 pub(crate) enum Protocol {
     Plain,
     Tls(Arc<TlsSource>),
-    /// The first byte of each connection decides.
+    /// Accepts both plaintext and TLS, and tells them apart by the first byte of each connection.
     PlainOrTls(Arc<TlsSource>),
 }
 
@@ -70,8 +72,8 @@ pub(crate) enum AcceptedStream {
     },
 }
 
-/// Accepts connections until `stop`, and queues what `admit` makes of each. A connection that `admit` refuses
-/// is closed.
+/// Accepts connections until `stop` is canceled. After its handshake, each connection goes through
+/// `admit` and is sent to `ready`. A connection that `admit` rejects is closed.
 pub(crate) async fn accept_loop<C: Send + 'static>(
     listener: Listener,
     protocol: Protocol,
@@ -89,6 +91,7 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
     let permits_by_address = FairSemaphore::new(max_handshakes);
     let rejections = Arc::new(Rejections::default());
     let mut handshakes = JoinSet::new();
+
     loop {
         let accept = async {
             let permit = Arc::clone(&permits)
@@ -107,7 +110,10 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
                         debug!(endpoint, ?address, "connection closed: too many handshakes from one address");
                         continue;
                     };
-                    let (protocol, ready, admit) = (protocol.clone(), ready.clone(), admit.clone());
+
+                    let protocol = protocol.clone();
+                    let ready = ready.clone();
+                    let admit = admit.clone();
                     let rejections = Arc::clone(&rejections);
                     handshakes.spawn(async move {
                         let outcome = timeout(handshake_timeout, handshake(stream, address, protocol)).await;
@@ -127,29 +133,36 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
             },
         }
     }
+
     handshakes.shutdown().await;
 }
 
-/// Connections that were refused and logged. A client may try again many times a second.
+/// Remembers when each IP address last caused a warning, because a rejected client may retry many
+/// times a second.
 #[derive(Debug, Default)]
 struct Rejections(Mutex<HashMap<Option<IpAddr>, Instant>>);
 
 impl Rejections {
-    /// Logs why a connection was refused, seldom for each address.
+    /// Logs why a connection was rejected. Warnings are rate-limited per IP address.
     fn report(&self, endpoint: &str, address: Option<IpAddr>, error: &io::Error) {
         // Load balancers check a port by opening and closing a connection.
-        let is_check =
+        let is_health_check =
             [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset].contains(&error.kind());
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        logged.retain(|_, since| since.elapsed() < REPORT_INTERVAL);
+
+        let mut last_warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last_warnings.retain(|_, warned_at| warned_at.elapsed() < REPORT_INTERVAL);
         let error = tls::describe(error, "client");
-        if is_check || logged.len() >= MAX_REPORTED || logged.contains_key(&address) {
+        if is_health_check
+            || last_warnings.len() >= MAX_REPORTED
+            || last_warnings.contains_key(&address)
+        {
             debug!(endpoint, ?address, error, "connection refused");
             return;
         }
-        logged.insert(address, Instant::now());
+
+        last_warnings.insert(address, Instant::now());
         let remote_addr = address.map(|address| address.to_string());
-        // As in etcd, because operators search for it.
+        // The log message matches etcd's, because operators search for it.
         warn!(
             remote_addr,
             error, "rejected connection on {endpoint} endpoint"
@@ -170,8 +183,9 @@ async fn handshake(
         }
         Protocol::Tls(source) | Protocol::PlainOrTls(source) => source,
     };
-    let tls = Arc::clone(&source);
-    let config = tokio::task::spawn_blocking(move || tls.config())
+
+    let tls_source = Arc::clone(&source);
+    let config = tokio::task::spawn_blocking(move || tls_source.config())
         .await
         .map_err(io::Error::other)?;
     let config = config.map_err(|error| {
@@ -180,11 +194,16 @@ async fn handshake(
             chain(&error)
         ))
     })?;
-    let tls = TlsAcceptor::from(config).accept(stream).await?;
-    let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
+
+    let tls_stream = TlsAcceptor::from(config).accept(stream).await?;
+    let leaf = tls_stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(<[_]>::first);
     source.check_address(leaf, address).await?;
     Ok(AcceptedStream::Tls {
-        stream: Box::new(tls),
+        stream: Box::new(tls_stream),
         names_user: source.names_user(),
     })
 }

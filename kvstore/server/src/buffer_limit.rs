@@ -7,15 +7,15 @@
 //! ```
 //!
 //! Invariants:
-//! - A response counts from when it is built until its last byte went to the kernel or its stream has ended.
-//!   While its connection has used up its share, or all connections together the limit, no further response
-//!   is built from the store.
-//! - Streams, such as watches and lease renewals, wait only for the unread responses of streams. Large reads
-//!   on the same connection would otherwise keep them waiting. So a connection can hold two shares.
-//! - A large request counts while it arrives and until it is answered. Beyond the limit it is refused:
-//!   leaving it unread would block the other requests of its connection.
-//! - When something waits or is refused because all connections together reached the limit, those connections
-//!   are closed that have neither read nor sent anything for [`STALL_TIMEOUT`], so that the others go on.
+//! - A response counts from when it is built until its last byte is written to the kernel or its
+//!   stream ends. No further response is built from the store while the connection has used up its
+//!   share, or while the global limit is reached.
+//! - Streams, such as watches and lease renewals, wait only for unread stream responses. Otherwise
+//!   large reads on the same connection would delay them. So a connection can hold two shares.
+//! - A large request counts from its arrival until it is answered. Beyond the limit the request is
+//!   rejected, because leaving it unread would block the other requests on its connection.
+//! - When a request waits or is rejected because of the global limit, connections that hold memory
+//!   and have neither read nor sent anything for [`STALL_TIMEOUT`] are closed.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -28,24 +28,26 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Smaller responses are not counted: they cost hardly more than their HTTP/2 stream.
+/// Responses below this size in bytes are not counted. They cost hardly more than their HTTP/2
+/// stream.
 const MIN_COUNTED_RESPONSE: usize = 1 << 10;
-/// Smaller requests are not counted, for the same reason.
+/// Requests below this size in bytes are not counted. They cost hardly more than their HTTP/2
+/// stream.
 pub(crate) const MIN_COUNTED_REQUEST: usize = 64 << 10;
 /// How long a connection may make no progress while others wait for the memory it holds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a waiting task looks for stalled connections.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// One connection gets the limit for responses divided by this.
+/// One connection may use `1 / CONNECTION_SHARE` of the response limit.
 const CONNECTION_SHARE: usize = 8;
 
-/// The limit for all connections together. Clones share it.
+/// The global buffer limit across all connections. Clones share the same counters.
 #[derive(Clone, Debug)]
 pub(crate) struct BufferLimit(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// In bytes, for responses and for requests each.
+    /// The limit in bytes. It applies to responses and to requests separately.
     limit: usize,
     response_bytes: AtomicUsize,
     request_bytes: AtomicUsize,
@@ -54,7 +56,7 @@ struct Shared {
     response_read: Notify,
 }
 
-/// The buffers of one connection. Clones share them.
+/// Tracks the buffered bytes of one connection. Clones share the same counters.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionBuffers(Arc<Connection>);
 
@@ -74,9 +76,9 @@ struct Connection {
 /// When a response is built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Built {
-    /// All at once, after [`ConnectionBuffers::wait_for_room`].
+    /// The response is built in one piece, after [`ConnectionBuffers::wait_for_room`].
     AtOnce,
-    /// Part by part, while [`ConnectionBuffers::has_room_on_demand`].
+    /// The response is built part by part, while [`ConnectionBuffers::has_room_on_demand`] is true.
     OnDemand,
 }
 
@@ -85,7 +87,8 @@ pub(crate) enum Built {
 pub(crate) struct BufferLimitExceeded;
 
 impl BufferLimit {
-    /// Allows about `limit` bytes of responses, and as many of requests.
+    /// Allows about `limit` bytes of buffered responses, and another `limit` bytes of buffered
+    /// requests.
     pub(crate) fn new(limit: usize) -> Self {
         Self(Arc::new(Shared {
             limit,
@@ -97,7 +100,8 @@ impl BufferLimit {
         }))
     }
 
-    /// Adds a connection, which `close` closes.
+    /// Starts tracking a connection. `close` is canceled if the connection has to be closed as
+    /// stalled.
     pub(crate) fn add_connection(&self, close: CancellationToken) -> ConnectionBuffers {
         let connection = Arc::new(Connection {
             shared: Arc::clone(&self.0),
@@ -108,6 +112,7 @@ impl BufferLimit {
             response_read: Arc::default(),
             close,
         });
+
         let mut connections = self
             .0
             .connections
@@ -138,6 +143,7 @@ impl Shared {
             .connections
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+
         for connection in connections.iter().filter_map(Weak::upgrade) {
             let response_bytes = connection.response_bytes.load(Relaxed);
             let request_bytes = connection.request_bytes.load(Relaxed);
@@ -156,28 +162,28 @@ impl Shared {
 }
 
 impl ConnectionBuffers {
-    /// Waits until a response may be built. The response has to be counted before the task waits for anything
-    /// else, or many tasks that waited here build at once.
+    /// Waits until a response may be built. The response must be counted before the task awaits
+    /// anything else. Otherwise, many waiting tasks would build their responses at the same time.
     pub(crate) async fn wait_for_room(&self) {
         let Connection { shared, .. } = &*self.0;
         while self.is_full() || shared.is_full() {
-            // Both have to exist before the state is checked again, or a response read in between is missed.
-            let (own, any) = (
-                self.0.response_read.notified(),
-                shared.response_read.notified(),
-            );
+            // Subscribe to both notifications before checking the limits again, so that no wake-up
+            // is missed.
+            let read_on_this_connection = self.0.response_read.notified();
+            let read_on_any_connection = shared.response_read.notified();
             let response_read = match (self.is_full(), shared.is_full()) {
-                (true, _) => own,
-                (false, true) => any,
+                (true, _) => read_on_this_connection,
+                (false, true) => read_on_any_connection,
                 (false, false) => return,
             };
+
             if timeout(STALL_CHECK_INTERVAL, response_read).await.is_err() && shared.is_full() {
                 shared.close_stalled();
             }
         }
     }
 
-    /// Whether the client has so much unread that the connection's share is used up.
+    /// Whether unread responses have used up this connection's share of the limit.
     fn is_full(&self) -> bool {
         self.0.response_bytes.load(Relaxed) >= self.share()
     }
@@ -202,6 +208,7 @@ impl ConnectionBuffers {
         if len < MIN_COUNTED_RESPONSE {
             return bytes;
         }
+
         if self.0.response_bytes.fetch_add(len, Relaxed) == 0 {
             // A client that had nothing to read was not stalled.
             self.note_progress();
@@ -210,6 +217,7 @@ impl ConnectionBuffers {
         if built == Built::OnDemand {
             self.0.on_demand_bytes.fetch_add(len, Relaxed);
         }
+
         Bytes::from_owner(TrackedResponse {
             bytes,
             built,
@@ -250,6 +258,7 @@ impl Drop for TrackedResponse {
         }
         response_bytes.fetch_sub(self.bytes.len(), Relaxed);
         shared.response_bytes.fetch_sub(self.bytes.len(), Relaxed);
+
         self.buffers.note_progress();
         response_read.notify_waiters();
         shared.response_read.notify_waiters();
@@ -284,24 +293,29 @@ impl RequestBuffer {
         if bytes == 0 && self.counted == 0 {
             return Ok(());
         }
+
         let Connection {
             shared,
             request_bytes,
             ..
         } = &*self.buffers.0;
         self.buffers.note_progress();
-        // Added before the old value is subtracted, so that others never see too little.
-        let own = request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
-        let total = shared.request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
+
+        // Add the new size before subtracting the old size, so that other tasks never see too low a
+        // total.
+        let connection_bytes = request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
+        let total_bytes = shared.request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
         request_bytes.fetch_sub(self.counted, Relaxed);
         shared.request_bytes.fetch_sub(self.counted, Relaxed);
         let has_grown = bytes > self.counted;
         self.counted = bytes;
-        if total > shared.limit {
+
+        if total_bytes > shared.limit {
             shared.close_stalled();
         }
         // One connection gets half of the limit for requests.
-        if has_grown && (own > shared.limit.div_ceil(2) || total > shared.limit) {
+        if has_grown && (connection_bytes > shared.limit.div_ceil(2) || total_bytes > shared.limit)
+        {
             return Err(BufferLimitExceeded);
         }
         Ok(())
@@ -332,7 +346,8 @@ mod tests {
     async fn a_connection_waits_while_its_share_is_unread() {
         let limit = BufferLimit::new(80_000);
         let add_connection = || limit.add_connection(CancellationToken::new());
-        let (greedy, other) = (add_connection(), add_connection());
+        let greedy = add_connection();
+        let other = add_connection();
         let unread = greedy.track_response(response(10_000), Built::AtOnce);
         assert_eq!(unread, response(10_000));
         other.wait_for_room().await;
@@ -365,8 +380,11 @@ mod tests {
     async fn stalled_connections_are_closed_when_others_wait() {
         let limit = BufferLimit::new(80_000);
         let connect = || limit.add_connection(CancellationToken::new());
-        let (stalled, idle, active, new, waiting) =
-            (connect(), connect(), connect(), connect(), connect());
+        let stalled = connect();
+        let idle = connect();
+        let active = connect();
+        let new = connect();
+        let waiting = connect();
         let of_stalled = stalled.track_response(response(40_000), Built::AtOnce);
         let of_active = active.track_response(response(9_000), Built::AtOnce);
         tokio::time::sleep(STALL_TIMEOUT).await;
@@ -398,7 +416,8 @@ mod tests {
     async fn requests_count_once_they_are_large_and_until_they_are_dropped() {
         let limit = BufferLimit::new(400_000);
         let add_connection = || limit.add_connection(CancellationToken::new());
-        let (one, other) = (add_connection(), add_connection());
+        let one = add_connection();
+        let other = add_connection();
         let mut requests: Vec<RequestBuffer> =
             (0..3).map(|_| RequestBuffer::new(one.clone())).collect();
         requests[0].set(MIN_COUNTED_REQUEST - 1).unwrap();

@@ -14,7 +14,7 @@ use crate::accept::AcceptedStream;
 use crate::access::Credentials;
 use crate::fair_semaphore::{FairPermit, FairSemaphore};
 
-/// The user that a connection counts for. All connections without a certificate count for `None`.
+/// The user whose connection limit applies. All connections without a certificate share `None`.
 pub(crate) type User = Option<Arc<str>>;
 
 /// A connection with the credentials of its client. The server can close it at any time.
@@ -27,10 +27,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Admits a connection whose certificate the handshake has verified. `close` closes it.
+    /// Admits a connection whose certificate the handshake has verified. Canceling `close` closes
+    /// it.
     ///
     /// # Errors
-    /// If the user, or all users together, have too many connections.
+    /// Fails if the per-user or the total connection limit is reached.
     pub(crate) fn admit(
         stream: AcceptedStream,
         permits: &FairSemaphore<User>,
@@ -39,16 +40,14 @@ impl Connection {
         let credentials = match &stream {
             AcceptedStream::Plain(_) => Credentials::default(),
             AcceptedStream::Tls { stream, names_user } => {
-                let leaf = stream
-                    .get_ref()
-                    .1
-                    .peer_certificates()
-                    .and_then(<[_]>::first);
-                leaf.filter(|_| *names_user)
-                    .map(Credentials::from_certificate)
-                    .unwrap_or_default()
+                let (_, session) = stream.get_ref();
+                match session.peer_certificates().and_then(<[_]>::first) {
+                    Some(leaf) if *names_user => Credentials::from_certificate(leaf),
+                    _ => Credentials::default(),
+                }
             }
         };
+
         let Some(permit) = permits.try_acquire(credentials.user.clone()) else {
             warn!(
                 user = credentials.user.as_deref(),
@@ -56,6 +55,7 @@ impl Connection {
             );
             return Err(io::ErrorKind::QuotaExceeded.into());
         };
+
         Ok(Self {
             stream,
             credentials,

@@ -1,24 +1,24 @@
-//! A semaphore whose permits one holder cannot take all.
+//! A semaphore that keeps a single holder from taking all permits.
 //!
-//! A connection takes a file descriptor, and so does a segment of the log: a client that took the last one
-//! would stop the store. So connections are limited, and neither a user nor, before the handshake, an IP
-//! address can use up the limit. The share of one holder is large nevertheless: all agents of a remote
-//! cluster are one user, and so are all clients without a certificate.
+//! Connections and log segments both need file descriptors, so a client that took the last
+//! descriptor would stop the store. Connections are therefore limited, and no single user (or IP
+//! address, before the handshake) can use up the limit. A holder's share is still large, because
+//! all agents of a remote cluster count as one user, and so do all clients without a certificate.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// One of so many permits is reserved for other holders.
+/// A holder must leave `1 / RESERVED_SHARE` of the permits to other holders.
 const RESERVED_SHARE: usize = 8;
 
-/// Permits, and how many of them each holder has. Clones share them.
+/// A semaphore that tracks how many permits each holder has. Clones share the same permits.
 #[derive(Clone, Debug)]
 pub(crate) struct FairSemaphore<Holder: Ord> {
     permits: usize,
     acquired: Arc<Mutex<BTreeMap<Holder, usize>>>,
 }
 
-/// A permit, given back when this is dropped.
+/// A permit that returns to its semaphore when it is dropped.
 #[derive(Debug)]
 pub(crate) struct FairPermit<Holder: Ord> {
     semaphore: FairSemaphore<Holder>,
@@ -33,16 +33,17 @@ impl<Holder: Ord + Clone> FairSemaphore<Holder> {
         }
     }
 
-    /// Returns a permit, or `None` if all are taken or `holder` has its share.
+    /// Returns a permit, or `None` if all permits are taken or `holder` has used up its share.
     pub(crate) fn try_acquire(&self, holder: Holder) -> Option<FairPermit<Holder>> {
         let mut acquired = self.acquired();
         let total: usize = acquired.values().sum();
-        let own = acquired.get(&holder).copied().unwrap_or(0);
+        let held_permits = acquired.get(&holder).copied().unwrap_or(0);
         let share = (self.permits - self.permits.div_ceil(RESERVED_SHARE)).max(1);
-        if total >= self.permits || own >= share {
+        if total >= self.permits || held_permits >= share {
             return None;
         }
-        acquired.insert(holder.clone(), own + 1);
+
+        acquired.insert(holder.clone(), held_permits + 1);
         Some(FairPermit {
             semaphore: self.clone(),
             holder,
@@ -59,9 +60,9 @@ impl<Holder: Ord> FairSemaphore<Holder> {
 impl<Holder: Ord> Drop for FairPermit<Holder> {
     fn drop(&mut self) {
         let mut acquired = self.semaphore.acquired();
-        if let Some(own) = acquired.get_mut(&self.holder) {
-            *own -= 1;
-            if *own == 0 {
+        if let Some(held_permits) = acquired.get_mut(&self.holder) {
+            *held_permits -= 1;
+            if *held_permits == 0 {
                 acquired.remove(&self.holder);
             }
         }

@@ -1,4 +1,4 @@
-//! Serves a port: gRPC, and beside it HTTP with health checks, metrics and the API in JSON.
+//! Serves gRPC on a port, along with HTTP endpoints for health checks, metrics and the JSON API.
 //!
 //! ```text
 //! connection ─► preface: HTTP/2 or 1 ─► requests ─┬─ application/grpc ─► Api ─► services

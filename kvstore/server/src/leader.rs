@@ -1,17 +1,19 @@
-//! Detects that the cluster has no leader, so that streams that require one end.
+//! Detects that the cluster has lost its leader, so that streams that require a leader can be
+//! ended.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Checks in a row without a leader after which streams that require one end, as in etcd.
+/// After this many consecutive checks find no leader, streams that require a leader end, as in
+/// etcd.
 const MAX_MISSED_CHECKS: u32 = 3;
 
-/// Checks for a leader every `election_timeout`, and sends to `losses` while there has been none for too
-/// long.
+/// Checks for a leader every `election_timeout`, and signals `losses` after each check while the
+/// leader has been missing for too long.
 ///
-/// A stream that begins later waits for the next message. Runs until nothing listens to `losses`.
+/// A signal does not affect streams that start later. Runs until `losses` has no receivers.
 pub(crate) async fn watch_leader(
     has_leader: impl Fn() -> bool,
     election_timeout: Duration,
@@ -20,6 +22,7 @@ pub(crate) async fn watch_leader(
     let mut checks = interval(election_timeout);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut missed = MissedChecks::default();
+
     loop {
         tokio::select! {
             () = losses.closed() => return,

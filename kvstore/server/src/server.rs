@@ -1,4 +1,4 @@
-//! The store as clients reach it: an engine behind listening sockets.
+//! The store's server, which serves an engine to clients on listening sockets.
 //!
 //! ```text
 //! sockets ─► accept loops ─► connections ─► HTTP ─► gRPC services ─► access rules ─► Engine
@@ -25,7 +25,7 @@ pub use self::proxy::{Proxy, ProxyOptions};
 use crate::accept::{AcceptOptions, Protocol, READY_CONNECTIONS, accept_loop};
 use crate::access::Access;
 use crate::compaction::compact_regularly;
-use crate::connection::Connection;
+use crate::connection::{Connection, User};
 use crate::engine::{Engine, EngineOptions, OpenError, ShutdownError};
 use crate::fair_semaphore::FairSemaphore;
 use crate::grpc::{Service, ServiceSettings, WatchCounters};
@@ -50,13 +50,13 @@ const CLIENTS: AcceptOptions = AcceptOptions {
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
     pub engine: EngineOptions,
-    /// Where clients connect.
+    /// The URLs on which the server listens for clients.
     pub listen: Vec<ListenUrl>,
     /// Further URLs that serve metrics and health only; etcd's `--listen-metrics-urls`.
     pub listen_metrics: Vec<ListenUrl>,
     /// URLs that the member list shows to clients.
     pub advertise: Vec<String>,
-    /// Required if a URL uses TLS.
+    /// The server's TLS settings. They are required if any listen URL uses TLS.
     pub tls: Option<ServerTls>,
     pub access: Access,
     pub web_pages: WebPages,
@@ -100,10 +100,10 @@ impl Server {
         Self::start_with(options, ServiceSettings::default()).await
     }
 
-    /// Like [`Server::start`], with other limits and intervals than the defaults.
+    /// Like [`Server::start`], but with custom limits and intervals.
     ///
     /// # Errors
-    /// As [`Server::start`].
+    /// Returns the same errors as [`Server::start`].
     pub async fn start_with(
         options: ServerOptions,
         settings: ServiceSettings,
@@ -114,7 +114,7 @@ impl Server {
     /// Like [`Server::start_with`], with another file system and clock, for tests.
     ///
     /// # Errors
-    /// As [`Server::start`].
+    /// Returns the same errors as [`Server::start`].
     pub async fn start_on(
         options: ServerOptions,
         settings: ServiceSettings,
@@ -130,23 +130,20 @@ impl Server {
             web_pages,
         } = options;
         engine.client_urls.clone_from(&advertise);
+
         let tls = tls.map(TlsSource::new).transpose()?.map(Arc::new);
         if listen.is_empty() {
             return Err(StartError::NoListenUrl);
         }
         let listeners = bind_all(&listen, tls.as_ref())?;
-        for url in listeners.iter().flat_map(|bound| &bound.urls) {
-            let is_remote =
-                matches!(&url.address, ListenAddress::Tcp(address) if !address.ip().is_loopback());
-            if !url.tls && is_remote {
-                warn!(%url, "serving other machines without TLS: anybody may read and write");
-            }
-        }
+        warn_about_plaintext(&listeners);
         let metrics_listeners = bind_all(&listen_metrics, tls.as_ref())?;
+
         let election_timeout = engine.election_timeout;
         let engine = Engine::open_on(engine, platform).await?;
 
-        let (stop, close) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let close = CancellationToken::new();
         let (leader_lost, leader_losses) = watch::channel(());
         let service = Service::new(
             engine.clone(),
@@ -157,69 +154,56 @@ impl Server {
             advertise,
             min_lease_seconds(election_timeout),
         );
-        let mut tasks = JoinSet::new();
-        let connections = FairSemaphore::new(settings.max_connections);
-        let mut accept = |listeners: Vec<BoundListener>, served: &str| {
-            let (ready, accepted) = mpsc::channel(READY_CONNECTIONS);
-            let mut all_urls = Vec::with_capacity(listeners.len());
-            for BoundListener {
-                urls,
-                listener,
-                protocol,
-            } in listeners
-            {
-                for url in urls {
-                    info!(%url, served, "listening");
-                    all_urls.push(url);
-                }
-                let (connections, close) = (connections.clone(), close.clone());
-                let admit = move |stream| Connection::admit(stream, &connections, close.clone());
-                tasks.spawn(accept_loop(
-                    listener,
-                    protocol,
-                    CLIENTS,
-                    admit,
-                    ready.clone(),
-                    stop.clone(),
-                ));
-            }
-            (all_urls, accepted)
-        };
-        let (listen_urls, client_connections) = accept(listeners, "all");
-        let (metrics_urls, metrics_connections) = accept(metrics_listeners, "metrics");
 
-        let observed = engine.clone();
-        let leader_watcher =
-            watch_leader(move || observed.has_leader(), election_timeout, leader_lost);
+        let mut tasks = JoinSet::new();
+        let acceptor = Acceptor {
+            permits: FairSemaphore::new(settings.max_connections),
+            stop: &stop,
+            close: &close,
+        };
+        let clients = acceptor.spawn(&mut tasks, listeners, "all");
+        let metrics = acceptor.spawn(&mut tasks, metrics_listeners, "metrics");
+
+        let observed_engine = engine.clone();
+        let leader_watcher = watch_leader(
+            move || observed_engine.has_leader(),
+            election_timeout,
+            leader_lost,
+        );
         run_until_stop(&mut tasks, &stop, leader_watcher);
-        let compacted = engine.clone();
+
+        let compacted_engine = engine.clone();
         run_until_stop(&mut tasks, &stop, async move {
-            compact_regularly(&compacted, settings.compaction).await;
+            compact_regularly(&compacted_engine, settings.compaction).await;
         });
         run_until_stop(&mut tasks, &stop, service.clone().run_watches());
-        let (tracker, stopped) = (service.tracker().clone(), stop.clone());
+
+        // Let shutdown wait for the tasks that outlive their requests.
+        let tracker = service.tracker().clone();
+        let stop_signal = stop.clone();
         tasks.spawn(async move {
-            stopped.cancelled().await;
+            stop_signal.cancelled().await;
             tracker.close();
             tracker.wait().await;
         });
+
         let watch_counters = Arc::clone(service.watch_hub().counters());
         let router = Router::new(service, web_pages);
         tasks.spawn(serve(
-            metrics_connections,
+            metrics.connections,
             router.metrics_only(),
             stop.clone(),
         ));
-        tasks.spawn(serve(client_connections, router, stop.clone()));
-        let (stop, close) = (stop.drop_guard(), close.drop_guard());
+        tasks.spawn(serve(clients.connections, router, stop.clone()));
+
         Ok(Self {
             engine,
-            listen_urls,
-            metrics_urls,
+            listen_urls: clients.urls,
+            metrics_urls: metrics.urls,
             watch_counters,
             tasks,
-            stop,
-            close,
+            stop: stop.drop_guard(),
+            close: close.drop_guard(),
         })
     }
 
@@ -252,7 +236,8 @@ impl Server {
     /// Ends streams, lets requests finish within a timeout, closes connections and then the store.
     ///
     /// # Errors
-    /// [`ShutdownError`]; the server has stopped nevertheless.
+    /// Returns [`ShutdownError`] if the engine does not shut down cleanly. The server stops in any
+    /// case.
     pub async fn shutdown(self) -> Result<(), ShutdownError> {
         let Self {
             engine,
@@ -261,11 +246,13 @@ impl Server {
             close,
             ..
         } = self;
+
         drop(stop);
         let drained = timeout(DRAIN_TIMEOUT, async {
             while tasks.join_next().await.is_some() {}
         })
         .await;
+
         drop(close);
         if drained.is_err() {
             info!("closing connections of clients that are still connected");
@@ -277,8 +264,69 @@ impl Server {
                 warn!("some connections did not end when they were closed");
             }
         }
+
         tasks.shutdown().await;
         engine.shutdown().await
+    }
+}
+
+/// Starts accept loops that share one connection limit.
+struct Acceptor<'a> {
+    permits: FairSemaphore<User>,
+    /// Ends the accept loops.
+    stop: &'a CancellationToken,
+    /// Closes the accepted connections.
+    close: &'a CancellationToken,
+}
+
+/// A group of running listeners, and the queue of connections that they have accepted.
+struct ListenerGroup {
+    urls: Vec<ListenUrl>,
+    connections: mpsc::Receiver<io::Result<Connection>>,
+}
+
+impl Acceptor<'_> {
+    /// Spawns an accept loop for each listener. `served` names the group in the log.
+    fn spawn(
+        &self,
+        tasks: &mut JoinSet<()>,
+        listeners: Vec<BoundListener>,
+        served: &str,
+    ) -> ListenerGroup {
+        let (sender, connections) = mpsc::channel(READY_CONNECTIONS);
+        let mut urls = Vec::with_capacity(listeners.len());
+
+        for socket in listeners {
+            for url in socket.urls {
+                info!(%url, served, "listening");
+                urls.push(url);
+            }
+
+            let permits = self.permits.clone();
+            let close = self.close.clone();
+            let admit = move |stream| Connection::admit(stream, &permits, close.clone());
+            tasks.spawn(accept_loop(
+                socket.listener,
+                socket.protocol,
+                CLIENTS,
+                admit,
+                sender.clone(),
+                self.stop.clone(),
+            ));
+        }
+
+        ListenerGroup { urls, connections }
+    }
+}
+
+/// Logs a warning for each URL that other machines can reach without TLS.
+fn warn_about_plaintext(listeners: &[BoundListener]) {
+    for url in listeners.iter().flat_map(|listener| &listener.urls) {
+        let is_remote =
+            matches!(&url.address, ListenAddress::Tcp(address) if !address.ip().is_loopback());
+        if !url.tls && is_remote {
+            warn!(%url, "serving other machines without TLS: anybody may read and write");
+        }
     }
 }
 
@@ -300,54 +348,71 @@ struct BoundListener {
     protocol: Protocol,
 }
 
+/// An address to listen on.
+#[derive(Clone, Copy)]
+struct Port<'a> {
+    url: &'a ListenUrl,
+    /// Whether a second URL has the same address, so that the port serves both plaintext and TLS.
+    is_shared: bool,
+}
+
 /// Listens on all of `urls`. Two URLs that differ only in TLS share a port, as in etcd.
 fn bind_all(
     urls: &[ListenUrl],
     tls: Option<&Arc<TlsSource>>,
 ) -> Result<Vec<BoundListener>, StartError> {
-    // With each URL, whether another one shares its port.
-    let mut ports: Vec<(&ListenUrl, bool)> = Vec::new();
+    let mut ports: Vec<Port<'_>> = Vec::new();
     for url in urls {
-        let same_port = |(known, is_shared): &&mut (&ListenUrl, bool)| {
-            known.address == url.address && known.tls != url.tls && !*is_shared
-        };
-        match ports.iter_mut().find(same_port) {
-            Some((_, is_shared)) => *is_shared = true,
-            None => ports.push((url, false)),
+        let same_port = ports.iter_mut().find(|port| {
+            port.url.address == url.address && port.url.tls != url.tls && !port.is_shared
+        });
+        match same_port {
+            Some(port) => port.is_shared = true,
+            None => ports.push(Port {
+                url,
+                is_shared: false,
+            }),
         }
     }
-    let bind = |(url, is_shared): (&ListenUrl, bool)| {
-        let protocol = match (url.tls || is_shared, tls) {
-            (false, _) => Protocol::Plain,
-            (true, Some(tls)) if is_shared => Protocol::PlainOrTls(Arc::clone(tls)),
-            (true, Some(tls)) => Protocol::Tls(Arc::clone(tls)),
-            (true, None) => return Err(StartError::NoCertificate { url: url.clone() }),
-        };
-        let failed = |source| StartError::Listen {
-            url: url.clone(),
-            source,
-        };
-        let listener = Listener::bind(&url.address).map_err(failed)?;
-        let address = listener.address().map_err(failed)?;
-        let both = [url.tls, !url.tls];
-        let urls = both[..=usize::from(is_shared)].iter();
-        let urls = urls
-            .map(|tls| ListenUrl {
-                tls: *tls,
-                address: address.clone(),
-            })
-            .collect();
-        Ok(BoundListener {
-            urls,
-            listener,
-            protocol,
-        })
-    };
-    ports.into_iter().map(bind).collect()
+
+    ports.into_iter().map(|port| bind(port, tls)).collect()
 }
 
-/// Returns the shortest time to live of a lease, as in etcd: it must not expire before a new leader can renew
-/// it.
+fn bind(port: Port<'_>, tls: Option<&Arc<TlsSource>>) -> Result<BoundListener, StartError> {
+    let Port { url, is_shared } = port;
+    let protocol = match (url.tls || is_shared, tls) {
+        (false, _) => Protocol::Plain,
+        (true, Some(tls)) if is_shared => Protocol::PlainOrTls(Arc::clone(tls)),
+        (true, Some(tls)) => Protocol::Tls(Arc::clone(tls)),
+        (true, None) => return Err(StartError::NoCertificate { url: url.clone() }),
+    };
+
+    let listen_error = |source| StartError::Listen {
+        url: url.clone(),
+        source,
+    };
+    let listener = Listener::bind(&url.address).map_err(listen_error)?;
+    let address = listener.address().map_err(listen_error)?;
+
+    let mut urls = vec![ListenUrl {
+        tls: url.tls,
+        address: address.clone(),
+    }];
+    if is_shared {
+        urls.push(ListenUrl {
+            tls: !url.tls,
+            address,
+        });
+    }
+    Ok(BoundListener {
+        urls,
+        listener,
+        protocol,
+    })
+}
+
+/// Returns the minimum lease TTL in seconds. As in etcd, a lease must not expire before a new
+/// leader can renew it.
 fn min_lease_seconds(election_timeout: Duration) -> i64 {
     let milliseconds = election_timeout.as_millis() * 3 / 2;
     i64::try_from(milliseconds.div_ceil(1000)).unwrap_or(i64::MAX)

@@ -1,10 +1,10 @@
 //! Corrects the `:authority` of requests from old etcd clients.
 //!
-//! To address a single member, clients of etcd 3.4 (such as `etcdctl endpoint status` of Debian 12) send its
-//! whole URL as `:authority`, scheme included. Go accepts that. RFC 9113 (8.3.1) allows only a host and a
-//! port, and hyper ends such a request with `PROTOCOL_ERROR`. This store ignores the authority. So the scheme
-//! is overwritten by other letters, of the same number and the same length in bits, and no length in the
-//! frame changes.
+//! To address a single member, clients of etcd 3.4 (such as `etcdctl endpoint status` of Debian 12)
+//! send its whole URL as `:authority`, scheme included. Go accepts that. RFC 9113 (8.3.1) allows
+//! only a host and a port, and hyper ends such a request with `PROTOCOL_ERROR`. This store ignores
+//! the authority, so the scheme is overwritten with letters that have the same length, both as text
+//! and Huffman-coded. No length field in the frame has to change.
 //!
 //! ```text
 //! bytes ─► frames ─► HEADERS: RFC 7541 fields up to `:authority` ─► "http://" ─► a host of the same length
@@ -12,24 +12,27 @@
 //! ```
 //!
 //! Invariants:
-//! - Once the authority of a request begins with no scheme, the rest of the connection is not inspected.
-//! - Bytes are overwritten in place: neither their number nor any length among them changes.
+//! - After a request whose authority has no scheme, the rest of the connection is not inspected.
+//! - Bytes are overwritten in place. Neither the number of bytes nor any length field changes.
 //! - Invalid frames are passed on unchanged. hyper rejects them.
 
 /// Length of a frame header (RFC 9113, 4.1).
 const FRAME_HEADER: usize = 9;
-/// Frame type.
+/// The type code of an HTTP/2 HEADERS frame.
 const HEADERS: u8 = 1;
 /// Flags of a HEADERS frame.
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
+/// Length of the priority fields in a HEADERS frame with the `PRIORITY` flag.
+const PRIORITY_LEN: usize = 5;
 /// Default of `SETTINGS_MAX_FRAME_SIZE`, which this server does not change.
 const MAX_FRAME: usize = 16 << 10;
 /// Index of `:authority` in the static table of RFC 7541.
 const AUTHORITY: usize = 1;
 
-/// Schemes, each with a replacement that has as many letters, and as many bits in the Huffman code of RFC
-/// 7541 (appendix B). Codes are left-aligned in their number.
+/// The URL schemes to overwrite. Each replacement has the same number of letters as its scheme, and
+/// the same number of bits in the Huffman code of RFC 7541 (appendix B). Codes are left-aligned in
+/// a `u64`.
 const SCHEMES: [Scheme; 2] = [
     Scheme {
         text: b"http://",
@@ -50,17 +53,19 @@ const SCHEMES: [Scheme; 2] = [
 struct Scheme {
     text: &'static [u8],
     replacement: &'static [u8],
-    /// Length of both codes.
+    /// The length in bits of both `code` and `replacement_code`.
     bits: u32,
     code: u64,
     replacement_code: u64,
 }
 
-/// Returns the Huffman code of the letters above, left-aligned.
+/// Returns the left-aligned Huffman code of `text`. Supports only the letters used in [`SCHEMES`].
 const fn huffman(text: &[u8]) -> u64 {
-    let (mut code, mut free, mut at) = (0_u64, 64, 0);
-    while at < text.len() {
-        let (letter, length) = match text[at] {
+    let mut code = 0_u64;
+    let mut free = 64;
+    let mut offset = 0;
+    while offset < text.len() {
+        let (letter, length) = match text[offset] {
             b'a' => (0b0_0011, 5),
             b's' => (0b0_1000, 5),
             b't' => (0b0_1001, 5),
@@ -74,16 +79,16 @@ const fn huffman(text: &[u8]) -> u64 {
         };
         free -= length;
         code |= letter << free;
-        at += 1;
+        offset += 1;
     }
     code
 }
 
-/// Corrects what a client sends, from the first byte of the first frame on.
+/// Rewrites the `:authority` in a client's HTTP/2 byte stream, starting at the first frame.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityRewriter {
     /// Bytes of the current frame that are passed on without inspection.
-    rest: usize,
+    bytes_to_skip: usize,
     /// The rest of the connection needs no inspection.
     done: bool,
 }
@@ -93,61 +98,79 @@ impl AuthorityRewriter {
         self.done
     }
 
-    /// Corrects complete frames at the start of `bytes`. Returns how many bytes can be passed on. The caller
-    /// keeps the others, and passes them again together with more.
+    /// Rewrites the complete frames at the start of `bytes`, and returns how many bytes can be
+    /// passed on. The caller must keep the remaining bytes, and pass them again when more data has
+    /// arrived.
     pub(super) fn rewrite(&mut self, bytes: &mut [u8]) -> usize {
-        let mut at = 0;
+        let mut offset = 0;
         while !self.done {
-            let left = bytes.len() - at;
-            let skipped = self.rest.min(left);
-            (at, self.rest) = (at + skipped, self.rest - skipped);
-            let Some((header, payload)) = bytes[at..].split_at_mut_checked(FRAME_HEADER) else {
-                return at;
+            let skipped_bytes = self.bytes_to_skip.min(bytes.len() - offset);
+            offset += skipped_bytes;
+            self.bytes_to_skip -= skipped_bytes;
+
+            let Some((header, payload)) = bytes[offset..].split_at_mut_checked(FRAME_HEADER) else {
+                return offset;
             };
             let length =
                 usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
-            if header[3] != HEADERS || length > MAX_FRAME {
-                self.rest = length;
+            let frame_type = header[3];
+            let flags = header[4];
+
+            if frame_type != HEADERS || length > MAX_FRAME {
+                self.bytes_to_skip = length;
             } else if let Some(payload) = payload.get_mut(..length) {
-                self.done = !rewrite_headers(payload, header[4]).unwrap_or(false);
-                at += length;
+                self.done = !rewrite_headers(payload, flags).unwrap_or(false);
+                offset += length;
             } else {
-                return at;
+                return offset;
             }
-            at += FRAME_HEADER;
+            offset += FRAME_HEADER;
         }
         bytes.len()
     }
 }
 
-/// Corrects a HEADERS frame. Returns whether later requests may need it too: this one did, or it refers to
-/// the authority of an earlier one. Returns `None` if the frame is invalid.
+/// Rewrites the authority in a HEADERS frame, or returns `None` if the frame is invalid.
+///
+/// Returns true if later requests must be inspected too. That is the case if this authority had a
+/// scheme, or if the frame has no literal authority, as when it refers to an earlier request.
 fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
     let mut fields = Fields {
         block: payload,
-        at: 0,
+        offset: 0,
     };
-    fields.at += usize::from(flags & PADDED > 0) + if flags & PRIORITY > 0 { 5 } else { 0 };
-    while fields.at < fields.block.len() {
-        let first = *fields.block.get(fields.at)?;
-        if first & 0x80 > 0 {
+    if flags & PADDED > 0 {
+        fields.offset += 1;
+    }
+    if flags & PRIORITY > 0 {
+        fields.offset += PRIORITY_LEN;
+    }
+
+    while fields.offset < fields.block.len() {
+        let first_byte = *fields.block.get(fields.offset)?;
+        if first_byte & 0x80 > 0 {
+            // Skip an indexed header field (RFC 7541, 6.1).
             fields.number(7)?;
             continue;
         }
-        if first & 0xe0 == 0x20 {
-            // Dynamic table size update (RFC 7541, 6.3).
+        if first_byte & 0xe0 == 0x20 {
+            // Skip a dynamic table size update (RFC 7541, 6.3).
             fields.number(5)?;
             continue;
         }
-        let name = fields.number(if first & 0x40 > 0 { 6 } else { 4 })?;
-        if name == 0 {
+
+        // This is a literal header field (RFC 7541, 6.2). Index 0 means that the name is a literal
+        // too.
+        let name_index = fields.number(if first_byte & 0x40 > 0 { 6 } else { 4 })?;
+        if name_index == 0 {
             fields.text()?;
         }
-        let (is_huffman, value) = fields.text()?;
-        if name == AUTHORITY {
+        let StringLiteral { is_huffman, value } = fields.text()?;
+        if name_index == AUTHORITY {
             return Some(rewrite_authority(is_huffman, value));
         }
     }
+
     // The authority is in the dynamic table, from an earlier request, or there is none.
     Some(true)
 }
@@ -156,18 +179,18 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
 fn rewrite_authority(is_huffman: bool, value: &mut [u8]) -> bool {
     for scheme in &SCHEMES {
         if !is_huffman {
-            if let Some(begin) = value
+            if let Some(prefix) = value
                 .get_mut(..scheme.text.len())
-                .filter(|begin| **begin == *scheme.text)
+                .filter(|prefix| **prefix == *scheme.text)
             {
-                begin.copy_from_slice(scheme.replacement);
+                prefix.copy_from_slice(scheme.replacement);
                 return true;
             }
-        } else if let Some(begin) = value.first_chunk_mut::<8>() {
+        } else if let Some(prefix) = value.first_chunk_mut::<8>() {
             let mask = u64::MAX << (64 - scheme.bits);
-            let code = u64::from_be_bytes(*begin);
+            let code = u64::from_be_bytes(*prefix);
             if code & mask == scheme.code {
-                *begin = (scheme.replacement_code | code & !mask).to_be_bytes();
+                *prefix = (scheme.replacement_code | code & !mask).to_be_bytes();
                 return true;
             }
         }
@@ -175,39 +198,48 @@ fn rewrite_authority(is_huffman: bool, value: &mut [u8]) -> bool {
     false
 }
 
-/// Reads a header block.
+/// A string in an HPACK header block (RFC 7541, 5.2).
+struct StringLiteral<'a> {
+    is_huffman: bool,
+    value: &'a mut [u8],
+}
+
+/// A cursor over an HPACK header block.
 struct Fields<'a> {
     block: &'a mut [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl Fields<'_> {
     /// Reads an integer that begins in the last `bits` of a byte (RFC 7541, 5.1).
     fn number(&mut self, bits: u32) -> Option<usize> {
-        let all = (1_usize << bits) - 1;
-        let mut number = usize::from(*self.block.get(self.at)?) & all;
-        self.at += 1;
+        let prefix_mask = (1_usize << bits) - 1;
+        let mut number = usize::from(*self.block.get(self.offset)?) & prefix_mask;
+        self.offset += 1;
+
         let mut shift = 0;
-        while number >= all {
-            let more = *self.block.get(self.at)?;
-            self.at += 1;
-            // Larger numbers are invalid: no frame is that long.
-            number = number.checked_add(usize::from(more & 0x7f).checked_shl(shift)?)?;
+        while number >= prefix_mask {
+            let next_byte = *self.block.get(self.offset)?;
+            self.offset += 1;
+            // Stop after four continuation bytes, because no frame is long enough for a larger
+            // number.
+            number = number.checked_add(usize::from(next_byte & 0x7f).checked_shl(shift)?)?;
             shift += 7;
-            if more & 0x80 == 0 || shift > 21 {
+            if next_byte & 0x80 == 0 || shift > 21 {
                 break;
             }
         }
         Some(number)
     }
 
-    /// Reads a string. Returns whether it is Huffman-coded, and its bytes.
-    fn text(&mut self) -> Option<(bool, &mut [u8])> {
-        let is_huffman = self.block.get(self.at)? & 0x80 > 0;
+    /// Reads a string literal without decoding it.
+    fn text(&mut self) -> Option<StringLiteral<'_>> {
+        let is_huffman = self.block.get(self.offset)? & 0x80 > 0;
         let length = self.number(7)?;
-        let start = self.at;
-        self.at = start.checked_add(length)?;
-        Some((is_huffman, self.block.get_mut(start..self.at)?))
+        let start = self.offset;
+        self.offset = start.checked_add(length)?;
+        let value = self.block.get_mut(start..self.offset)?;
+        Some(StringLiteral { is_huffman, value })
     }
 }
 
@@ -307,7 +339,9 @@ mod tests {
             let ready = AuthorityRewriter::default().rewrite(&mut whole);
             prop_assert_eq!(ready, sent.len());
 
-            let (mut rewriter, mut buffer, mut received) = (AuthorityRewriter::default(), Vec::new(), Vec::new());
+            let mut rewriter = AuthorityRewriter::default();
+            let mut buffer = Vec::new();
+            let mut received = Vec::new();
             let mut rest = &sent[..];
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 let (now, later) = rest.split_at(cut.min(rest.len()));

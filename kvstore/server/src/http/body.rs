@@ -1,4 +1,4 @@
-//! Request and response bodies, with their memory counted.
+//! Request and response bodies that count their memory against the buffer limit.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,7 +13,8 @@ use super::calls::Call;
 use super::gzip::{Compressor, Decompressor};
 use crate::buffer_limit::{Built, ConnectionBuffers};
 
-/// A large response is handed on in chunks of this size, each of which shows that the client makes progress.
+/// A large response is passed to hyper in chunks of this size, so that each chunk shows that the
+/// client is still reading.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The body of a gRPC request.
@@ -75,22 +76,28 @@ impl Body for RequestBody {
             if let Some(message) = self.next_decompressed()? {
                 return Poll::Ready(Some(Ok(Frame::data(message))));
             }
+
             let frame = ready!(Pin::new(&mut self.body).poll_frame(context)).transpose()?;
             if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
                 self.call.received(data.len());
                 self.total += data.len();
-                let partial = self.framing.advance(data);
-                if partial == 0 {
+                let incomplete_bytes = self.framing.advance(data);
+                if incomplete_bytes == 0 {
                     self.call.set_received();
                 }
-                // The messages of a stream are answered one by one, so that only the last one is in memory.
+
+                // Streamed messages are answered one by one, so only the latest message is in
+                // memory.
                 let buffered = if self.call.is_client_streaming() {
-                    self.metadata + partial
+                    self.metadata + incomplete_bytes
                 } else {
                     self.total
                 };
                 self.call.set_buffered(buffered)?;
             }
+
+            // Compressed data goes through the decompressor. All other frames pass through
+            // unchanged.
             let frame = match (frame.map(Frame::into_data), &mut self.decompressor) {
                 (Some(Ok(data)), Some(decompressor)) => {
                     decompressor.push(data);
@@ -123,14 +130,14 @@ impl Body for RequestBody {
     }
 }
 
-/// Follows where the messages of a request begin and end.
+/// Tracks the gRPC message boundaries in a request body.
 #[derive(Debug, Default)]
 struct MessageFraming {
     /// What has arrived of the current message's prefix: the compression flag, and the length in four bytes.
     prefix: [u8; 5],
     /// Bytes that have arrived of the current message, including its prefix.
     arrived: usize,
-    /// Bytes that are missing of the current message, once its length is known.
+    /// The number of bytes still missing from the current message, once its length is known.
     missing: usize,
 }
 
@@ -145,11 +152,12 @@ impl MessageFraming {
                 self.arrived += len;
                 data = &data[len..];
                 if self.arrived == self.prefix.len() {
-                    let [_, a, b, c, d] = self.prefix;
+                    let [_flag, len_bytes @ ..] = self.prefix;
                     self.missing =
-                        usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+                        usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
                 }
             }
+
             let len = self.missing.min(data.len());
             self.arrived += len;
             self.missing -= len;
@@ -164,9 +172,10 @@ impl MessageFraming {
 
 /// The body of a response.
 ///
-/// When the body of a gRPC call ends, the call is counted with the status in its trailers, or as cancelled if
-/// the client did not wait for them. What the client has not read counts as buffered. A response that is
-/// built on demand waits while too much of such responses is buffered.
+/// When the body of a gRPC call ends, the call is counted with the status in its trailers, or as
+/// cancelled if the client did not wait for them. Unread bytes count against the buffer limit. A
+/// response that is built on demand pauses while its connection has too many unread on-demand
+/// bytes.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
     body: tonic::body::Body,
@@ -174,7 +183,7 @@ pub(crate) struct ResponseBody {
     buffers: ConnectionBuffers,
     built: Built,
     response_read: Option<Pin<Box<OwnedNotified>>>,
-    /// What is left of a part that is handed on in chunks.
+    /// The remainder of a data frame that is being passed to hyper in chunks.
     rest: Bytes,
     compressor: Option<Compressor>,
 }
@@ -206,7 +215,8 @@ impl ResponseBody {
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.built == Built::OnDemand && !self.buffers.has_room_on_demand() {
             match &mut self.response_read {
-                // The room is checked once more before this is waited for, so that no read is missed.
+                // The loop checks for room again before it waits for this notification, so no
+                // wake-up is missed.
                 None => self.response_read = Some(Box::pin(self.buffers.response_read())),
                 Some(response_read) => {
                     ready!(response_read.as_mut().poll(context));
@@ -218,7 +228,30 @@ impl ResponseBody {
         Poll::Ready(())
     }
 
-    /// Returns the next chunk of the current part.
+    /// Counts the bytes of a data frame, or records the call's status when the body ends.
+    fn record_frame(&mut self, frame: Option<&Result<Frame<Bytes>, Status>>) {
+        let Some(call) = &self.call else {
+            return;
+        };
+
+        let code = match frame {
+            Some(Ok(frame)) => {
+                if let Some(data) = frame.data_ref() {
+                    call.sent(data.len());
+                }
+                let Some(trailers) = frame.trailers_ref() else {
+                    return;
+                };
+                super::calls::code(trailers).unwrap_or(Code::Ok)
+            }
+            Some(Err(status)) => status.code(),
+            None => Code::Ok,
+        };
+        call.end(code);
+        self.call = None;
+    }
+
+    /// Returns the next chunk of the current data frame.
     fn next_chunk(&mut self) -> Frame<Bytes> {
         let len = self.rest.len().min(CHUNK_BYTES);
         Frame::data(self.rest.split_to(len))
@@ -243,44 +276,27 @@ impl Body for ResponseBody {
             self.rest = self.buffers.track_response(compressed, self.built);
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
+
         ready!(self.poll_room(context));
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(call) = &self.call {
-            match &frame {
-                Some(Ok(frame)) => {
-                    if let Some(data) = frame.data_ref() {
-                        call.sent(data.len());
-                    } else if let Some(trailers) = frame.trailers_ref() {
-                        call.end(super::calls::code(trailers).unwrap_or(Code::Ok));
-                        self.call = None;
-                    }
-                }
-                Some(Err(status)) => {
-                    call.end(status.code());
-                    self.call = None;
-                }
-                None => {
-                    call.end(Code::Ok);
-                    self.call = None;
-                }
-            }
+        self.record_frame(frame.as_ref());
+        let data = match frame {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(data) => data,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            },
+            end_or_error => return Poll::Ready(end_or_error),
+        };
+
+        // The data counts against the buffer limit from now on, even while it waits to be
+        // compressed.
+        let data = self.buffers.track_response(data, self.built);
+        if let Some(compressor) = &mut self.compressor {
+            compressor.push(data);
+            return self.poll_frame(context);
         }
-        Poll::Ready(match frame {
-            Some(Ok(frame)) => Some(Ok(match frame.into_data() {
-                Ok(data) => {
-                    // Counted from here on, also while it waits to be compressed.
-                    let data = self.buffers.track_response(data, self.built);
-                    if let Some(compressor) = &mut self.compressor {
-                        compressor.push(data);
-                        return self.poll_frame(context);
-                    }
-                    self.rest = data;
-                    self.next_chunk()
-                }
-                Err(frame) => frame,
-            })),
-            other => other,
-        })
+        self.rest = data;
+        Poll::Ready(Some(Ok(self.next_chunk())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -324,14 +340,16 @@ mod tests {
             lens in prop::collection::vec(0..600_u32, 1..8),
             cuts in prop::collection::vec(1..700_usize, 1..40),
         ) {
-            let (mut bytes, mut ends) = (Vec::new(), vec![0]);
+            let mut bytes = Vec::new();
+            let mut ends = vec![0];
             for len in lens {
                 bytes.push(0);
                 bytes.extend(len.to_be_bytes());
                 bytes.resize(bytes.len() + usize::try_from(len).unwrap(), 7);
                 ends.push(bytes.len());
             }
-            let (mut framing, mut at) = (MessageFraming::default(), 0);
+            let mut framing = MessageFraming::default();
+            let mut at = 0;
             for cut in cuts.into_iter().cycle() {
                 let end = bytes.len().min(at + cut);
                 let arrived = framing.advance(&bytes[at..end]);

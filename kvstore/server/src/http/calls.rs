@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderValue, Response};
-use prost_reflect::DescriptorPool;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tokio::time::{Sleep, sleep};
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
@@ -55,12 +55,31 @@ pub(super) struct CallSettings {
 pub(super) struct MethodCounters {
     pub(super) service: String,
     pub(super) name: String,
-    /// `unary`, `client_stream`, `server_stream` or `bidi_stream`.
+    /// The `grpc_type` label: `unary`, `client_stream`, `server_stream` or `bidi_stream`.
     pub(super) kind: &'static str,
     pub(super) started: AtomicU64,
     pub(super) handled: [AtomicU64; CODES],
     /// `None` if latencies are not measured.
     pub(super) latency: Option<LatencyHistogram>,
+}
+
+impl MethodCounters {
+    fn new(method: &MethodDescriptor, settings: CallSettings) -> Self {
+        let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
+            (false, false) => "unary",
+            (true, false) => "client_stream",
+            (false, true) => "server_stream",
+            (true, true) => "bidi_stream",
+        };
+        Self {
+            service: method.parent_service().full_name().to_owned(),
+            name: method.name().to_owned(),
+            kind,
+            started: AtomicU64::new(0),
+            handled: std::array::from_fn(|_| AtomicU64::new(0)),
+            latency: settings.measure_latency.then(LatencyHistogram::default),
+        }
+    }
 }
 
 /// Upper bounds of the latency buckets in seconds, as in the metrics of gRPC for Go.
@@ -70,7 +89,8 @@ pub(super) const LATENCY_BOUNDS: [f64; 11] = [
 
 #[derive(Debug, Default)]
 pub(super) struct LatencyHistogram {
-    /// Calls in each bucket, not cumulative. The last bucket has those beyond all bounds.
+    /// The number of calls in each bucket, not cumulative. The last bucket counts calls above all
+    /// bounds.
     pub(super) buckets: [AtomicU64; LATENCY_BOUNDS.len() + 1],
     pub(super) sum_nanoseconds: AtomicU64,
 }
@@ -101,10 +121,11 @@ struct CallState {
     method: Option<usize>,
     has_ended: AtomicBool,
     started: Instant,
-    /// When the request was complete.
+    /// When the request was fully received.
     received: OnceLock<Instant>,
     buffers: ConnectionBuffers,
-    /// Created once the request is large enough to count.
+    /// Counts the request against the buffer limit. It is created only once the request is large
+    /// enough.
     request_buffer: Mutex<Option<RequestBuffer>>,
 }
 
@@ -116,26 +137,13 @@ impl CallCounters {
             .into_iter()
             .filter_map(|encoded| DescriptorPool::decode(encoded).ok())
         {
-            methods.extend(pool.services().flat_map(|service| {
-                let full_name = service.full_name().to_owned();
-                service
-                    .methods()
-                    .map(move |method| MethodCounters {
-                        service: full_name.clone(),
-                        name: method.name().to_owned(),
-                        kind: match (method.is_client_streaming(), method.is_server_streaming()) {
-                            (false, false) => "unary",
-                            (true, false) => "client_stream",
-                            (false, true) => "server_stream",
-                            (true, true) => "bidi_stream",
-                        },
-                        started: AtomicU64::new(0),
-                        handled: std::array::from_fn(|_| AtomicU64::new(0)),
-                        latency: settings.measure_latency.then(LatencyHistogram::default),
-                    })
-                    .collect::<Vec<_>>()
-            }));
+            for service in pool.services() {
+                for method in service.methods() {
+                    methods.push(MethodCounters::new(&method, settings));
+                }
+            }
         }
+
         let path = |method: &MethodCounters| format!("/{}/{}", method.service, method.name);
         Self {
             by_path: methods
@@ -162,6 +170,7 @@ impl CallCounters {
         if let Some(method) = method.and_then(|method| counters.methods.get(method)) {
             method.started.fetch_add(1, Relaxed);
         }
+
         Call(Arc::new(CallState {
             counters: Arc::clone(counters),
             method,
@@ -186,7 +195,7 @@ impl Call {
         self.0.counters.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// The request is complete, so what follows is the time of the server.
+    /// Records that the request is fully received. Slow requests are measured from this point.
     pub(super) fn set_received(&self) {
         self.0.received.get_or_init(Instant::now);
     }
@@ -214,7 +223,7 @@ impl Call {
     /// Sets how many bytes of the request are in memory.
     ///
     /// # Errors
-    /// If clients hold too much memory; etcd's text.
+    /// Returns etcd's "too many requests" error if the buffer limit is exceeded.
     pub(super) fn set_buffered(&self, bytes: usize) -> Result<(), Status> {
         let mut buffer = self
             .0
@@ -224,13 +233,14 @@ impl Call {
         if bytes < MIN_COUNTED_REQUEST && buffer.is_none() {
             return Ok(());
         }
+
         let buffer = buffer.get_or_insert_with(|| RequestBuffer::new(self.0.buffers.clone()));
         buffer
             .set(bytes)
             .map_err(|BufferLimitExceeded| too_many_requests())
     }
 
-    /// The request is no longer in memory.
+    /// Stops counting the request against the buffer limit.
     fn release_buffer(&self) {
         drop(
             self.0
@@ -241,7 +251,7 @@ impl Call {
         );
     }
 
-    /// Counts the end of the call by its status code. Only the first call of this counts.
+    /// Records that the gRPC call ended with `code`. Only the first status of a call is counted.
     pub(super) fn end(&self, code: Code) {
         let CallState {
             counters,
@@ -251,6 +261,7 @@ impl Call {
             received,
             ..
         } = &*self.0;
+
         if let Some(method) = method.and_then(|method| counters.methods.get(method))
             && !has_ended.swap(true, Relaxed)
             && let Some(handled) = method.handled.get(code as usize)
@@ -259,13 +270,14 @@ impl Call {
             if let Some(latency) = &method.latency {
                 latency.observe(started.elapsed());
             }
+
             let expected = counters.settings.slow_request;
             if let Some(took) = received.get().map(Instant::elapsed)
                 && took >= expected
                 && method.kind == "unary"
             {
                 let MethodCounters { service, name, .. } = method;
-                // As in etcd, because operators search for it.
+                // The log message matches etcd's, because operators search for it.
                 warn!(
                     method = format!("/{service}/{name}"),
                     ?code,
@@ -285,7 +297,7 @@ pub(super) fn code(headers: &HeaderMap) -> Option<Code> {
         .map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The response to a request, in preparation.
+/// Resolves to the response to a request, and enforces the deadline of a gRPC call.
 pub(super) struct ResponseFuture {
     response: BoxFuture<Response<Body>, Infallible>,
     call: Option<Call>,
@@ -360,6 +372,7 @@ impl Future for ResponseFuture {
                 deadline_exceeded().into_http()
             }
         };
+
         let call = self.call.take();
         let mut compressor = None;
         if let Some(call) = &call {
@@ -374,6 +387,7 @@ impl Future for ResponseFuture {
                 compressor = Some(Compressor::default());
             }
         }
+
         let buffers = self.buffers.clone();
         Poll::Ready(Ok(
             response.map(|body| ResponseBody::new(body, call, buffers, compressor))

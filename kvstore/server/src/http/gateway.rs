@@ -10,7 +10,7 @@
 //!
 //! Invariants:
 //! - No message is mapped by hand: the API's descriptors define how each looks in JSON.
-//! - The body of a request with a single response is in memory once, and no larger than a request may be.
+//! - The body of a unary request is held in memory only once, and its size is limited.
 
 mod call;
 mod error;
@@ -46,14 +46,15 @@ pub(super) struct Gateway {
     api: Api,
     service: Service,
     pool: DescriptorPool,
-    /// In bytes. Twice the limit for a message, since bytes are a third longer in base64.
+    /// Maximum body size in bytes. It is twice the gRPC message limit, because base64 adds a third.
     max_body: usize,
 }
 
 impl Gateway {
     pub(super) fn new(api: Api, service: &Service) -> Self {
         let max_body = service.max_message().saturating_mul(2);
-        // The descriptors are part of this program. Without them, every path would be unknown.
+        // The descriptors are compiled in. If they were invalid, every gateway path would be
+        // unknown.
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap_or_default();
         Self {
             api,
@@ -84,6 +85,7 @@ impl Gateway {
                 "Method Not Allowed",
             );
         }
+
         match self.call(&method, request).await {
             Ok(response) => response,
             Err(status) if method.is_server_streaming() => error::stream_response(&status),
@@ -98,22 +100,7 @@ impl Gateway {
     ) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
         let messages = if method.is_client_streaming() {
-            let mut values = Values::new(Limited::new(body, usize::MAX), self.max_body);
-            let input = method.input();
-            let first = values.next().await.transpose()?;
-            let first = first.map(|value| message(&input, &value)).transpose()?;
-            let rest = unfold(values, move |mut values| {
-                let input = input.clone();
-                async move {
-                    // As in etcd, an invalid message ends the requests, and earlier ones go on.
-                    let value = values.next().await?.ok()?;
-                    Some((message(&input, &value).ok()?, values))
-                }
-            });
-            let messages = futures_util::stream::iter(first).chain(rest);
-            Body::new(StreamBody::new(
-                messages.map(|message| Ok::<_, Status>(Frame::data(message))),
-            ))
+            self.streaming_request_body(method, body).await?
         } else {
             let value = self.first_value(body).await?;
             let message = message(&method.input(), value.as_deref().unwrap_or(b"{}"))?;
@@ -121,6 +108,7 @@ impl Gateway {
                 Ok::<_, Status>(Frame::data(message))
             })))
         };
+
         let request = call::request(method, &head.headers, head.extensions.get(), messages);
         let call = self.api.call(request);
         let response = match deadline(&head.headers) {
@@ -129,6 +117,7 @@ impl Gateway {
                 .map_err(|_| deadline_exceeded())?,
             None => call.await,
         };
+
         let response = as_etcd(response.unwrap_or_else(|never| match never {}));
         let mut responses = JsonResponses::new(response, method.output());
         if method.is_server_streaming() {
@@ -141,7 +130,37 @@ impl Gateway {
         Ok(json(typed(StatusCode::OK, "application/json", response)))
     }
 
-    /// Returns the first value of a body. What follows it is ignored.
+    /// Converts a stream of JSON values to a stream of gRPC messages. Fails if the first value is
+    /// invalid.
+    async fn streaming_request_body(
+        &self,
+        method: &MethodDescriptor,
+        body: Incoming,
+    ) -> Result<Body, Status> {
+        let mut values = Values::new(Limited::new(body, usize::MAX), self.max_body);
+        let input = method.input();
+        let first_value = values.next().await.transpose()?;
+        let first_message = first_value
+            .map(|value| message(&input, &value))
+            .transpose()?;
+
+        let later_messages = unfold(values, move |mut values| {
+            let input = input.clone();
+            async move {
+                // As in etcd, an invalid message ends the request stream, but earlier requests keep
+                // running.
+                let value = values.next().await?.ok()?;
+                Some((message(&input, &value).ok()?, values))
+            }
+        });
+
+        let messages = futures_util::stream::iter(first_message).chain(later_messages);
+        Ok(Body::new(StreamBody::new(
+            messages.map(|message| Ok::<_, Status>(Frame::data(message))),
+        )))
+    }
+
+    /// Returns the first JSON value of a request body, and ignores the rest of the body.
     async fn first_value(&self, body: Incoming) -> Result<Option<Bytes>, Status> {
         let mut values = Values::new(Limited::new(body, self.max_body), self.max_body);
         let value = timeout(BODY_TIMEOUT, values.next()).await;
@@ -149,16 +168,17 @@ impl Gateway {
     }
 }
 
-/// Returns the responses of a stream, one per line. The HTTP status depends on the first one.
+/// Streams the responses of a call, one per line. The first response determines the HTTP status.
 async fn stream(mut responses: JsonResponses) -> Result<Response<Body>, Status> {
-    let first = responses.next().await.transpose()?;
-    let rest = unfold(Some(responses), |responses| async {
+    let first_response = responses.next().await.transpose()?;
+    let later_responses = unfold(Some(responses), |responses| async {
         let mut responses = responses?;
         let response = responses.next().await?;
         let next = response.is_ok().then_some(responses);
         Some((response, next))
     });
-    let lines = futures_util::stream::iter(first.map(Ok)).chain(rest);
+
+    let lines = futures_util::stream::iter(first_response.map(Ok)).chain(later_responses);
     Ok(json(Response::new(Body::new(StreamBody::new(frames(
         lines,
     ))))))

@@ -1,12 +1,12 @@
-//! gzip compression of gRPC messages, each by itself (gRPC over HTTP/2, "Compression").
+//! Per-message gzip compression for gRPC (gRPC over HTTP/2, "Compression").
 //!
 //! ```text
 //! request ─► Decompressor ─► uncompressed messages ─► the call ─► Compressor ─► response
 //! ```
 //!
 //! Invariants:
-//! - A decompressed message is never larger than an uncompressed one may be, whatever length it claims.
-//! - Messages are decompressed one at a time, when the previous one was taken.
+//! - The message size limit also applies after decompression, whatever length a message claims.
+//! - A message is decompressed only after the previous message was consumed.
 //! - A large response is compressed in chunks, and other tasks of the thread run in between.
 
 mod message_buffer;
@@ -29,16 +29,16 @@ pub(super) const GZIP: &str = "gzip";
 
 /// Length of a message's prefix: the compression flag, and the length in four bytes.
 const PREFIX_LEN: usize = 5;
-/// Smaller messages are not compressed: that saves too little.
+/// Messages below this size in bytes are not compressed, because compression would save too little.
 const MIN_COMPRESSED: usize = 256;
 /// Bytes compressed at a time, which takes a few milliseconds.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Removes the compression from the headers of a request, since a [`Decompressor`] undoes it. Returns whether
-/// messages may be compressed with gzip.
+/// Removes the `grpc-encoding` header from a request, because a [`Decompressor`] undoes the
+/// compression. Returns whether messages may be compressed with gzip.
 ///
 /// # Errors
-/// If another compression is named; etcd's text.
+/// Returns etcd's error if the header names a compression other than gzip.
 pub(super) fn take_encoding(headers: &mut HeaderMap) -> Result<bool, Status> {
     let encoding = headers.remove(ENCODING);
     match encoding
@@ -78,12 +78,13 @@ impl Decompressor {
     /// Returns the next message, decompressed and with its prefix.
     ///
     /// # Errors
-    /// If it is too large or cannot be decompressed; the texts of etcd's gRPC.
+    /// Returns etcd's gRPC errors if the message is too large or cannot be decompressed.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(message) = self.buffer.next(self.max_message)? else {
             return Ok(None);
         };
-        // The service rejects other flags.
+
+        // A message with an invalid compression flag is passed on, and the gRPC service rejects it.
         let is_compressed = message[0] == 1;
         Ok(Some(if is_compressed {
             decompress(&message[PREFIX_LEN..], self.max_message)?
@@ -108,16 +109,18 @@ fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
             "grpc: received message after decompression larger than max ({len} vs. {max_message})"
         ))
     };
+
     // A gzip file ends with its uncompressed length (RFC 1952, "ISIZE"), so that most large messages can be
     // refused before they take memory. The length may be wrong, so `take` below limits it too.
-    let claimed = compressed
+    let claimed_len = compressed
         .last_chunk()
         .map_or(0, |len| u32::from_le_bytes(*len));
-    let claimed = usize::try_from(claimed).unwrap_or(usize::MAX);
-    if claimed > max_message {
-        return Err(too_large(claimed));
+    let claimed_len = usize::try_from(claimed_len).unwrap_or(usize::MAX);
+    if claimed_len > max_message {
+        return Err(too_large(claimed_len));
     }
-    let mut message = Vec::with_capacity(PREFIX_LEN + claimed);
+
+    let mut message = Vec::with_capacity(PREFIX_LEN + claimed_len);
     message.resize(PREFIX_LEN, 0);
     let limit = (max_message as u64).saturating_add(1);
     MultiGzDecoder::new(compressed)
@@ -128,6 +131,7 @@ fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
                 "grpc: failed to decompress the received message: {error}"
             ))
         })?;
+
     let len = message.len() - PREFIX_LEN;
     match u32::try_from(len) {
         Ok(prefix) if len <= max_message => {
@@ -148,8 +152,8 @@ pub(super) struct Compressor {
 #[derive(Debug)]
 struct PartlyCompressed {
     message: Bytes,
-    /// How many bytes of `message` are compressed.
-    done: usize,
+    /// How many bytes of `message` have been processed so far.
+    consumed_bytes: usize,
     encoder: GzEncoder<Vec<u8>>,
 }
 
@@ -166,14 +170,14 @@ impl Compressor {
     /// Returns the next message, compressed if that makes it smaller.
     ///
     /// # Errors
-    /// Those of the encoder, which has none when it writes to memory.
+    /// Passes on encoder errors, which do not occur when the encoder writes to memory.
     pub(super) fn poll_next(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
         let Some(PartlyCompressed {
             message,
-            done,
+            consumed_bytes,
             encoder,
         }) = &mut self.in_progress
         else {
@@ -183,21 +187,25 @@ impl Compressor {
             if message.len() < MIN_COMPRESSED {
                 return Poll::Ready(Ok(Some(message)));
             }
+
             let encoder = GzEncoder::new(vec![0; PREFIX_LEN], Compression::fast());
             self.in_progress = Some(PartlyCompressed {
                 message,
-                done: PREFIX_LEN,
+                consumed_bytes: PREFIX_LEN,
                 encoder,
             });
             return self.poll_next(context);
         };
-        let end = message.len().min(*done + CHUNK_BYTES);
-        encoder.write_all(&message[*done..end])?;
-        *done = end;
+
+        // Compress one chunk per poll, so that other tasks can run in between.
+        let end = message.len().min(*consumed_bytes + CHUNK_BYTES);
+        encoder.write_all(&message[*consumed_bytes..end])?;
+        *consumed_bytes = end;
         if end < message.len() {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let Some(PartlyCompressed {
             message, encoder, ..
         }) = self.in_progress.take()
@@ -205,16 +213,15 @@ impl Compressor {
             return Poll::Ready(Ok(None));
         };
         let mut compressed = encoder.finish()?;
-        Poll::Ready(Ok(Some(
-            match u32::try_from(compressed.len() - PREFIX_LEN) {
-                Ok(len) if compressed.len() < message.len() => {
-                    compressed[0] = 1;
-                    compressed[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
-                    compressed.into()
-                }
-                _ => message,
-            },
-        )))
+        let shorter_message = match u32::try_from(compressed.len() - PREFIX_LEN) {
+            Ok(len) if compressed.len() < message.len() => {
+                compressed[0] = 1;
+                compressed[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
+                Bytes::from(compressed)
+            }
+            _ => message,
+        };
+        Poll::Ready(Ok(Some(shorter_message)))
     }
 }
 
@@ -286,7 +293,8 @@ mod tests {
             end in prop::collection::vec(0..=1_u8, 0..5),
             chunk in 1..700_usize,
         ) {
-            let (mut body, mut plain) = (Vec::new(), Vec::new());
+            let mut body = Vec::new();
+            let mut plain = Vec::new();
             for (is_compressed, message) in messages {
                 let sent = if is_compressed { zipped(&message) } else { message.clone() };
                 body.extend(framed(u8::from(is_compressed), &sent));

@@ -23,24 +23,24 @@ const READY: &[&str] = &[
     "disk_space",
 ];
 
-/// Whether this is the path of one check, or of all of them.
+/// Whether `path` is `/livez`, `/readyz`, or the path of one of their individual checks.
 pub(super) fn is_check(path: &str) -> bool {
     checks(path).is_some()
 }
 
+/// Returns the names of the health checks that `path` selects.
 fn checks(path: &str) -> Option<&'static [&'static str]> {
-    let one_of = |all: &'static [&'static str], rest: &str| match rest.strip_prefix('/') {
-        None => rest.is_empty().then_some(all),
-        Some(name) => all
-            .iter()
-            .position(|check| *check == name)
-            .map(|at| &all[at..=at]),
+    let (all_checks, suffix) = match path.strip_prefix("/livez") {
+        Some(suffix) => (LIVE, suffix),
+        None => (READY, path.strip_prefix("/readyz")?),
     };
-    match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
-        (Some(rest), _) => one_of(LIVE, rest),
-        (_, Some(rest)) => one_of(READY, rest),
-        _ => None,
+    if suffix.is_empty() {
+        return Some(all_checks);
     }
+
+    let name = suffix.strip_prefix('/')?;
+    let index = all_checks.iter().position(|check| *check == name)?;
+    Some(&all_checks[index..=index])
 }
 
 pub(super) async fn health(
@@ -53,6 +53,7 @@ pub(super) async fn health(
         .first()
         .is_some_and(|value| value == "true");
     let reason = unhealthy_reason(service, &excluded, is_local).await;
+
     let health = serde_json::json!({
         "health": if reason.is_none() { "true" } else { "false" },
         "reason": reason.as_deref().unwrap_or_default(),
@@ -90,6 +91,7 @@ async fn unhealthy_reason(
     if !is_local && !service.has_leader() {
         return Some("RAFT NO LEADER".to_owned());
     }
+
     service
         .can_read(is_local)
         .await
@@ -97,37 +99,40 @@ async fn unhealthy_reason(
         .map(|status| format!("RANGE ERROR:{}", status.message()))
 }
 
-/// `/livez`, `/readyz`, and single checks of them.
+/// Serves `/livez`, `/readyz`, or one of their individual checks.
 pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) -> Response<Body> {
-    let is_all = matches!(path, "/livez" | "/readyz");
-    let excluded = if is_all {
+    let runs_all_checks = matches!(path, "/livez" | "/readyz");
+    let excluded = if runs_all_checks {
         values(query, "exclude")
     } else {
         Vec::new()
     };
+
     let mut report = String::new();
     let mut is_healthy = true;
     for name in checks(path).unwrap_or_default() {
         if excluded.iter().any(|excluded| excluded == name) {
             continue;
         }
+
         let outcome = match *name {
             "data_corruption" if service.active_alarms().contains(&"CORRUPT") => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
-            // etcd's words.
+            // The failure message for a learner matches etcd's.
             "non_learner" if service.is_learner() => Err("not supported for learner".to_owned()),
             "disk_space" if service.is_disk_full() => Err("the disk is full".to_owned()),
             "serializable_read" => service
                 .can_read(true)
                 .await
-                .map_err(|s| s.message().to_owned()),
+                .map_err(|status| status.message().to_owned()),
             "linearizable_read" => service
                 .can_read(false)
                 .await
-                .map_err(|s| s.message().to_owned()),
+                .map_err(|status| status.message().to_owned()),
             _ => Ok(()),
         };
+
         // Writing to a string does not fail.
         let _ = match outcome {
             Ok(()) => writeln!(report, "[+]{name} ok"),
@@ -137,6 +142,7 @@ pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) ->
             }
         };
     }
+
     if !is_healthy {
         return plain(StatusCode::SERVICE_UNAVAILABLE, format!("{report}\n"));
     }
@@ -158,7 +164,8 @@ fn has(query: Option<&str>, name: &str) -> bool {
     pairs(query).any(|(key, _)| key == name)
 }
 
-/// Returns the values of a query parameter. They are not unescaped: the expected ones have no escapes.
+/// Returns the values of a query parameter. They are not percent-decoded, because no supported
+/// value needs escaping.
 fn values(query: Option<&str>, name: &str) -> Vec<String> {
     let values = pairs(query).filter(|(key, value)| *key == name && !value.is_empty());
     values.map(|(_, value)| value.to_owned()).collect()

@@ -1,16 +1,16 @@
 //! `/metrics`: Prometheus text format, with the metric names of etcd's dashboards and alerts.
 //!
-//! The crate `prometheus-client` cannot write them: it adds `_total` to the name of each counter, and etcd has counters such as
-//! `etcd_server_health_success`.
+//! The `prometheus-client` crate cannot produce these names. It appends `_total` to every counter,
+//! and etcd has counters such as `etcd_server_health_success`.
 
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use landbridge_kvstore_store::Store;
+use landbridge_kvstore_store::{KeyRange, RangeRequest, Store};
 use tonic::Code;
 
-use super::calls::{CallCounters, LATENCY_BOUNDS};
+use super::calls::{CallCounters, LATENCY_BOUNDS, MethodCounters};
 use super::process::ProcessStats;
 use crate::engine::Traffic;
 use crate::engine::counters::{Durations, SYNC_BUCKETS};
@@ -38,6 +38,12 @@ impl Text {
         self.value(name, "", value);
     }
 
+    /// Writes a gauge that is always 1, and carries its information in `labels`.
+    fn info(&mut self, name: &str, help: &str, labels: &str) {
+        self.family(name, "gauge", help);
+        self.value(name, labels, 1);
+    }
+
     fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.family(name, "counter", help);
         self.value(name, "", value);
@@ -50,8 +56,8 @@ impl Text {
 
     /// Writes a histogram. `label` has no braces, and may be empty.
     ///
-    /// The buckets grow while they are read. So the sums are formed here, to be consistent: no bucket is
-    /// smaller than the one before, or larger than the count.
+    /// The buckets may grow while they are read. The cumulative counts are computed here, so that
+    /// no bucket is smaller than the previous bucket or larger than the total count.
     fn histogram(&mut self, name: &str, label: &str, durations: &Durations) {
         let comma = if label.is_empty() { "" } else { "," };
         let mut bucket = |bound: &dyn Display, value: u64| {
@@ -61,13 +67,15 @@ impl Text {
                 value,
             );
         };
-        let mut seen = 0;
+
+        let mut cumulative_count = 0;
         for (bound, count) in SYNC_BUCKETS.iter().zip(&durations.buckets) {
-            seen += count.get();
-            bucket(bound, seen);
+            cumulative_count += count.get();
+            bucket(bound, cumulative_count);
         }
-        let count = durations.count.get().max(seen);
+        let count = durations.count.get().max(cumulative_count);
         bucket(&"+Inf", count);
+
         let sum = Duration::from_nanos(durations.sum_nanoseconds.get()).as_secs_f64();
         let label = if label.is_empty() {
             String::new()
@@ -96,24 +104,28 @@ impl CallCounters {
     }
 
     fn calls(&self, text: &mut Text) {
-        let health = "The total number of successful health checks";
+        let help = "The total number of successful health checks";
         text.counter(
             "etcd_server_health_success",
-            health,
+            help,
             self.healthy.load(Relaxed),
         );
-        let health = "The total number of failed health checks";
+
+        let help = "The total number of failed health checks";
         text.counter(
             "etcd_server_health_failures",
-            health,
+            help,
             self.unhealthy.load(Relaxed),
         );
+
         let name = "etcd_network_client_grpc_received_bytes_total";
         let help = "The total number of bytes received from grpc clients.";
         text.counter(name, help, self.received_bytes.load(Relaxed));
+
         let name = "etcd_network_client_grpc_sent_bytes_total";
         let help = "The total number of bytes sent to grpc clients.";
         text.counter(name, help, self.sent_bytes.load(Relaxed));
+
         let name = "grpc_server_started_total";
         text.family(
             name,
@@ -121,31 +133,28 @@ impl CallCounters {
             "Total number of RPCs started on the server.",
         );
         for method in &self.methods {
-            let (service, method_name, kind) = (&method.service, &method.name, method.kind);
-            let labels = format!(
-                "{{grpc_method=\"{method_name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"}}"
-            );
+            let labels = format!("{{{}}}", method_labels(method));
             text.value(name, &labels, method.started.load(Relaxed));
         }
+
         let name = "grpc_server_handled_total";
         let help =
             "Total number of RPCs completed on the server, regardless of success or failure.";
         text.family(name, "counter", help);
         for method in &self.methods {
-            let (service, method_name, kind) = (&method.service, &method.name, method.kind);
+            let method_labels = method_labels(method);
             for (code, handled) in method.handled.iter().enumerate() {
                 let handled = handled.load(Relaxed);
-                // Written from the first call on: a counter that appears with its first failure shows no
-                // increase to `rate()`.
+                // Export all status codes once a method has been called. `rate()` would miss the
+                // first failure if its counter appeared only with that failure.
                 if handled > 0 || method.started.load(Relaxed) > 0 {
                     let code = code_name(i32::try_from(code).map_or(Code::Unknown, Code::from_i32));
-                    let labels = format!(
-                        "{{grpc_code=\"{code}\",grpc_method=\"{method_name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"}}"
-                    );
+                    let labels = format!("{{grpc_code=\"{code}\",{method_labels}}}");
                     text.value(name, &labels, handled);
                 }
             }
         }
+
         self.latencies(text);
     }
 
@@ -162,28 +171,40 @@ impl CallCounters {
                             handled by the server.";
                 text.family(name, "histogram", help);
             }
-            let labels = format!(
-                "grpc_method=\"{}\",grpc_service=\"{}\",grpc_type=\"{}\"",
-                method.name, method.service, method.kind
-            );
-            let mut seen = 0;
+
+            let labels = method_labels(method);
+
+            let mut cumulative_count = 0;
             let bounds = LATENCY_BOUNDS
                 .iter()
                 .map(ToString::to_string)
                 .chain(["+Inf".to_owned()]);
             for (bound, bucket) in bounds.zip(&latency.buckets) {
-                seen += bucket.load(Relaxed);
+                cumulative_count += bucket.load(Relaxed);
                 text.value(
                     &format!("{name}_bucket"),
                     &format!("{{{labels},le=\"{bound}\"}}"),
-                    seen,
+                    cumulative_count,
                 );
             }
+
             let sum = Duration::from_nanos(latency.sum_nanoseconds.load(Relaxed)).as_secs_f64();
             text.value(&format!("{name}_sum"), &format!("{{{labels}}}"), sum);
-            text.value(&format!("{name}_count"), &format!("{{{labels}}}"), seen);
+            text.value(
+                &format!("{name}_count"),
+                &format!("{{{labels}}}"),
+                cumulative_count,
+            );
         }
     }
+}
+
+/// Returns the labels that identify a gRPC method, without braces.
+fn method_labels(method: &MethodCounters) -> String {
+    format!(
+        "grpc_method=\"{}\",grpc_service=\"{}\",grpc_type=\"{}\"",
+        method.name, method.service, method.kind
+    )
 }
 
 fn member(text: &mut Text, service: &Service) {
@@ -194,64 +215,67 @@ fn member(text: &mut Text, service: &Service) {
         "Whether or not a leader exists. 1 is existence, 0 is not.",
         has_leader,
     );
+
     let help = "Whether or not this member is a leader. 1 if is, 0 otherwise.";
     text.gauge("etcd_server_is_leader", help, u8::from(status.is_leader));
+
     let help = "Whether or not this member is a learner. 1 if is, 0 otherwise.";
     text.gauge(
         "etcd_server_is_learner",
         help,
         u8::from(service.is_learner()),
     );
+
     let changes = service.counters().leader_changes.get();
     text.counter(
         "etcd_server_leader_changes_seen_total",
         "The number of leader changes seen.",
         changes,
     );
+
     let help = "The total number of consensus proposals committed.";
     text.gauge(
         "etcd_server_proposals_committed_total",
         help,
         status.committed_index,
     );
+
     let help = "The total number of consensus proposals applied.";
     text.gauge(
         "etcd_server_proposals_applied_total",
         help,
         status.applied_index,
     );
-    let labelled = [
-        (
-            "etcd_server_id",
-            "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
-            format!("{{server_id=\"{:x}\"}}", status.member_id),
+
+    text.info(
+        "etcd_server_id",
+        "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
+        &format!("{{server_id=\"{:x}\"}}", status.member_id),
+    );
+    text.info(
+        "etcd_server_version",
+        "Which version is running. 1 for 'server_version' label with current version.",
+        &format!("{{server_version=\"{ETCD_VERSION}\"}}"),
+    );
+    text.info(
+        "etcd_cluster_version",
+        "Which version is running. 1 for 'cluster_version' label with current cluster version",
+        &format!(
+            "{{cluster_version=\"{}\"}}",
+            CLUSTER_VERSION.trim_end_matches(".0")
         ),
-        (
-            "etcd_server_version",
-            "Which version is running. 1 for 'server_version' label with current version.",
-            format!("{{server_version=\"{ETCD_VERSION}\"}}"),
-        ),
-        (
-            "etcd_cluster_version",
-            "Which version is running. 1 for 'cluster_version' label with current cluster version",
-            format!(
-                "{{cluster_version=\"{}\"}}",
-                CLUSTER_VERSION.trim_end_matches(".0")
-            ),
-        ),
-    ];
-    for (name, help, labels) in labelled {
-        text.family(name, "gauge", help);
-        text.value(name, &labels, 1);
-    }
+    );
+
     let help = "Total size of the underlying database physically allocated in bytes.";
     text.gauge("etcd_mvcc_db_total_size_in_bytes", help, status.store_bytes);
+
     let help = "Total size of the underlying database logically in use in bytes.";
     text.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         help,
         status.store_bytes,
     );
+
     let help = "Bytes of all files, including space that the log has reserved.";
     text.gauge("landbridge_kvstore_disk_bytes", help, status.disk_bytes);
 }
@@ -264,18 +288,21 @@ fn proposals(text: &mut Text, service: &Service) {
         help,
         counters.proposals_pending.get(),
     );
+
     let help = "The total number of failed proposals seen.";
     text.counter(
         "etcd_server_proposals_failed_total",
         help,
         counters.proposals_failed.get(),
     );
+
     let help = "Requests applied, from all members.";
     text.counter(
         "landbridge_kvstore_requests_applied_total",
         help,
         counters.requests_applied.get(),
     );
+
     let help = "Batches that these requests were applied in.";
     text.counter(
         "landbridge_kvstore_batches_applied_total",
@@ -292,39 +319,45 @@ fn disk(text: &mut Text, service: &Service) {
         help,
         &counters.log_syncs,
     );
-    // etcd commits to its file here, and this store applies to memory. Either way the next request waits for
-    // it.
+
+    // etcd measures the commit to its database file, and this store measures the apply to memory.
+    // In both cases, the next request has to wait for that step.
     let help = "The latency distributions of commit called by backend.";
     text.durations(
         "etcd_disk_backend_commit_duration_seconds",
         help,
         &counters.applies,
     );
+
     let help = "Total number of bytes written in WAL.";
     text.gauge(
         "etcd_disk_wal_write_bytes_total",
         help,
         counters.log_bytes.get(),
     );
+
     let help = "The total latency distributions of save called by snapshot.";
     text.durations(
         "etcd_debugging_snap_save_total_duration_seconds",
         help,
         &counters.snapshots,
     );
+
     let help = "Failed attempts to write a snapshot, for example because the disk was full.";
     text.counter(
         "landbridge_kvstore_snapshots_failed_total",
         help,
         counters.snapshots_failed.get(),
     );
+
     let help = "1 while this member accepts no writes for lack of disk space.";
     text.gauge(
         "landbridge_kvstore_disk_full",
         help,
         u8::from(service.is_disk_full()),
     );
-    // Without a limit, -1 as in etcd, so that no alert on the used share fires.
+
+    // As in etcd, no quota is reported as -1, so that alerts on quota usage do not fire.
     let quota = service.quota_bytes().map_or(-1, i128::from);
     text.gauge(
         "etcd_server_quota_backend_bytes",
@@ -333,40 +366,56 @@ fn disk(text: &mut Text, service: &Service) {
     );
 }
 
-/// Traffic with other members. As in etcd, there are no such metrics in a cluster of one.
+/// A counter that is exported for each peer, as `etcd_network_peer_<name>_total`.
+struct PeerCounter {
+    name: &'static str,
+    /// The name of the label that holds the peer's member ID.
+    label: &'static str,
+    help: &'static str,
+    count: fn(&Traffic) -> u64,
+}
+
+const PEER_COUNTERS: [PeerCounter; 4] = [
+    PeerCounter {
+        name: "sent_bytes",
+        label: "To",
+        help: "The total number of bytes sent to peers.",
+        count: |traffic| traffic.sent_bytes.get(),
+    },
+    PeerCounter {
+        name: "received_bytes",
+        label: "From",
+        help: "The total number of bytes received from peers.",
+        count: |traffic| traffic.received_bytes.get(),
+    },
+    PeerCounter {
+        name: "sent_failures",
+        label: "To",
+        help: "The total number of send failures from peers.",
+        count: |traffic| traffic.sent_failures.get(),
+    },
+    PeerCounter {
+        name: "received_failures",
+        label: "From",
+        help: "The total number of receive failures from peers.",
+        count: |traffic| traffic.received_failures.get(),
+    },
+];
+
+/// Writes the peer traffic metrics. As in etcd, a single-member cluster does not have them.
 fn peers(text: &mut Text, service: &Service) {
     let traffic = service.traffic();
     if traffic.is_empty() {
         return;
     }
-    type Count = fn(&Traffic) -> u64;
-    let counters: [(&str, &str, &str, Count); 4] = [
-        (
-            "sent_bytes",
-            "To",
-            "The total number of bytes sent to peers.",
-            |with| with.sent_bytes.get(),
-        ),
-        (
-            "received_bytes",
-            "From",
-            "The total number of bytes received from peers.",
-            |with| with.received_bytes.get(),
-        ),
-        (
-            "sent_failures",
-            "To",
-            "The total number of send failures from peers.",
-            |with| with.sent_failures.get(),
-        ),
-        (
-            "received_failures",
-            "From",
-            "The total number of receive failures from peers.",
-            |with| with.received_failures.get(),
-        ),
-    ];
-    for (name, label, help, count) in counters {
+
+    for PeerCounter {
+        name,
+        label,
+        help,
+        count,
+    } in PEER_COUNTERS
+    {
         let name = format!("etcd_network_peer_{name}_total");
         text.family(&name, "counter", help);
         for (member, traffic) in &traffic {
@@ -377,6 +426,7 @@ fn peers(text: &mut Text, service: &Service) {
             );
         }
     }
+
     let name = "etcd_network_peer_round_trip_time_seconds";
     text.family(name, "histogram", "Round-Trip-Time histogram between peers");
     for (member, traffic) in &traffic {
@@ -384,7 +434,8 @@ fn peers(text: &mut Text, service: &Service) {
     }
 }
 
-/// Under both names: dashboards still use those that etcd 3.4 gave up.
+/// Writes the operation counters under both the `etcd_mvcc_` and the `etcd_debugging_mvcc_` names.
+/// Dashboards still use the names that etcd 3.4 deprecated.
 fn operations(text: &mut Text, service: &Service) {
     let operations = &service.counters().operations;
     for (name, counter) in [
@@ -393,38 +444,52 @@ fn operations(text: &mut Text, service: &Service) {
         ("range", &operations.ranges),
         ("txn", &operations.txns),
     ] {
-        let (help, value) = (
-            format!("Total number of {name}s seen by this member."),
-            counter.get(),
-        );
+        let help = format!("Total number of {name}s seen by this member.");
+        let value = counter.get();
         text.counter(&format!("etcd_mvcc_{name}_total"), &help, value);
         text.counter(&format!("etcd_debugging_mvcc_{name}_total"), &help, value);
     }
 }
 
+/// The store's gauges, read at a single revision.
+struct StoreStats {
+    keys: i64,
+    revision: i64,
+    compacted_revision: i64,
+    leases: usize,
+}
+
 fn store(text: &mut Text, service: &Service) {
-    let all = landbridge_kvstore_store::RangeRequest {
+    let count_all_keys = RangeRequest {
         count_only: true,
-        ..landbridge_kvstore_store::RangeRequest::new(landbridge_kvstore_store::KeyRange::From(
-            bytes::Bytes::from_static(b"\0"),
-        ))
+        ..RangeRequest::new(KeyRange::From(bytes::Bytes::from_static(b"\0")))
     };
-    let (revision, compacted, keys, leases) = service.read_store(|store: &Store| {
-        let keys = store.range(&all).map_or(0, |all| all.count);
-        (
-            store.revision(),
-            store.compacted_revision(),
-            keys,
-            store.leases().count(),
-        )
+    let StoreStats {
+        keys,
+        revision,
+        compacted_revision,
+        leases,
+    } = service.read_store(|store: &Store| StoreStats {
+        keys: store
+            .range(&count_all_keys)
+            .map_or(0, |response| response.count),
+        revision: store.revision(),
+        compacted_revision: store.compacted_revision(),
+        leases: store.leases().count(),
     });
+
     text.gauge(
         "etcd_debugging_mvcc_current_revision",
         "The current revision of store.",
         revision,
     );
+
     let help = "The revision of the last compaction in store.";
-    text.gauge("etcd_debugging_mvcc_compact_revision", help, compacted);
+    text.gauge(
+        "etcd_debugging_mvcc_compact_revision",
+        help,
+        compacted_revision,
+    );
     text.gauge(
         "etcd_debugging_mvcc_keys_total",
         "Total number of keys.",
@@ -445,20 +510,24 @@ fn watches(text: &mut Text, service: &Service) {
         "Total number of watchers.",
         watches.watchers(),
     );
+
     let help = "Total number of unsynced slow watchers.";
     text.gauge(
         "etcd_debugging_mvcc_slow_watcher_total",
         help,
         watches.slow_watchers(),
     );
+
     let help = "Total number of pending events to be sent.";
     text.gauge(
         "etcd_debugging_mvcc_pending_events_total",
         help,
         watches.pending_events(),
     );
+
     let help = "Total number of events sent by this member.";
     text.counter("etcd_debugging_mvcc_events_total", help, watches.events());
+
     let help = "Wake-ups of watch streams because of a change that may match.";
     text.counter(
         "landbridge_kvstore_watch_wakes_total",
@@ -486,8 +555,10 @@ fn process(text: &mut Text) {
         "Virtual memory size in bytes.",
         process.virtual_bytes,
     );
+
     let help = "Start time of the process since unix epoch in seconds.";
     text.gauge("process_start_time_seconds", help, process.start_seconds);
+
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
         .current
         .unwrap_or(u64::MAX);

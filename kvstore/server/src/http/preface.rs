@@ -1,4 +1,5 @@
-//! Detects HTTP/2 by the first bytes of a connection, and corrects requests of old clients.
+//! Detects HTTP/2 from the first bytes of a connection, and rewrites the `:authority` of old
+//! clients.
 
 use std::io;
 use std::pin::Pin;
@@ -12,7 +13,7 @@ use super::authority_rewriter::AuthorityRewriter;
 /// The connection preface of HTTP/2 (RFC 9113, 3.4).
 const HTTP2: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes read at a time while requests may have to be corrected.
+/// The read size in bytes while the `:authority` rewriter is still inspecting the connection.
 const CHUNK: usize = 4 << 10;
 
 /// A connection that replays the bytes read to detect its protocol.
@@ -20,13 +21,14 @@ const CHUNK: usize = 4 << 10;
 pub(super) struct DetectedConnection<T> {
     connection: T,
     first_bytes: [u8; HTTP2.len()],
-    /// Number of `first_bytes` that were received, and of those that were replayed.
+    /// How many of `first_bytes` were read from the connection.
     received: usize,
+    /// How many of `first_bytes` were replayed to the reader.
     replayed: usize,
     rewriter: AuthorityRewriter,
-    /// What was received and not handed on yet, while requests may have to be corrected.
+    /// Received bytes that are held back while the `:authority` rewriter inspects the connection.
     buffer: BytesMut,
-    /// How many bytes of `buffer` can be handed on.
+    /// How many bytes at the start of `buffer` are ready for the reader.
     ready: usize,
 }
 
@@ -34,15 +36,17 @@ impl<T: AsyncRead + Unpin> DetectedConnection<T> {
     /// Reads until the protocol is known. Returns whether it is HTTP/2.
     ///
     /// # Errors
-    /// That of the connection, or if it ends too early.
+    /// Fails if a read fails, or if the connection closes before its protocol is known.
     pub(super) async fn detect(mut connection: T) -> io::Result<(Self, bool)> {
-        let (mut first_bytes, mut received) = ([0; HTTP2.len()], 0);
+        let mut first_bytes = [0; HTTP2.len()];
+        let mut received = 0;
         while received < first_bytes.len() && first_bytes[..received] == HTTP2[..received] {
             match connection.read(&mut first_bytes[received..]).await? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                more => received += more,
+                bytes_read => received += bytes_read,
             }
         }
+
         let is_http2 = first_bytes[..received] == HTTP2[..];
         let detected = Self {
             connection,
@@ -56,17 +60,18 @@ impl<T: AsyncRead + Unpin> DetectedConnection<T> {
         Ok((detected, is_http2))
     }
 
-    /// Reads until there are bytes to hand on, or the connection ends.
+    /// Reads until the rewriter releases some bytes, or the connection ends.
     fn poll_ready_bytes(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.ready == 0 {
             let buffered = self.buffer.len();
             self.buffer.resize(buffered + CHUNK, 0);
             let mut chunk = ReadBuf::new(&mut self.buffer[buffered..]);
             let polled = Pin::new(&mut self.connection).poll_read(context, &mut chunk);
-            let more = chunk.filled().len();
-            self.buffer.truncate(buffered + more);
+            let bytes_read = chunk.filled().len();
+            self.buffer.truncate(buffered + bytes_read);
             ready!(polled)?;
-            if more == 0 {
+
+            if bytes_read == 0 {
                 // The connection ended in the middle of a frame.
                 self.ready = buffered;
                 break;
@@ -88,6 +93,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for DetectedConnection<T> {
             if !is_http2 || self.rewriter.is_done() && self.buffer.is_empty() {
                 return Pin::new(&mut self.connection).poll_read(context, buffer);
             }
+
             ready!(self.poll_ready_bytes(context))?;
             let ready = self.ready.min(buffer.remaining());
             buffer.put_slice(&self.buffer[..ready]);
@@ -95,6 +101,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for DetectedConnection<T> {
             self.ready -= ready;
             return Poll::Ready(Ok(()));
         }
+
         let end = self.received.min(self.replayed + buffer.remaining());
         buffer.put_slice(&self.first_bytes[self.replayed..end]);
         self.replayed = end;

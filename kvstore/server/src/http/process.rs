@@ -5,32 +5,43 @@ use std::time::Duration;
 
 use rustix::param::{clock_ticks_per_second, page_size};
 
+/// Field numbers in `/proc/<pid>/stat`, as listed in proc(5).
+mod stat_field {
+    pub(super) const STATE: usize = 3;
+    pub(super) const USER_TIME: usize = 14;
+    pub(super) const SYSTEM_TIME: usize = 15;
+    pub(super) const START_TIME: usize = 22;
+    pub(super) const VIRTUAL_BYTES: usize = 23;
+    pub(super) const RESIDENT_PAGES: usize = 24;
+}
+
 /// Resource usage of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct ProcessStats {
-    /// User and system time since the start.
+    /// User and system CPU time since the process started.
     pub(super) cpu: Duration,
     pub(super) resident_bytes: u64,
     pub(super) virtual_bytes: u64,
     pub(super) open_files: u64,
-    /// Unix time of the start.
+    /// The start time of the process, in seconds since the Unix epoch.
     pub(super) start_seconds: f64,
 }
 
 impl ProcessStats {
-    /// Reads the current values. Those that the kernel does not provide are zero.
+    /// Reads the current resource usage. Values that the kernel does not provide are zero.
     pub(super) fn read() -> Self {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let boot = read("/proc/stat");
-        let boot = boot
+        let system_stat = read("/proc/stat");
+        let boot_time = system_stat
             .lines()
             .find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
+
         let mut process = Self::parse(
             &read("/proc/self/stat"),
             clock_ticks_per_second(),
             page_size() as u64,
         );
-        process.start_seconds += boot.unwrap_or(0.0);
+        process.start_seconds += boot_time.unwrap_or(0.0);
         process.open_files = fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);
         process
     }
@@ -45,17 +56,18 @@ impl ProcessStats {
                 .collect(),
             None => Vec::new(),
         };
-        // The manual counts from 1, and `fields` begins with the third one.
-        let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0);
+
+        // `fields` starts after the program's name, with the process state.
+        let field = |number: usize| fields.get(number - stat_field::STATE).copied().unwrap_or(0);
         let seconds = |ticks: u64| {
             Duration::from_millis(ticks.saturating_mul(1000) / ticks_per_second.max(1))
         };
         Self {
-            cpu: seconds(field(14)) + seconds(field(15)),
-            resident_bytes: field(24).saturating_mul(page_bytes),
-            virtual_bytes: field(23),
+            cpu: seconds(field(stat_field::USER_TIME)) + seconds(field(stat_field::SYSTEM_TIME)),
+            resident_bytes: field(stat_field::RESIDENT_PAGES).saturating_mul(page_bytes),
+            virtual_bytes: field(stat_field::VIRTUAL_BYTES),
             open_files: 0,
-            start_seconds: seconds(field(22)).as_secs_f64(),
+            start_seconds: seconds(field(stat_field::START_TIME)).as_secs_f64(),
         }
     }
 }

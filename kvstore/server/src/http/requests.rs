@@ -12,8 +12,8 @@
 //!
 //! Invariants:
 //! - Requests that are left when the connection ends are dropped: no client waits for their responses.
-//! - Requests and connection are polled only after they were woken. While the task runs, they wake each other
-//!   without the scheduler. After [`MAX_ROUNDS`] it lets other tasks run first.
+//! - The requests and the connection are polled only after they are woken. While the task runs,
+//!   they wake each other without the scheduler. The task yields after [`MAX_ROUNDS`] rounds.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -30,7 +30,8 @@ type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// How often requests and connection are polled in turn before other tasks run.
 const MAX_ROUNDS: usize = 8;
 
-/// Receives the requests of a connection from hyper. Clones share them.
+/// A hyper executor that collects the request futures of one connection. Clones share the same
+/// queue.
 #[derive(Clone, Default)]
 pub(super) struct Requests(Arc<Mutex<Vec<RequestFuture>>>);
 
@@ -49,9 +50,11 @@ impl Requests {
         let mut connection = std::pin::pin!(connection);
         let mut in_progress = FuturesUnordered::new();
         let task = Arc::<Task>::default();
-        let (requests_woken, connection_woken) = (WakeFlag::new(&task), WakeFlag::new(&task));
+        let requests_woken = WakeFlag::new(&task);
+        let connection_woken = WakeFlag::new(&task);
         let requests_waker = Waker::from(Arc::clone(&requests_woken));
         let connection_waker = Waker::from(Arc::clone(&connection_woken));
+
         poll_fn(|context| {
             task.begin_poll(context.waker());
             for _ in 0..MAX_ROUNDS {
@@ -59,22 +62,25 @@ impl Requests {
                     let mut context = Context::from_waker(&requests_waker);
                     while let Poll::Ready(Some(())) = in_progress.poll_next_unpin(&mut context) {}
                 }
+
                 if connection_woken.take() {
                     let mut context = Context::from_waker(&connection_waker);
                     if let Poll::Ready(end) = connection.as_mut().poll(&mut context) {
                         return Poll::Ready(end);
                     }
-                    let new =
+                    let new_requests =
                         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
-                    if !new.is_empty() {
-                        in_progress.extend(new);
+                    if !new_requests.is_empty() {
+                        in_progress.extend(new_requests);
                         requests_woken.set();
                     }
                 }
+
                 if !requests_woken.is_set() && !connection_woken.is_set() {
                     break;
                 }
             }
+
             task.end_poll();
             if requests_woken.is_set() || connection_woken.is_set() {
                 context.waker().wake_by_ref();
@@ -88,7 +94,8 @@ impl Requests {
 /// The task that drives a connection.
 #[derive(Debug, Default)]
 struct Task {
-    /// Whether it is being polled, and will check the wake flags by itself.
+    /// Whether the task is being polled, in which case it checks the wake flags without being
+    /// woken.
     is_polling: AtomicBool,
     waker: AtomicWaker,
 }
@@ -99,7 +106,8 @@ impl Task {
         self.is_polling.store(true, Ordering::SeqCst);
     }
 
-    /// The wake flags have to be checked once more after this, so that no wake-up is lost.
+    /// Marks the end of a poll. The caller must then check the wake flags again, or a wake-up may
+    /// be lost.
     fn end_poll(&self) {
         self.is_polling.store(false, Ordering::SeqCst);
     }
@@ -113,7 +121,7 @@ struct WakeFlag {
 }
 
 impl WakeFlag {
-    /// Set at first, since nothing was polled yet.
+    /// Creates a flag that starts out set, so that its future gets polled for the first time.
     fn new(task: &Arc<Task>) -> Arc<Self> {
         Arc::new(Self {
             is_set: AtomicBool::new(true),

@@ -20,12 +20,14 @@ use crate::buffer_limit::{BufferLimit, ConnectionBuffers};
 use crate::etcd_version::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::{Api, Service, ServiceSettings, unknown_method};
 
-/// Path prefix of the reflection services. They list all services but themselves, so that their methods are
-/// not known.
+/// Path prefix of the gRPC reflection services. Their own methods are not in the API descriptors,
+/// so they are exempt from the check for unknown methods.
 const REFLECTION: &str = "/grpc.reflection.";
 
 /// Limit for the headers of HTTP/2 requests that are not gRPC calls, counted as in [`header_list_size`].
 const MAX_HEADERS: usize = 16 << 10;
+/// The size that HTTP/2 adds to each header field when it counts a header list (RFC 9113, 6.5.2).
+const HEADER_FIELD_OVERHEAD: usize = 32;
 
 /// Routes requests. Clones share all state.
 #[derive(Clone, Debug)]
@@ -52,6 +54,7 @@ impl Router {
             measure_latency,
             slow_request,
         }));
+
         let gateway = Arc::new(Gateway::new(api.clone(), &service));
         let buffer_limit = BufferLimit::new(service.settings().max_buffered_bytes);
         let web_pages = Arc::new(web_pages);
@@ -91,6 +94,7 @@ impl Router {
         mut request: Request<Incoming>,
     ) -> ResponseFuture {
         request.extensions_mut().insert(buffers.clone());
+
         let is_grpc = request.version() == Version::HTTP_2
             && request
                 .headers()
@@ -99,27 +103,9 @@ impl Router {
                     content_type.as_bytes().starts_with(b"application/grpc")
                 });
         if is_grpc && !self.metrics_only {
-            let call = CallCounters::begin(&self.counters, request.uri().path(), buffers);
-            let path = request.uri().path();
-            if !call.is_known() && !path.starts_with(REFLECTION) {
-                let unknown = unknown_method(path, |service| self.counters.has_service(service));
-                return ResponseFuture::refused(unknown, call);
-            }
-            let metadata = header_list_size(request.headers());
-            if let Err(refusal) = call.set_buffered(metadata) {
-                return ResponseFuture::refused(refusal, call);
-            }
-            let compressed = match gzip::take_encoding(request.headers_mut()) {
-                Ok(compressed) => compressed,
-                Err(refusal) => return ResponseFuture::refused(refusal, call),
-            };
-            let decompressor = compressed.then(|| Decompressor::new(self.service.max_message()));
-            let deadline = deadline(request.headers());
-            request.extensions_mut().insert(credentials.clone());
-            let request =
-                request.map(|body| RequestBody::new(body, call.clone(), metadata, decompressor));
-            return ResponseFuture::grpc(self.api.call(request), call, deadline, compressed);
+            return self.handle_grpc(credentials, buffers, request);
         }
+
         if request.version() == Version::HTTP_2 && header_list_size(request.headers()) > MAX_HEADERS
         {
             let text =
@@ -127,7 +113,9 @@ impl Router {
             let refusal = plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text);
             return ResponseFuture::http(async { refusal }, buffers);
         }
-        // Probes name the address of the member.
+
+        // The metrics listener skips the host check, because probes use the member's address as the
+        // host.
         if !has_tls
             && !self.metrics_only
             && let Err(host) = self.web_pages.check_host(&request)
@@ -137,13 +125,49 @@ impl Router {
             let refusal = plain(StatusCode::MISDIRECTED_REQUEST, text);
             return ResponseFuture::http(async { refusal }, buffers);
         }
-        let (router, credentials) = (self.clone(), credentials.clone());
+
+        let router = self.clone();
+        let credentials = credentials.clone();
         ResponseFuture::http(
             async move { router.handle_http(&credentials, request).await },
             buffers,
         )
     }
 
+    /// Starts a gRPC call. Rejects unknown methods, unsupported compression, and calls whose
+    /// headers exceed the buffer limit.
+    fn handle_grpc(
+        &self,
+        credentials: &Credentials,
+        buffers: &ConnectionBuffers,
+        mut request: Request<Incoming>,
+    ) -> ResponseFuture {
+        let path = request.uri().path();
+        let call = CallCounters::begin(&self.counters, path, buffers);
+        if !call.is_known() && !path.starts_with(REFLECTION) {
+            let refusal = unknown_method(path, |service| self.counters.has_service(service));
+            return ResponseFuture::refused(refusal, call);
+        }
+
+        let header_bytes = header_list_size(request.headers());
+        if let Err(refusal) = call.set_buffered(header_bytes) {
+            return ResponseFuture::refused(refusal, call);
+        }
+
+        let is_compressed = match gzip::take_encoding(request.headers_mut()) {
+            Ok(is_compressed) => is_compressed,
+            Err(refusal) => return ResponseFuture::refused(refusal, call),
+        };
+        let decompressor = is_compressed.then(|| Decompressor::new(self.service.max_message()));
+
+        let deadline = deadline(request.headers());
+        request.extensions_mut().insert(credentials.clone());
+        let request =
+            request.map(|body| RequestBody::new(body, call.clone(), header_bytes, decompressor));
+        ResponseFuture::grpc(self.api.call(request), call, deadline, is_compressed)
+    }
+
+    /// Serves a request that is not a gRPC call, and adds CORS headers to the response.
     async fn handle_http(
         &self,
         credentials: &Credentials,
@@ -151,14 +175,14 @@ impl Router {
     ) -> Response<Body> {
         let origin = self.web_pages.allowed_origin(request.headers());
         let mut response = self.route_http(credentials, request).await;
+
         if let Some(origin) = origin {
             let headers = response.headers_mut();
-            let mut allow = |name, value| headers.insert(name, value);
-            allow(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-            allow(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
+            headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
             let names = HeaderValue::from_static("accept, content-type, authorization");
-            allow(header::ACCESS_CONTROL_ALLOW_HEADERS, names);
+            headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names);
         }
         response
     }
@@ -171,12 +195,14 @@ impl Router {
         if request.method() == Method::OPTIONS {
             return Response::new(Body::empty());
         }
+
         let path = request.uri().path();
         let is_status_page =
             path != "/version" && path != "/debug/vars" && !path.starts_with("/v3");
         if self.metrics_only && !is_status_page {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
+
         if let Some(call) = path
             .strip_prefix("/v3/")
             .or_else(|| path.strip_prefix("/v3beta/"))
@@ -184,9 +210,10 @@ impl Router {
             let call = call.to_owned();
             return self.gateway.handle(credentials, &call, request).await;
         }
-        let known = matches!(path, "/health" | "/version" | "/metrics" | "/debug/vars")
+
+        let is_known_path = matches!(path, "/health" | "/version" | "/metrics" | "/debug/vars")
             || health::is_check(path);
-        if !known {
+        if !is_known_path {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if request.method() != Method::GET {
@@ -196,6 +223,7 @@ impl Router {
                 .insert(header::ALLOW, HeaderValue::from_static("GET"));
             return response;
         }
+
         match path {
             "/version" => {
                 let text = format!(
@@ -222,7 +250,7 @@ impl Router {
 fn header_list_size(headers: &HeaderMap) -> usize {
     headers
         .iter()
-        .map(|(name, value)| name.as_str().len() + value.len() + 32)
+        .map(|(name, value)| name.as_str().len() + value.len() + HEADER_FIELD_OVERHEAD)
         .sum()
 }
 

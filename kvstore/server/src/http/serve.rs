@@ -1,4 +1,4 @@
-//! Serves connections from their first bytes to their end.
+//! Serves client connections over HTTP/1 or HTTP/2.
 
 use std::convert::Infallible;
 use std::io;
@@ -26,8 +26,8 @@ use crate::buffer_limit::ConnectionBuffers;
 use crate::connection::Connection;
 use crate::grpc::ServiceSettings;
 
-/// Requests that a client may cancel before they were processed. Closing hundreds of watches at once is no
-/// attack.
+/// How many requests a client may reset before the server has accepted them. The limit is high
+/// because closing hundreds of watches at once is legitimate.
 const MAX_PENDING_RESETS: usize = 4096;
 
 /// Serves connections until `stop`, and then waits for the open ones to end.
@@ -37,34 +37,37 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let router = Arc::new(router);
-    let mut served = JoinSet::new();
+    let mut connection_tasks = JoinSet::new();
     loop {
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Some(_) = served.join_next() => {}
+            Some(_) = connection_tasks.join_next() => {}
             connection = connections.recv() => match connection {
                 Some(Ok(connection)) => {
-                    served.spawn(serve_connection(connection, Arc::clone(&router), stop.clone()));
+                    connection_tasks.spawn(serve_connection(connection, Arc::clone(&router), stop.clone()));
                 }
                 Some(Err(error)) => debug!(%error, "connection failed before it was served"),
                 None => break,
             },
         }
     }
+
     drop(connections);
-    while served.join_next().await.is_some() {}
+    while connection_tasks.join_next().await.is_some() {}
 }
 
 /// Limit for the headers of a call, in bytes; etcd allows 16 MiB.
 ///
-/// Two of them at most are in memory before it is known what the connection wants, hardly more than it may
-/// send as data.
+/// A connection holds at most two header lists in memory before its request is known. That is
+/// hardly more than it may send as data.
 const MAX_HEADER_LIST_SIZE: u32 = 1 << 20;
 
 async fn serve_connection(connection: Connection, router: Arc<Router>, stop: CancellationToken) {
-    let (credentials, has_tls) = (connection.connect_info(), connection.has_tls());
+    let credentials = connection.connect_info();
+    let has_tls = connection.has_tls();
     let settings = router.settings();
+
     let detected = tokio::select! {
         biased;
         () = stop.cancelled() => return,
@@ -74,6 +77,7 @@ async fn serve_connection(connection: Connection, router: Arc<Router>, stop: Can
         debug!("closing a connection that sent no request");
         return;
     };
+
     let io = TokioIo::new(connection);
     let close = CancellationToken::new();
     let buffers = router.add_connection(close.clone());
@@ -83,6 +87,7 @@ async fn serve_connection(connection: Connection, router: Arc<Router>, stop: Can
         has_tls,
         buffers,
     };
+
     let outcome = close
         .run_until_cancelled(drive(io, is_http2, service, settings, stop))
         .await;
@@ -107,7 +112,7 @@ async fn drive(
             .max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
             .max_concurrent_streams(settings.max_streams)
             .max_header_list_size(MAX_HEADER_LIST_SIZE)
-            // gRPC clients do not use it.
+            // gRPC clients do not use the `Date` header.
             .auto_date_header(false)
             .serve_connection(io, service);
         requests

@@ -1,15 +1,16 @@
-//! Which web pages may use the HTTP API.
+//! Restricts browser access to the HTTP API with CORS and a host allowlist.
 //!
-//! A browser lets a page read answers of another origin only if a header allows it. But a page can point its own
-//! host name to the address of the store ("DNS rebinding"): then both have the same origin, and only the `Host` header
-//! of the request shows the difference. With TLS, the certificate prevents this.
+//! A browser lets a page read cross-origin responses only if a CORS header allows it. But a page
+//! can point its own host name at the store's address (DNS rebinding). The page and the store then
+//! share an origin, and only the request's `Host` header reveals the attack. With TLS, the server
+//! certificate prevents it.
 
 use std::collections::BTreeSet;
 
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Request, header};
 
-/// Names that are allowed; etcd's `*` allows all.
+/// An allowlist of names. As in etcd, `*` allows all names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum NameList {
     #[default]
@@ -20,14 +21,14 @@ pub enum NameList {
 /// Limits for web pages that use the HTTP API. By default, there are none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebPages {
-    /// Origins whose pages may read answers, such as `https://example.org`; etcd's `--cors`.
+    /// Origins whose pages may read responses, such as `https://example.org`; etcd's `--cors`.
     pub origins: NameList,
     /// Host names that requests without TLS may use; etcd's `--host-whitelist`.
     pub hosts: NameList,
 }
 
 impl NameList {
-    /// Reads a list of names. As in etcd, an empty one allows all.
+    /// Builds an allowlist from `names`. As in etcd, an empty list allows all names.
     pub fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let names: BTreeSet<String> = names.into_iter().map(str::to_owned).collect();
         if names.is_empty() || names.contains("*") {
@@ -46,7 +47,8 @@ impl NameList {
 }
 
 impl WebPages {
-    /// Returns the origin that the answer has to allow, if any.
+    /// Returns the value for the `Access-Control-Allow-Origin` header, if the request's origin is
+    /// allowed.
     pub(super) fn allowed_origin(&self, request: &HeaderMap) -> Option<HeaderValue> {
         if self.origins == NameList::All {
             return Some(HeaderValue::from_static("*"));
@@ -58,10 +60,12 @@ impl WebPages {
             .then(|| origin.clone())
     }
 
+    /// Checks the request's host name against the allowlist.
+    ///
     /// # Errors
-    /// The host name of a request if it is not allowed.
+    /// Returns the host name if it is not allowed.
     pub(super) fn check_host<B>(&self, request: &Request<B>) -> Result<(), String> {
-        let of_header = request
+        let host_header = request
             .headers()
             .get(header::HOST)
             .and_then(|host| host.to_str().ok());
@@ -69,9 +73,11 @@ impl WebPages {
             .uri()
             .authority()
             .map(Authority::as_str)
-            .or(of_header)
+            .or(host_header)
             .unwrap_or_default();
-        // An IPv6 address has colons, too, but is in brackets if a port follows.
+
+        // Strip the port. An IPv6 address also contains colons, but is in brackets if a port
+        // follows.
         let name = match host.rsplit_once(':') {
             Some((name, port))
                 if port.bytes().all(|byte| byte.is_ascii_digit()) && !name.ends_with(':') =>
@@ -81,6 +87,7 @@ impl WebPages {
             _ => host,
         };
         let name = name.trim_start_matches('[').trim_end_matches(']');
+
         if self.hosts.has(name) {
             Ok(())
         } else {

@@ -22,7 +22,7 @@ use crate::tls::TlsSource;
 use crate::tls_settings::ServerTls;
 use crate::transport::Listener;
 
-/// Calls of one connection at a time. Each may hold a response in memory.
+/// Maximum number of concurrent calls per connection. Each call may hold a response in memory.
 const MAX_STREAMS: u32 = 256;
 
 /// Settings of a [`Proxy`].
@@ -58,23 +58,24 @@ impl Proxy {
         } = options;
         let etcd = Arc::new(Etcd::new(etcd).map_err(StartError::Etcd)?);
         let protocol = Protocol::Tls(Arc::new(TlsSource::new(tls)?));
-        let failed = |source| StartError::Listen {
+
+        let listen_error = |source| StartError::Listen {
             url: ListenUrl::https(listen),
             source,
         };
-        let listener = Listener::bind(&ListenAddress::Tcp(listen)).map_err(failed)?;
-        let address = match listener.address().map_err(failed)? {
+        let listener = Listener::bind(&ListenAddress::Tcp(listen)).map_err(listen_error)?;
+        let address = match listener.address().map_err(listen_error)? {
             ListenAddress::Tcp(address) => address,
             ListenAddress::Unix(_) => listen,
         };
 
-        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
         let (ready, accepted) = mpsc::channel(READY_CONNECTIONS);
-        // Each user has a connection to etcd, too.
-        let (connections, close) = (
-            FairSemaphore::new(open_files::max_connections() / 2),
-            stop.clone(),
-        );
+        // Clients get half of the file descriptors, because each user also needs a connection to
+        // etcd.
+        let connections = FairSemaphore::new(open_files::max_connections() / 2);
+        let close = stop.clone();
         let admit = move |stream| Connection::admit(stream, &connections, close.clone());
         tasks.spawn(accept_loop(
             listener,
@@ -84,9 +85,10 @@ impl Proxy {
             ready,
             stop.clone(),
         ));
+
         tasks.spawn(Arc::clone(&etcd).select_members());
         let service = ProxyService::new(rules, members, Arc::clone(&etcd));
-        let served = tonic::transport::Server::builder()
+        let grpc_server = tonic::transport::Server::builder()
             .max_concurrent_streams(MAX_STREAMS)
             .add_service(pb::kv_server::KvServer::new(service.clone()))
             .add_service(pb::watch_server::WatchServer::new(service.clone()))
@@ -94,10 +96,11 @@ impl Proxy {
             .add_service(pb::cluster_server::ClusterServer::new(service))
             .serve_with_incoming(ReceiverStream::new(accepted));
         tasks.spawn(async {
-            if let Err(error) = served.await {
+            if let Err(error) = grpc_server.await {
                 warn!(%error, "the proxy of etcd has stopped");
             }
         });
+
         Ok(Self {
             address,
             etcd,

@@ -1,4 +1,4 @@
-//! A gRPC call without a network: converts its messages between JSON and gRPC's framing.
+//! Makes in-process gRPC calls, and converts their messages between JSON and gRPC framing.
 
 use std::fmt;
 
@@ -19,17 +19,20 @@ use crate::buffer_limit::ConnectionBuffers;
 /// Length of a message's prefix: the compression flag, and the length in four bytes.
 const PREFIX_LEN: usize = 5;
 
-/// Converts JSON to a framed message. As in etcd, unknown fields are ignored, but not unknown names of enum values.
+/// Converts JSON to a framed gRPC message. As in etcd, unknown fields are ignored, and unknown enum
+/// value names are rejected.
 pub(super) fn message(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let mut fields = serde_json::Deserializer::from_slice(json);
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let message =
         DynamicMessage::deserialize_with_options(descriptor.clone(), &mut fields, &options)
             .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
-    // `deny_unknown_fields` stands for both.
+
+    // Allowing unknown fields also allows unknown enum names, so check enum names in a second pass.
     EnumNames(&Kind::Message(descriptor.clone()))
         .deserialize(&mut serde_json::Deserializer::from_slice(json))
         .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
+
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_LEN + length);
     framed.put_u8(0);
@@ -43,7 +46,7 @@ pub(super) fn message(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Byt
     Ok(framed.freeze())
 }
 
-/// Refuses names that an enum does not have, in a value of this kind. Keeps nothing in memory.
+/// Walks a JSON value of the given protobuf kind and rejects unknown enum names. Stores nothing.
 struct EnumNames<'a>(&'a Kind);
 
 impl<'de> DeserializeSeed<'de> for EnumNames<'_> {
@@ -122,6 +125,7 @@ pub(super) fn json(descriptor: &MessageDescriptor, message: Bytes) -> Result<Str
     let internal = |error: String| Status::internal(format!("landbridge: {error}"));
     let message = DynamicMessage::decode(descriptor.clone(), message)
         .map_err(|error| internal(error.to_string()))?;
+
     let options = SerializeOptions::new().use_proto_field_name(true);
     let mut json = Vec::new();
     message
@@ -132,7 +136,7 @@ pub(super) fn json(descriptor: &MessageDescriptor, message: Bytes) -> Result<Str
 
 /// Builds the request of a call as it would arrive from the network, with the relevant `headers`.
 ///
-/// It has no certificate: the token alone identifies the user.
+/// The request carries no client certificate, so only the auth token identifies the user.
 pub(super) fn request(
     method: &MethodDescriptor,
     headers: &HeaderMap,
@@ -147,26 +151,29 @@ pub(super) fn request(
     if let Ok(path) = path.parse() {
         *request.uri_mut() = path;
     }
+
     request.extensions_mut().insert(Credentials::default());
     if let Some(buffers) = buffers {
         request.extensions_mut().insert(buffers.clone());
     }
-    let to = request.headers_mut();
+
+    let grpc_headers = request.headers_mut();
     for (name, value) in headers {
         if name == header::AUTHORIZATION || name == "grpc-timeout" {
-            to.append(name, value.clone());
+            grpc_headers.append(name, value.clone());
         } else if let Some(name) = name.as_str().strip_prefix("grpc-metadata-")
             && !name.starts_with("grpc-")
             && let Ok(name) = HeaderName::from_bytes(name.as_bytes())
         {
-            to.append(name, value.clone());
+            grpc_headers.append(name, value.clone());
         }
     }
-    to.insert(
+
+    grpc_headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/grpc"),
     );
-    to.insert(header::TE, HeaderValue::from_static("trailers"));
+    grpc_headers.insert(header::TE, HeaderValue::from_static("trailers"));
     request
 }
 
@@ -176,7 +183,7 @@ pub(super) struct JsonResponses {
     body: Body,
     descriptor: MessageDescriptor,
     buffer: BytesMut,
-    /// Set once the call has ended.
+    /// The outcome of the gRPC call, once the call has ended.
     end: Option<Result<(), Status>>,
 }
 
@@ -201,6 +208,7 @@ impl JsonResponses {
             if let Some(end) = self.end.replace(Ok(())) {
                 return end.err().map(Err);
             }
+
             self.end = match self.body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {

@@ -30,7 +30,7 @@ pub(super) fn status_response(status: &Status) -> Response<Body> {
 }
 
 pub(super) fn response(http: StatusCode, code: Code, message: &str) -> Response<Body> {
-    // The fields have the same order as in grpc-gateway, for people who read them.
+    // Keep grpc-gateway's field order, so that the error looks familiar to human readers.
     let quoted = serde_json::Value::from(message);
     let text = format!(
         "{{\"error\":{quoted},\"code\":{},\"message\":{quoted}}}",
@@ -39,12 +39,12 @@ pub(super) fn response(http: StatusCode, code: Code, message: &str) -> Response<
     typed(http, "application/json", text)
 }
 
-/// The error of a stream that has not begun.
+/// Builds the HTTP response for a streaming call that fails before its first message.
 pub(super) fn stream_response(status: &Status) -> Response<Body> {
     typed(http_status(status.code()), "application/json", line(status))
 }
 
-/// The error of a stream that has begun, as its last line.
+/// Formats a stream's error as the last line of the response body.
 pub(super) fn line(status: &Status) -> String {
     let http = http_status(status.code());
     let message = serde_json::Value::from(status.message());

@@ -2,7 +2,8 @@
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
-/// Path relative to `/v3/`, service, method.
+/// The gateway's routes. Each row holds a path relative to `/v3/`, a gRPC service and a method
+/// name.
 const PATHS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
     ("kv/put", "etcdserverpb.KV", "Put"),
@@ -103,7 +104,9 @@ const PATHS: &[(&str, &str, &str)] = &[
 
 /// Returns the method for a path relative to `/v3/`.
 pub(super) fn method(pool: &DescriptorPool, path: &str) -> Option<MethodDescriptor> {
-    let (_, service, name) = PATHS.iter().find(|(known, _, _)| *known == path)?;
+    let (_, service, name) = PATHS
+        .iter()
+        .find(|(route_path, _, _)| *route_path == path)?;
     pool.get_service_by_name(service)?
         .methods()
         .find(|method| method.name() == *name)

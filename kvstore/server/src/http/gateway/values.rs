@@ -11,7 +11,7 @@ use tonic::Status;
 #[derive(Debug, Default)]
 pub(super) struct Splitter {
     bytes: BytesMut,
-    /// How many of `bytes` were scanned.
+    /// The number of buffered bytes that have already been scanned.
     scanned: usize,
     depth: usize,
     string: StringState,
@@ -23,7 +23,7 @@ enum StringState {
     #[default]
     Outside,
     Inside,
-    /// After a backslash.
+    /// Inside a string, directly after a backslash.
     Escaped,
 }
 
@@ -32,7 +32,7 @@ impl Splitter {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Bytes of an incomplete value.
+    /// Returns the number of buffered bytes that do not yet form a complete JSON value.
     pub(super) fn pending(&self) -> usize {
         self.bytes.len()
     }
@@ -40,16 +40,17 @@ impl Splitter {
     /// Returns the next complete value.
     ///
     /// # Errors
-    /// If it is not an object.
+    /// Fails if the next JSON value is not an object.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.scanned == 0 {
-            let blank = self
+            let whitespace_len = self
                 .bytes
                 .iter()
                 .take_while(|byte| byte.is_ascii_whitespace())
                 .count();
-            self.bytes.advance(blank);
+            self.bytes.advance(whitespace_len);
         }
+
         while let Some(byte) = self.bytes.get(self.scanned).copied() {
             self.scanned += 1;
             match (self.string, byte) {
@@ -79,7 +80,7 @@ impl Splitter {
     }
 }
 
-/// The values of a body.
+/// Reads a sequence of JSON values from a request body.
 #[derive(Debug)]
 pub(super) struct Values {
     body: Limited<Incoming>,
@@ -108,6 +109,7 @@ impl Values {
             if self.splitter.pending() > self.max_value {
                 return Some(Err(too_large()));
             }
+
             match self.body.frame().await {
                 Some(Ok(frame)) => {
                     if let Some(data) = frame.data_ref() {
@@ -140,7 +142,8 @@ mod tests {
 
     /// Returns all values, and whether there was an error.
     fn split<'b>(chunks: impl IntoIterator<Item = &'b [u8]>) -> (Vec<Bytes>, bool) {
-        let (mut splitter, mut values) = (Splitter::default(), Vec::new());
+        let mut splitter = Splitter::default();
+        let mut values = Vec::new();
         for chunk in chunks {
             splitter.push(chunk);
             loop {

@@ -11,7 +11,7 @@ use crate::grpc::message_larger_than;
 pub(super) struct MessageBuffer {
     /// The start of a message whose end has not arrived.
     partial: BytesMut,
-    /// Data after it that was not looked at yet.
+    /// The unprocessed data that follows the partial message.
     rest: Bytes,
 }
 
@@ -28,36 +28,40 @@ impl MessageBuffer {
     /// Returns the next complete message with its prefix.
     ///
     /// # Errors
-    /// If it has more than `max_message` bytes.
+    /// Fails if the message is longer than `max_message` bytes.
     pub(super) fn next(&mut self, max_message: usize) -> Result<Option<Bytes>, Status> {
         loop {
-            let known = if self.partial.is_empty() {
+            let message_start = if self.partial.is_empty() {
                 &self.rest[..]
             } else {
                 &self.partial[..]
             };
-            let len = match known.first_chunk::<PREFIX_LEN>() {
+            let len = match message_start.first_chunk::<PREFIX_LEN>() {
                 None => PREFIX_LEN,
-                Some([_, a, b, c, d]) => {
-                    let len =
-                        usize::try_from(u32::from_be_bytes([*a, *b, *c, *d])).unwrap_or(usize::MAX);
+                Some(&[_flag, len_bytes @ ..]) => {
+                    let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
                     if len > max_message {
                         return Err(message_larger_than(len, max_message));
                     }
                     PREFIX_LEN + len
                 }
             };
+
+            // A message that lies within one chunk is returned without a copy.
             if self.partial.is_empty() && self.rest.len() >= len {
                 return Ok(Some(self.rest.split_to(len)));
             }
-            let more = self
+
+            let next_bytes = self
                 .rest
                 .split_to((len - self.partial.len()).min(self.rest.len()));
-            self.partial.extend_from_slice(&more);
+            self.partial.extend_from_slice(&next_bytes);
             if self.partial.len() < len {
                 return Ok(None);
             }
-            // If only the prefix has arrived, the length of the message is known only now.
+
+            // If only the prefix was completed, loop again to read the payload, unless the message
+            // is empty.
             if len > PREFIX_LEN || self.partial[1..].iter().all(|byte| *byte == 0) {
                 return Ok(Some(self.partial.split().freeze()));
             }
