@@ -28,8 +28,8 @@ use crate::auth_token::AuthToken;
 /// Where permissions come from.
 #[derive(Clone, Debug)]
 pub enum Access {
-    /// Rules that the program sets and may change at any time. A change applies from the next request on, and
-    /// to running watches.
+    /// Rules that the embedding program sets and may change at any time. A change applies to the
+    /// next request, and to running watches.
     Rules(watch::Receiver<AccessRules>),
     /// Users and roles in the store, as in etcd. Clients change them through the Auth service.
     Store(AuthOptions),
@@ -76,14 +76,15 @@ pub struct Grant {
     pub write: Vec<KeyRange>,
     /// A certificate with one of these public keys has no permissions, whatever other grants say.
     pub revoked: Vec<KeyFingerprint>,
-    /// If it is set, all other keys count as revoked.
+    /// If set, only a certificate with this public key is accepted. All other keys count as
+    /// revoked.
     pub only_key: Option<KeyFingerprint>,
 }
 
 /// SHA-256 of the `SubjectPublicKeyInfo` of a certificate.
 pub type KeyFingerprint = [u8; 32];
 
-/// Why a request is refused. The texts are part of etcd's API.
+/// Why a request is rejected. The error messages are part of etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
     /// The client has neither a certificate nor a token.
@@ -104,12 +105,13 @@ impl AccessRules {
     /// Returns the permissions of a user; `None` is a connection without a certificate.
     ///
     /// # Errors
-    /// [`AccessError::Anonymous`] if users have grants and there is no certificate, [`AccessError::Denied`]
-    /// if the user has no grant.
+    /// [`AccessError::Anonymous`] if the rules require a user and the client has no user name, and
+    /// [`AccessError::Denied`] if the user has no grant.
     pub fn of(&self, user: Option<&str>) -> Result<Permissions, AccessError> {
         let Self::ByUser(grants) = self else {
             return Ok(Permissions::all());
         };
+
         let user = user
             .filter(|user| !user.is_empty())
             .ok_or(AccessError::Anonymous)?;
@@ -120,6 +122,7 @@ impl AccessRules {
         if grants.iter().any(|grant| grant.root) {
             return Ok(Permissions::all());
         }
+
         let read = grants
             .iter()
             .flat_map(|grant| grant.read.iter().cloned())
@@ -135,9 +138,10 @@ impl AccessRules {
         let Self::ByUser(grants) = self else {
             return false;
         };
-        let mut of_user = grants.iter().filter(|grant| grant.user == user);
-        of_user.any(|grant| {
-            grant.revoked.contains(key) || grant.only_key.is_some_and(|only| only != *key)
+
+        let mut user_grants = grants.iter().filter(|grant| grant.user == user);
+        user_grants.any(|grant| {
+            grant.revoked.contains(key) || grant.only_key.is_some_and(|only_key| only_key != *key)
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Tokens: a client exchanges its password for one, and sends it with later requests.
+//! Auth tokens. A client exchanges its password for a token, and sends the token with later
+//! requests.
 //!
 //! ```text
 //! simple            random letters and a log index; every member knows it, and forgets it when it is unused
@@ -59,9 +60,10 @@ impl FromStr for AuthToken {
 
     /// Parses the value of etcd's `--auth-token`, and reads the key files in it. Blocks.
     fn from_str(given: &str) -> Result<Self, AuthTokenError> {
-        let form = || AuthTokenError::Form {
+        let malformed = || AuthTokenError::Form {
             given: given.to_owned(),
         };
+
         let mut parts = given.split(',');
         let kind = parts.next().unwrap_or_default();
         let mut options = BTreeMap::new();
@@ -69,35 +71,39 @@ impl FromStr for AuthToken {
             let (name, value) = part
                 .split_once('=')
                 .filter(|(_, value)| !value.contains('='))
-                .ok_or_else(form)?;
+                .ok_or_else(malformed)?;
             if options.insert(name, value).is_some() {
-                return Err(form());
+                return Err(malformed());
             }
         }
+
         match kind {
             "" => Ok(Self::None),
             "simple" => Ok(Self::Simple),
             "jwt" => Ok(Self::Jwt(Arc::new(Jwt::from_options(&options)?))),
-            _ => Err(form()),
+            _ => Err(malformed()),
         }
     }
 }
 
 /// Returns the secret part of a simple token: 16 random letters.
 pub(crate) fn random_secret() -> io::Result<String> {
+    const SECRET_LEN: usize = 16;
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-    /// The largest multiple of 52. Larger bytes are skipped, since they would make some letters more likely.
+    /// The largest multiple of 52 that fits in a byte. Bytes from this value up are skipped,
+    /// because they would make some letters more likely.
     const LIMIT: u8 = 208;
+
     let random = SystemRandom::new();
-    let mut secret = String::with_capacity(16);
-    while secret.len() < 16 {
+    let mut secret = String::with_capacity(SECRET_LEN);
+    while secret.len() < SECRET_LEN {
         let mut bytes = [0; 32];
         random
             .fill(&mut bytes)
             .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
-        let usable = bytes.iter().filter(|byte| **byte < LIMIT);
-        let letters = usable.map(|byte| char::from(LETTERS[usize::from(byte % 52)]));
-        secret.extend(letters.take(16 - secret.len()));
+        let usable_bytes = bytes.iter().filter(|byte| **byte < LIMIT);
+        let letters = usable_bytes.map(|byte| char::from(LETTERS[usize::from(byte % 52)]));
+        secret.extend(letters.take(SECRET_LEN - secret.len()));
     }
     Ok(secret)
 }
@@ -108,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_secret_has_sixteen_letters_and_differs_each_time() {
-        let (one, other) = (random_secret().unwrap(), random_secret().unwrap());
+        let one = random_secret().unwrap();
+        let other = random_secret().unwrap();
         assert_eq!(one.len(), 16);
         assert!(one.bytes().all(|byte| byte.is_ascii_alphabetic()), "{one}");
         assert_ne!(one, other);

@@ -1,7 +1,7 @@
 //! Compacts the history automatically, like etcd's `--auto-compaction-mode`.
 //!
-//! Every change stays in memory until it is compacted. A watch that reconnects within the retention period
-//! misses nothing; one that comes back later has to list again.
+//! Every change stays in memory until it is compacted. A watch that reconnects within the retention
+//! period misses nothing. A client that reconnects later has to list all keys again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::engine::{Command, Engine};
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
 /// Upper bound of the time between two compactions, as in etcd.
 const MAX_INTERVAL: Duration = Duration::from_hours(1);
-/// Samples of the revision between two compactions, as in etcd.
+/// How often the store's revision is sampled between two compactions, as in etcd.
 const SAMPLES_PER_INTERVAL: u32 = 10;
-/// Time between two compactions that keep a number of revisions, as in etcd.
+/// Time between two compactions in revision mode, as in etcd.
 const REVISION_MODE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// How much history is kept; etcd's `--auto-compaction-mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionMode {
-    /// Keeps the changes of this period, and at times up to an hour (or the period, if shorter) more.
-    /// [`Duration::MAX`] keeps everything.
+    /// Keeps the changes of this retention period. Between compactions, the history grows by up to
+    /// one more hour, or by one more period if that is shorter. [`Duration::MAX`] keeps everything.
     Periodic(Duration),
-    /// Keeps this many revisions before the current one, and those of the last five minutes. 0 or less keeps
-    /// everything.
+    /// Keeps this many revisions before the current revision, plus the revisions of the last five
+    /// minutes. A value of 0 or less keeps everything.
     Revision(i64),
 }
 
@@ -45,20 +45,27 @@ pub(crate) async fn compact_regularly(engine: &Engine, mode: CompactionMode) {
                 }
             }
         }
-        CompactionMode::Revision(kept) => loop {
+        CompactionMode::Revision(kept_revisions) => loop {
             sleep(REVISION_MODE_INTERVAL).await;
-            compact_to(engine, engine.read(Store::revision).saturating_sub(kept)).await;
+            compact_to(
+                engine,
+                engine.read(Store::revision).saturating_sub(kept_revisions),
+            )
+            .await;
         },
     }
 }
 
 async fn compact_to(engine: &Engine, revision: i64) {
-    // Nothing to do in an idle store, or if another member was faster.
+    // There is nothing to compact if the store is idle, or if another member has already compacted
+    // it.
     if revision <= engine.read(Store::compacted_revision).max(1) {
         return;
     }
+
     match engine.propose(Command::Compact { revision }).await {
-        // The store refuses it if another member has just done the same.
+        // The store rejects the compaction if another member has just compacted to the same
+        // revision.
         Ok(applied) => debug!(
             revision,
             done = applied.outcome.is_ok(),
@@ -103,12 +110,13 @@ impl RevisionSamples {
         if self.revisions.len() <= self.kept {
             return None;
         }
-        let oldest = self.revisions.pop_front();
+
+        let oldest_revision = self.revisions.pop_front();
         if self.since_compaction < SAMPLES_PER_INTERVAL {
             return None;
         }
         self.since_compaction = 0;
-        oldest
+        oldest_revision
     }
 }
 

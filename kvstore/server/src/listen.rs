@@ -8,7 +8,7 @@ use std::str::FromStr;
 /// A URL to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenUrl {
-    /// `https` and `unixs`.
+    /// Whether the URL uses TLS, which is true for the schemes `https` and `unixs`.
     pub tls: bool,
     pub address: ListenAddress,
 }
@@ -30,7 +30,7 @@ pub struct InvalidListenUrl {
 }
 
 impl ListenUrl {
-    /// A port without TLS.
+    /// Returns the URL for a TCP address without TLS.
     pub fn http(address: SocketAddr) -> Self {
         Self {
             tls: false,
@@ -38,7 +38,7 @@ impl ListenUrl {
         }
     }
 
-    /// A port with TLS.
+    /// Returns the URL for a TCP address with TLS.
     pub fn https(address: SocketAddr) -> Self {
         Self {
             tls: true,
@@ -60,6 +60,7 @@ impl FromStr for ListenUrl {
         let (scheme, rest) = url
             .split_once("://")
             .ok_or_else(|| invalid("begin it with http://, https://, unix:// or unixs://"))?;
+
         match scheme {
             "unix" | "unixs" if rest.is_empty() => Err(invalid("name a path")),
             "unix" | "unixs" => Ok(Self {
@@ -75,6 +76,7 @@ impl FromStr for ListenUrl {
                 let port = port
                     .parse()
                     .map_err(|_| invalid("end it with a port, a number from 0 to 65535"))?;
+
                 let host = host
                     .strip_prefix('[')
                     .and_then(|host| host.strip_suffix(']'))
@@ -85,6 +87,7 @@ impl FromStr for ListenUrl {
                         .parse()
                         .map_err(|_| invalid("name an IP address of this machine"))?,
                 };
+
                 let address = ListenAddress::Tcp(SocketAddr::new(host, port));
                 Ok(Self {
                     tls: scheme == "https",

@@ -2,7 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// File descriptors reserved for the log, snapshots and other members; etcd's number.
+/// File descriptors reserved for the log, snapshots and peer connections. etcd reserves the same
+/// number.
 const RESERVED: u64 = 150;
 
 /// Raises the soft limit of open files to the hard limit. Returns the limit in force; `None` is unlimited.
@@ -27,7 +28,7 @@ pub(crate) fn max_connections() -> usize {
     usize::try_from(connections_within(open_files)).unwrap_or(usize::MAX)
 }
 
-/// With a low limit, half of it is reserved.
+/// Subtracts the reserved file descriptors from the open file limit. At most half are reserved.
 fn connections_within(open_files: u64) -> u64 {
     open_files - RESERVED.min(open_files / 2)
 }

@@ -22,21 +22,22 @@ pub enum PlantedBug {
     RenameNotSynced,
     /// The first member that applies a put stores another value. Happens once.
     OtherValueAtOneMember,
-    /// A member that lost its disk takes part again with an empty one.
+    /// A member that lost its disk rejoins the cluster with an empty disk.
     RejoinsWithoutData,
 }
 
 #[cfg(any(test, feature = "planted-bugs"))]
 pub use switch::{plant, planted, planted_once};
 
-/// Whether a bug is switched on. Always false in programs.
+/// Whether a planted bug is switched on. Always false in production builds.
 #[cfg(not(any(test, feature = "planted-bugs")))]
 #[inline]
 pub const fn planted(_: PlantedBug) -> bool {
     false
 }
 
-/// Whether a bug is switched on, and switches it off. Always false in programs.
+/// Returns whether a planted bug is switched on, and switches it off. Always false in production
+/// builds.
 #[cfg(not(any(test, feature = "planted-bugs")))]
 #[inline]
 pub const fn planted_once(_: PlantedBug) -> bool {

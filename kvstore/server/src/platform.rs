@@ -39,7 +39,7 @@ impl Default for Platform {
     }
 }
 
-/// A clock that should not go back. Its users tolerate that it does.
+/// A clock that should be monotonic. Its users nevertheless tolerate a clock that goes backwards.
 pub trait Clock: Debug + Send + Sync {
     fn now(&self) -> Instant;
 }
@@ -85,7 +85,7 @@ impl Platform {
     /// Runs blocking work outside of the async tasks.
     ///
     /// # Errors
-    /// The work panicked, or the runtime shuts down.
+    /// Fails if `work` panics or the runtime is shutting down.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -5,10 +5,10 @@
 //! ```
 //!
 //! Invariants:
-//! - Where client certificates are required, only certificates of the configured CA are accepted. Every
-//!   connection shows one: sessions are never resumed.
-//! - The files on disk decide: if they do not fit together, handshakes fail rather than use the previous
-//!   files.
+//! - Where client certificates are required, only certificates signed by the configured CA are
+//!   accepted. Sessions are never resumed, so every connection has to present a certificate.
+//! - The files on disk are authoritative. If they do not match each other, handshakes fail instead
+//!   of falling back to the previous files.
 
 mod names;
 mod self_signed;
@@ -50,9 +50,9 @@ pub enum TlsError {
     },
 }
 
-/// Returns the text of an error during a connection to a `peer`: a client or a server.
+/// Describes a connection error for the log. `peer` names the other end: a client or a server.
 ///
-/// Errors of TLS have the texts of Go programs such as etcd, because operators search for them.
+/// TLS errors use the wording of Go programs such as etcd, because operators search for it.
 pub(crate) fn describe(error: &io::Error, peer: &str) -> String {
     let alert = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::AlertReceived(alert)) => alert,
@@ -61,15 +61,18 @@ pub(crate) fn describe(error: &io::Error, peer: &str) -> String {
         }
         _ => return error.to_string(),
     };
+
     let name = match alert {
         AlertDescription::UnknownCA => "unknown certificate authority".to_owned(),
         AlertDescription::CertificateExpired => "expired certificate".to_owned(),
         AlertDescription::CertificateRevoked => "revoked certificate".to_owned(),
         alert => {
-            // `BadCertificate` is "bad certificate" there.
+            // Go spells alerts in lowercase words: `BadCertificate` becomes "bad certificate".
             let mut words = String::new();
             for letter in format!("{alert:?}").chars() {
-                words.extend((letter.is_uppercase() && !words.is_empty()).then_some(' '));
+                if letter.is_uppercase() && !words.is_empty() {
+                    words.push(' ');
+                }
                 words.extend(letter.to_lowercase());
             }
             words
@@ -78,12 +81,18 @@ pub(crate) fn describe(error: &io::Error, peer: &str) -> String {
     format!("remote error: tls: {name}")
 }
 
-/// The configuration of a server, rebuilt when its files change.
+/// Provides a server's TLS configuration, and rebuilds it when the certificate files change.
 #[derive(Debug)]
 pub(crate) struct TlsSource {
     settings: ServerTls,
-    /// The last configuration, and the file contents it was built from.
-    latest: Mutex<Option<(FileContents, Arc<ServerConfig>)>>,
+    latest: Mutex<Option<CachedConfig>>,
+}
+
+/// A TLS configuration, and the file contents that it was built from.
+#[derive(Debug)]
+struct CachedConfig {
+    contents: FileContents,
+    config: Arc<ServerConfig>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -101,7 +110,7 @@ impl std::fmt::Debug for FileContents {
 }
 
 impl TlsSource {
-    /// Builds the configuration, to report errors early.
+    /// Builds the TLS configuration right away, so that unusable files are reported at startup.
     pub(crate) fn new(settings: ServerTls) -> Result<Self, TlsError> {
         let source = Self {
             settings,
@@ -125,7 +134,7 @@ impl TlsSource {
     /// Checks that the certificate is valid for the client's IP address, if the settings require that.
     ///
     /// # Errors
-    /// If it is not valid for it.
+    /// Fails if the certificate does not cover the client's IP address.
     pub(crate) async fn check_address(
         &self,
         leaf: Option<&CertificateDer<'_>>,
@@ -144,7 +153,8 @@ impl TlsSource {
         }
     }
 
-    /// Returns the current configuration. Reads a few small files, and rebuilds it only if they have changed.
+    /// Returns the current TLS configuration. Every call reads a few small files, but the
+    /// configuration is rebuilt only if they have changed.
     pub(crate) fn config(&self) -> Result<Arc<ServerConfig>, TlsError> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|source| TlsError::Read {
@@ -152,6 +162,7 @@ impl TlsSource {
                 source,
             })
         };
+
         let ServerTls {
             certificate,
             key,
@@ -172,14 +183,19 @@ impl TlsSource {
             certificate: read(certificate)?,
             key: read(key)?,
         };
+
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((built_from, config)) = &*latest
-            && *built_from == contents
+        if let Some(cached) = &*latest
+            && cached.contents == contents
         {
-            return Ok(Arc::clone(config));
+            return Ok(Arc::clone(&cached.config));
         }
+
         let config = Arc::new(self.build(&contents)?);
-        *latest = Some((contents, Arc::clone(&config)));
+        *latest = Some(CachedConfig {
+            contents,
+            config: Arc::clone(&config),
+        });
         Ok(config)
     }
 
@@ -191,6 +207,7 @@ impl TlsSource {
             versions,
             cipher_suites,
         } = &self.settings;
+
         let provider = provider(cipher_suites);
         let verifier = verifier(clients, contents, &provider)?;
         let chain = certificates(certificate, &contents.certificate)?;
@@ -199,26 +216,30 @@ impl TlsSource {
                 path: key.clone(),
                 wanted: "private key",
             })?;
-        let pair = |reason| TlsError::Pair {
+
+        let key_pair_error = |reason| TlsError::Pair {
             certificate: certificate.clone(),
             key: key.clone(),
             reason,
         };
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&versions.supported())
-            .map_err(pair)?
+            .map_err(key_pair_error)?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, private_key)
-            .map_err(pair)?;
+            .map_err(key_pair_error)?;
+
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // A resumed session shows no certificate, and would outlive the one that it began with.
+        // A resumed session presents no certificate, and could outlive the certificate that it
+        // began with.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
     }
 }
 
-/// Returns a provider with these cipher suites for TLS 1.2; with all if there are none.
+/// Returns a crypto provider that is limited to these TLS 1.2 cipher suites. An empty list allows
+/// all.
 pub(crate) fn provider(cipher_suites: &[CipherSuite]) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     if !cipher_suites.is_empty() {
@@ -244,15 +265,17 @@ fn verifier(
     else {
         return Ok(WebPkiClientVerifier::no_client_auth());
     };
-    let untrusted = |reason: &dyn std::fmt::Display| TlsError::Ca {
+
+    let ca_error = |reason: &dyn std::fmt::Display| TlsError::Ca {
         path: ca.clone(),
         reason: reason.to_string(),
     };
     let mut roots = RootCertStore::empty();
     let trusted = certificates(ca, contents.ca.as_deref().unwrap_or_default())?;
     for root in &trusted {
-        roots.add(root.clone()).map_err(|error| untrusted(&error))?;
+        roots.add(root.clone()).map_err(|error| ca_error(&error))?;
     }
+
     let mut builder =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
     if let (Some(path), Some(list)) = (revocation_list, &contents.revocation_list) {
@@ -266,13 +289,16 @@ fn verifier(
             .allow_unknown_revocation_status()
             .only_check_end_entity_revocation();
     }
-    let inner = builder.build().map_err(|error| untrusted(&error))?;
-    // A self-signed certificate skips the revocation lists, so it is accepted only without any.
+    let inner = builder.build().map_err(|error| ca_error(&error))?;
+
+    // A self-signed certificate bypasses revocation lists, so it is accepted only if none is
+    // configured.
     let verifier = if revocation_list.is_some() {
         inner
     } else {
         Arc::new(SelfSignedVerifier { trusted, inner })
     };
+
     Ok(match allowed {
         AllowedNames::Any => verifier,
         allowed => Arc::new(NameVerifier {
@@ -288,14 +314,14 @@ fn revocation_lists(bytes: &[u8]) -> Option<Vec<CertificateRevocationListDer<'st
         return (!bytes.is_empty())
             .then(|| vec![CertificateRevocationListDer::from(bytes.to_vec())]);
     }
-    let found: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
-    found.ok().filter(|found| !found.is_empty())
+    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
+    lists.ok().filter(|lists| !lists.is_empty())
 }
 
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match certificates {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(TlsError::Content {
             path: path.to_owned(),
             wanted: "certificate",

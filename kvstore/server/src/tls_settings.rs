@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use rustls::crypto::ring::{ALL_CIPHER_SUITES, cipher_suite};
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion, version};
 
-/// Certificate files of one end of a mutual TLS connection, PEM.
+/// The PEM certificate files for one end of a mutual TLS connection.
 ///
 /// They are read again for each handshake, so that replacing them needs no restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// CA of the certificates that the other end has to show.
+    /// The CA that must have signed the other end's certificate.
     pub ca: PathBuf,
-    /// Own certificate, followed by intermediate certificates.
+    /// This end's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
@@ -22,24 +22,24 @@ pub struct TlsFiles {
 /// restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerTls {
-    /// Own certificate, followed by intermediate certificates, PEM.
+    /// The PEM file with the server's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
-    /// PEM.
+    /// The PEM file with the server's private key.
     pub key: PathBuf,
     pub clients: ClientCertificates,
     pub versions: TlsVersions,
-    /// Cipher suites for TLS 1.2, empty for all. Those of TLS 1.3 are always enabled.
+    /// The allowed TLS 1.2 cipher suites, or empty to allow all. TLS 1.3 suites are always enabled.
     pub cipher_suites: Vec<CipherSuite>,
 }
 
-/// What clients have to show.
+/// Whether clients must present a certificate, and how it is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// Clients show none. They can identify themselves by a token.
+    /// Clients present no certificate. They can identify themselves with an auth token.
     NotRequested,
-    /// Clients have to show a certificate of a CA.
+    /// Clients must present a certificate signed by the CA.
     Required {
-        /// PEM.
+        /// The PEM file with the trusted CA certificates.
         ca: PathBuf,
         /// Certificate revocation lists, DER or PEM.
         revocation_list: Option<PathBuf>,
@@ -54,7 +54,7 @@ pub enum ClientCertificates {
 /// Restricts certificates by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AllowedNames {
-    /// Any certificate of the CA.
+    /// Accepts any certificate that the CA has signed.
     #[default]
     Any,
     /// Certificates with one of these common names.
@@ -66,14 +66,15 @@ pub enum AllowedNames {
 /// TLS between members. The files are read again for each handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerTls {
-    /// For connections from other members. Allowed names, versions and suites also apply to connections to
-    /// them.
+    /// The TLS settings for incoming peer connections. The allowed names, versions and cipher
+    /// suites also apply to outgoing peer connections.
     pub server: ServerTls,
-    /// Certificate that this member shows when it connects to others, PEM.
+    /// The PEM file with the client certificate that this member presents to other members.
     pub certificate: PathBuf,
-    /// PEM.
+    /// The PEM file with the private key of the client certificate.
     pub key: PathBuf,
-    /// CA of the members that this one connects to, PEM. `None` accepts any certificate.
+    /// The PEM file with the CA that verifies outgoing peer connections. `None` accepts any
+    /// certificate.
     pub ca: Option<PathBuf>,
     /// IP address to connect from, so that it matches the certificate. `None` leaves the choice to the
     /// kernel.
@@ -128,7 +129,7 @@ impl From<TlsFiles> for ServerTls {
 }
 
 impl From<TlsFiles> for PeerTls {
-    /// All members show certificates of the same CA.
+    /// Requires all members to present certificates signed by the same CA.
     fn from(files: TlsFiles) -> Self {
         let TlsFiles {
             ca,
@@ -205,7 +206,8 @@ pub fn cipher_suites() -> Vec<&'static str> {
         .collect()
 }
 
-/// Returns IANA's name of a suite. rustls writes `TLS13` instead of `TLS` for those of TLS 1.3.
+/// Returns the IANA name of a cipher suite. rustls prefixes TLS 1.3 suites with `TLS13` instead of
+/// `TLS`.
 fn iana_name(name: &'static str) -> &'static str {
     match name {
         "TLS13_AES_256_GCM_SHA384" => "TLS_AES_256_GCM_SHA384",

@@ -19,14 +19,15 @@ use crate::listen::ListenAddress;
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// Unanswered probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 9;
-/// Connections that wait to be accepted. The kernel's own limit (`somaxconn`) is not larger.
+/// Length of the listen backlog. The kernel's own limit (`somaxconn`) is not larger.
 const BACKLOG: u32 = 4096;
 
 /// A socket that accepts connections.
 #[derive(Debug)]
 pub(crate) enum Listener {
     Tcp(TcpListener),
-    /// The socket file is deleted with the listener, if it still has this inode number.
+    /// A Unix socket. Dropping the listener deletes the socket file, if the file still has this
+    /// inode number.
     Unix {
         listener: UnixListener,
         path: PathBuf,
@@ -34,7 +35,7 @@ pub(crate) enum Listener {
     },
 }
 
-/// A connection.
+/// A TCP or Unix socket connection.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(TcpStream),
@@ -45,7 +46,8 @@ impl Listener {
     /// Listens on an address. Replaces a socket file that a stopped process left behind.
     ///
     /// # Errors
-    /// The error of the kernel, or if another process listens there or the file is no socket.
+    /// Fails if the kernel refuses the address, another process listens there, or the file is not a
+    /// socket.
     pub(crate) fn bind(address: &ListenAddress) -> io::Result<Self> {
         match address {
             ListenAddress::Tcp(address) => bind_tcp(*address).map(Self::Tcp),
@@ -85,9 +87,9 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Self::Unix { path, inode, .. } = self
-            && fs::symlink_metadata(&*path).is_ok_and(|found| found.ino() == *inode)
+            && fs::symlink_metadata(&*path).is_ok_and(|metadata| metadata.ino() == *inode)
         {
-            // If this fails, the next listener replaces the file.
+            // If the removal fails, the next listener replaces the stale socket file.
             let _ = fs::remove_file(path);
         }
     }
@@ -107,7 +109,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 /// Removes a socket file that no process listens on.
 fn remove_stale(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.file_type().is_socket() => {
+        Ok(metadata) if metadata.file_type().is_socket() => {
             match std::os::unix::net::UnixStream::connect(path) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     fs::remove_file(path)
@@ -141,7 +143,8 @@ impl Stream {
         Ok((length > 0).then_some(byte[0]))
     }
 
-    /// Sends small messages at once, and detects dead clients by TCP keepalive.
+    /// Sets `TCP_NODELAY` so that small messages are sent at once, and enables TCP keepalive to
+    /// detect dead clients.
     pub(crate) fn set_options(&self) -> io::Result<()> {
         let Self::Tcp(tcp) = self else { return Ok(()) };
         tcp.set_nodelay(true)?;

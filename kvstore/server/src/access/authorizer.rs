@@ -12,23 +12,31 @@ use super::{
 use crate::auth_token::AuthToken;
 use crate::engine::Engine;
 
-/// Users in the cache. There has to be a limit, since every certificate of the CA is a user.
+/// Maximum number of users in the permission cache. A limit is needed because every certificate
+/// that the CA signs can name a new user.
 const MAX_CACHED_USERS: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct User {
-    /// `None` without certificate and token.
+    /// The user name, or `None` if the client has neither a certificate nor a token.
     name: Option<Arc<str>>,
-    /// `None` if no certificate identifies the user.
+    /// The fingerprint of the certificate's key, or `None` if no certificate identifies the user.
     key: Option<KeyFingerprint>,
 }
 
 /// Identifies users and knows their permissions.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
-    /// `None` if the program sets the rules.
-    users: Option<(AuthOptions, Engine)>,
+    /// The users in the store, or `None` if the embedding program sets the access rules.
+    users: Option<StoreUsers>,
     cache: Mutex<PermissionCache>,
+}
+
+/// What is needed to authenticate the users that are kept in the store.
+#[derive(Debug)]
+struct StoreUsers {
+    options: AuthOptions,
+    engine: Engine,
 }
 
 /// Permissions by user, for the current version of the rules.
@@ -60,9 +68,10 @@ impl Authorizer {
     pub(crate) fn new(access: Access, engine: Engine) -> Self {
         match access {
             Access::Rules(rules) => Self::with_rules(rules),
-            Access::Store(options) => {
-                Self::with_source(Source::Store(engine.auth()), Some((options, engine)))
-            }
+            Access::Store(options) => Self::with_source(
+                Source::Store(engine.auth()),
+                Some(StoreUsers { options, engine }),
+            ),
         }
     }
 
@@ -70,7 +79,7 @@ impl Authorizer {
         Self::with_source(Source::Rules(rules), None)
     }
 
-    fn with_source(source: Source, users: Option<(AuthOptions, Engine)>) -> Self {
+    fn with_source(source: Source, users: Option<StoreUsers>) -> Self {
         Self {
             users,
             cache: Mutex::new(PermissionCache {
@@ -80,57 +89,53 @@ impl Authorizer {
         }
     }
 
-    /// The options for users in the store; `None` if the program sets the rules.
+    /// The options for users in the store, or `None` if the embedding program sets the access
+    /// rules.
     pub(crate) fn options(&self) -> Option<&AuthOptions> {
-        self.users.as_ref().map(|(options, _)| options)
+        self.users.as_ref().map(|users| &users.options)
     }
 
     /// Identifies the user: by the token if there is one, else by the certificate.
     ///
     /// # Errors
-    /// [`AccessError::InvalidToken`], even if there is a valid certificate.
+    /// [`AccessError::InvalidToken`] if the token is invalid, even if the certificate is valid.
     pub(crate) fn identify(&self, credentials: &Credentials) -> Result<Identity, AccessError> {
-        let certified = Identity {
+        let certificate_identity = Identity {
             user: User {
                 name: credentials.user.clone(),
                 key: credentials.key,
             },
             revision: None,
         };
-        let (Some((options, engine)), Some(token)) = (&self.users, &credentials.token) else {
-            return Ok(certified);
+        let (Some(StoreUsers { options, engine }), Some(token)) = (&self.users, &credentials.token)
+        else {
+            return Ok(certificate_identity);
         };
         if !engine.auth().borrow().is_enabled() {
-            return Ok(certified);
+            return Ok(certificate_identity);
         }
-        let (user, revision) = match &options.token {
-            AuthToken::Simple => (engine.token_user(token), None),
-            AuthToken::Jwt(jwt) => match jwt.verify(token) {
-                Some(claims) => (Some(claims.user), Some(claims.revision)),
-                None => (None, None),
-            },
-            AuthToken::None => (None, None),
+
+        let token_identity = match &options.token {
+            AuthToken::Simple => engine
+                .token_user(token)
+                .map(|name| Identity::from_token(name, None)),
+            AuthToken::Jwt(jwt) => jwt
+                .verify(token)
+                .map(|claims| Identity::from_token(claims.user, Some(claims.revision))),
+            AuthToken::None => None,
         };
-        match user {
-            Some(user) => Ok(Identity {
-                user: User {
-                    name: Some(user),
-                    key: None,
-                },
-                revision,
-            }),
-            None => Err(AccessError::InvalidToken),
-        }
+        token_identity.ok_or(AccessError::InvalidToken)
     }
 
     /// Returns the current permissions of a user.
     ///
     /// # Errors
-    /// [`AccessError`] if it has none.
+    /// [`AccessError`] if the user has no permissions at all.
     pub(crate) fn permissions(&self, identity: &Identity) -> Result<Arc<Permissions>, AccessError> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let permissions = cache.permissions(&identity.user)?;
-        // Version 0, of rules and of a store without users, is older than any token.
+
+        // Access rules and a store without users have version 0, so they never make a token stale.
         if identity
             .revision
             .is_some_and(|revision| revision < permissions.version())
@@ -163,6 +168,16 @@ impl Authorizer {
 }
 
 impl Identity {
+    fn from_token(name: Arc<str>, revision: Option<u64>) -> Self {
+        Self {
+            user: User {
+                name: Some(name),
+                key: None,
+            },
+            revision,
+        }
+    }
+
     /// The name of the user, or an empty string.
     pub(crate) fn name(&self) -> &str {
         self.user.name.as_deref().unwrap_or_default()
@@ -170,9 +185,11 @@ impl Identity {
 }
 
 impl PermissionCache {
+    /// Returns a user's permissions from the cache, or computes them. The cache is cleared when it
+    /// is full or when the rules have changed.
     fn permissions(&mut self, user: &User) -> Result<Arc<Permissions>, AccessError> {
         let Self { source, by_user } = self;
-        let mut cached =
+        let mut get_or_compute =
             |is_outdated: bool, compute: &dyn Fn() -> Result<Permissions, AccessError>| {
                 if is_outdated || by_user.len() >= MAX_CACHED_USERS {
                     by_user.clear();
@@ -184,10 +201,11 @@ impl PermissionCache {
                 by_user.insert(user.clone(), permissions.clone());
                 permissions
             };
+
         match source {
             Source::Rules(rules) => {
                 let rules = rules.borrow_and_update();
-                cached(rules.has_changed(), &|| match user {
+                get_or_compute(rules.has_changed(), &|| match user {
                     User {
                         name: Some(name),
                         key: Some(key),
@@ -197,7 +215,7 @@ impl PermissionCache {
             }
             Source::Store(auth) => {
                 let auth = auth.borrow_and_update();
-                cached(auth.has_changed(), &|| match &user.name {
+                get_or_compute(auth.has_changed(), &|| match &user.name {
                     None if auth.is_enabled() => Err(AccessError::Anonymous),
                     user => Ok(Permissions::from_store(
                         &auth,
@@ -218,7 +236,8 @@ impl PermissionChanges {
         }
     }
 
-    /// Waits until permissions may have changed. Never returns if they no longer can.
+    /// Waits until permissions may have changed. Never returns if the source of the rules has been
+    /// dropped.
     pub(crate) async fn changed(&mut self) {
         let changed = match &mut self.0 {
             Source::Rules(rules) => rules.changed().await,

@@ -1,4 +1,4 @@
-//! What a client proves its identity with.
+//! The credentials with which a client proves its identity.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::tls;
 pub(crate) struct Credentials {
     /// The common name of the certificate, empty if it has none; `None` without a certificate.
     pub(crate) user: Option<Arc<str>>,
-    /// The public key of the certificate.
+    /// The fingerprint of the certificate's public key.
     pub(crate) key: Option<KeyFingerprint>,
     pub(crate) token: Option<Arc<str>>,
 }
@@ -32,15 +32,15 @@ impl Credentials {
         }
     }
 
-    /// Whether the certificate names a user. One without a name counts as no certificate where tokens are in
-    /// use.
+    /// Whether the certificate names a user. When tokens are in use, a certificate without a common
+    /// name is treated like no certificate.
     pub(crate) fn has_name(&self) -> bool {
         self.user.as_deref().is_some_and(|user| !user.is_empty())
     }
 
-    /// Adds what the headers of one request say: the token, under the names and in the order of etcd
-    /// (`AuthInfoFromCtx`). A request that came through a gateway shows the gateway's certificate, which is
-    /// ignored.
+    /// Takes the auth token from a request's headers, using the same header names and precedence as
+    /// etcd (`AuthInfoFromCtx`). If the request came through a gRPC gateway, the certificate's user
+    /// is ignored, because the certificate belongs to the gateway.
     pub(crate) fn add_headers(&mut self, headers: &HeaderMap) {
         let token = headers
             .get("token")
@@ -49,6 +49,7 @@ impl Credentials {
             let token = String::from_utf8_lossy(token.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).into()
         });
+
         if headers.contains_key("grpcgateway-accept") {
             self.user = None;
         }

@@ -9,7 +9,8 @@ use super::AccessError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
     scope: Scope,
-    /// [`AuthStore::version`] of the users and roles that they come from; 0 for rules of the program.
+    /// The [`AuthStore::version`] that these permissions were derived from, or 0 if they come from
+    /// the embedding program's access rules.
     version: u64,
     /// The token was issued before the last change of users and roles.
     is_stale: bool,
@@ -40,7 +41,7 @@ impl Permissions {
         }
     }
 
-    /// The permissions that rules grant.
+    /// Returns the permissions that the embedding program's access rules grant.
     pub(super) fn from_rules(read: KeySet, write: KeySet) -> Self {
         let scope = Scope::Granted {
             read,
@@ -75,7 +76,8 @@ impl Permissions {
         }
     }
 
-    /// The same permissions, for a token issued before the last change of users and roles.
+    /// Marks the permissions as belonging to a token issued before the last change of users and
+    /// roles.
     pub(super) fn stale(mut self) -> Self {
         self.is_stale = true;
         self
@@ -87,10 +89,12 @@ impl Permissions {
         self.version
     }
 
-    /// Checks that the permissions are still current, for a read of the same moment as `auth`.
+    /// Checks that the permissions are still current. `auth` must be read together with the guarded
+    /// data.
     ///
     /// # Errors
-    /// [`AccessError::OldRevision`] if users and roles have changed since.
+    /// [`AccessError::OldRevision`] if users or roles have changed since the permissions were
+    /// computed.
     pub(crate) fn check_current(&self, auth: &AuthStore) -> Result<(), AccessError> {
         if auth.is_outdated(self.version) {
             Err(AccessError::OldRevision)
@@ -103,7 +107,7 @@ impl Permissions {
     /// here.
     ///
     /// # Errors
-    /// [`AccessError`] if the user may not.
+    /// [`AccessError`] if the user does not have root permissions.
     pub fn root(&self) -> Result<(), AccessError> {
         match self.scope {
             Scope::All => Ok(()),
@@ -116,7 +120,8 @@ impl Permissions {
     /// Checks that the user may read and watch all keys of a range.
     ///
     /// # Errors
-    /// [`AccessError::Denied`] or [`AccessError::OldRevision`], as for the other checks below.
+    /// [`AccessError::Denied`] if the range is not granted, and [`AccessError::OldRevision`] if the
+    /// token is older than the last change of users and roles.
     pub fn read(&self, range: &KeyRange) -> Result<(), AccessError> {
         self.check_granted(|read, _| read.contains_range(range))
     }
@@ -124,32 +129,33 @@ impl Permissions {
     /// Checks that the user may put and delete all keys of a range.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// Returns the same errors as [`Permissions::read`].
     pub fn write(&self, range: &KeyRange) -> Result<(), AccessError> {
         self.check_granted(|_, write| write.contains_range(range))
     }
 
     fn check_granted(
         &self,
-        holds: impl FnOnce(&KeySet, &KeySet) -> bool,
+        is_granted: impl FnOnce(&KeySet, &KeySet) -> bool,
     ) -> Result<(), AccessError> {
         if self.is_stale {
             return Err(AccessError::OldRevision);
         }
+
         allowed(match &self.scope {
             Scope::All => true,
-            Scope::Granted { read, write, .. } => holds(read, write),
+            Scope::Granted { read, write, .. } => is_granted(read, write),
             Scope::Unknown { .. } => false,
         })
     }
 
     /// Checks that the user may have leases.
     ///
-    /// With rules of the program, only users that may put keys have leases: others could only fill the store
-    /// with them. In etcd every user may.
+    /// Under the embedding program's access rules, leases require write access, because a read-only
+    /// user could use leases only to fill the store. In etcd, every user may have leases.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// [`AccessError::Denied`] if the user may not have leases.
     pub fn leases(&self) -> Result<(), AccessError> {
         allowed(match &self.scope {
             Scope::Granted {
@@ -168,7 +174,7 @@ impl Permissions {
     /// contains keys of the lease.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// Returns the same errors as [`Permissions::read`].
     pub fn write_lease(&self, store: &Store, lease: LeaseId) -> Result<(), AccessError> {
         self.check_lease(store, lease, |_, write| write.contains_lease(store, lease))
     }
@@ -186,7 +192,7 @@ impl Permissions {
     /// Checks that the user may read every key attached to a lease.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// Returns the same errors as [`Permissions::read`].
     pub fn read_lease(&self, store: &Store, lease: LeaseId) -> Result<(), AccessError> {
         self.check_lease(store, lease, |read, _| read.contains_lease(store, lease))
     }
@@ -195,18 +201,19 @@ impl Permissions {
         &self,
         store: &Store,
         lease: LeaseId,
-        holds: impl FnOnce(&KeySet, &KeySet) -> bool,
+        is_granted: impl FnOnce(&KeySet, &KeySet) -> bool,
     ) -> Result<(), AccessError> {
         if matches!(self.scope, Scope::All) || store.lease_key_from(lease, &[]).is_none() {
             return Ok(());
         }
-        self.check_granted(holds)
+        self.check_granted(is_granted)
     }
 
-    /// Checks a put, without the keys of its lease: [`Permissions::write_lease`] does that.
+    /// Checks that the user may make a put. [`Permissions::write_lease`] checks the put's lease
+    /// separately.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// Returns the same errors as [`Permissions::read`].
     pub fn put(&self, put: &PutRequest) -> Result<(), AccessError> {
         let key = KeyRange::Single(put.key.clone());
         self.write(&key)?;
@@ -216,7 +223,7 @@ impl Permissions {
     /// Checks a deletion, which also reads the keys if `prev_kv` is set.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// Returns the same errors as [`Permissions::read`].
     pub fn delete(&self, range: &KeyRange, prev_kv: bool) -> Result<(), AccessError> {
         self.write(range)?;
         if prev_kv { self.read(range) } else { Ok(()) }
@@ -227,14 +234,16 @@ impl Permissions {
     /// The branch that is not taken counts too, since which branch is taken reveals something about keys.
     ///
     /// # Errors
-    /// Like [`Permissions::read`].
+    /// Returns the same errors as [`Permissions::read`].
     pub fn txn(&self, txn: &TxnRequest) -> Result<(), AccessError> {
         if matches!(self.scope, Scope::All) && !self.is_stale {
             return Ok(());
         }
+
         txn.compare
             .iter()
             .try_for_each(|compare| self.read(&compare.range))?;
+
         txn.success
             .iter()
             .chain(&txn.failure)

@@ -13,21 +13,24 @@ pub(super) fn parse(text: &str) -> Option<Duration> {
         ("m", 60.0),
         ("h", 3600.0),
     ];
+
     if text == "0" {
         return Some(Duration::ZERO);
     }
+
     let mut rest = text;
     let mut seconds = 0.0;
     while !rest.is_empty() || seconds == 0.0 {
-        let end = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-        let (number, behind) = rest.split_at(end);
-        let unit = behind
+        let number_len = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
+        let (number, after_number) = rest.split_at(number_len);
+        let unit_len = after_number
             .find(|letter: char| letter.is_ascii_digit() || letter == '.')
-            .unwrap_or(behind.len());
-        let (unit, behind) = behind.split_at(unit);
-        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        seconds += number.parse::<f64>().ok()? * factor;
-        rest = behind;
+            .unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_len);
+
+        let (_, unit_seconds) = UNITS.iter().find(|(name, _)| *name == unit)?;
+        seconds += number.parse::<f64>().ok()? * unit_seconds;
+        rest = after_unit;
         if rest.is_empty() {
             break;
         }

@@ -20,13 +20,14 @@ use super::{AuthTokenError, duration};
 
 /// Default lifetime of a token.
 const DEFAULT_TTL: Duration = Duration::from_mins(5);
-/// Checked tokens in the cache. Checking a signature costs more than the rest of a request.
+/// Maximum number of verified tokens in the cache. Verifying a signature costs more than the rest
+/// of a request.
 const MAX_CACHED_TOKENS: usize = 4096;
 
 /// Signs and checks tokens.
 pub struct Jwt {
     algorithm: Algorithm,
-    /// `None` if tokens can only be checked.
+    /// The private key, or `None` if this member can only verify tokens.
     signing_key: Option<EncodingKey>,
     verification_key: DecodingKey,
     ttl: Duration,
@@ -48,8 +49,14 @@ pub(crate) struct Claims {
     pub(crate) user: Arc<str>,
     /// The revision of users and roles when the token was issued.
     pub(crate) revision: u64,
-    /// Unix time in seconds; `None` never expires.
+    /// The expiry time in Unix seconds, or `None` if the token never expires.
     expires_at: Option<u64>,
+}
+
+/// The two keys that are derived from a private key file.
+struct Keys {
+    signing: EncodingKey,
+    verification: DecodingKey,
 }
 
 /// The contents of a key file.
@@ -67,6 +74,7 @@ impl Jwt {
                 .copied()
                 .filter(|value: &&str| !value.is_empty())
         };
+
         let method = option("sign-method").unwrap_or_default();
         let algorithm = method.parse().map_err(|_| AuthTokenError::Value {
             name: "sign-method",
@@ -79,23 +87,29 @@ impl Jwt {
                 value: value.to_owned(),
             })?,
         };
-        let file = |name| {
+
+        let read_key_file = |name| {
             option(name)
                 .map(|path| KeyFile::read(Path::new(path), method))
                 .transpose()
         };
-        let (private, public) = (file("priv-key")?, file("pub-key")?);
-        let (signing_key, own_verification_key) = match &private {
-            Some(file) => file
-                .private(algorithm)
-                .map(|(signing, verification)| (Some(signing), Some(verification)))?,
-            None => (None, None),
-        };
-        let verification_key = match (&public, own_verification_key) {
-            (Some(file), _) if !is_symmetric(algorithm) => file.public(algorithm)?,
-            (_, Some(own)) => own,
-            (_, None) => return Err(AuthTokenError::NoKey),
-        };
+        let private_file = read_key_file("priv-key")?;
+        let public_file = read_key_file("pub-key")?;
+
+        let mut signing_key = None;
+        let mut verification_key = None;
+        if let Some(file) = &private_file {
+            let keys = file.private(algorithm)?;
+            signing_key = Some(keys.signing);
+            verification_key = Some(keys.verification);
+        }
+        if let Some(file) = &public_file
+            && !is_symmetric(algorithm)
+        {
+            verification_key = Some(file.public(algorithm)?);
+        }
+        let verification_key = verification_key.ok_or(AuthTokenError::NoKey)?;
+
         let jwt = Self {
             algorithm,
             signing_key,
@@ -103,10 +117,14 @@ impl Jwt {
             ttl,
             cache: Mutex::default(),
         };
-        if let (Some(public), Some(_)) = (&public, &private) {
-            let signed = jwt.sign("", 0);
-            if signed.is_some_and(|token| jwt.check(&token, 0).is_none()) {
-                return Err(public.invalid(&"it does not belong to priv-key"));
+
+        // If both keys are given, sign a test token to check that they belong together.
+        if let Some(public_file) = &public_file
+            && private_file.is_some()
+        {
+            let test_token = jwt.sign("", 0);
+            if test_token.is_some_and(|token| jwt.check(&token, 0).is_none()) {
+                return Err(public_file.invalid(&"it does not belong to priv-key"));
             }
         }
         Ok(jwt)
@@ -137,6 +155,7 @@ impl Jwt {
             return None;
         }
         drop(cache);
+
         let claims = self.check(token, now)?;
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if cache.len() >= MAX_CACHED_TOKENS {
@@ -157,6 +176,7 @@ impl Jwt {
         let claims = decode::<serde_json::Value>(token, &self.verification_key, &validation)
             .ok()?
             .claims;
+
         let expires_at = match claims.get("exp") {
             None => None,
             Some(seconds) => Some(integer_part(seconds)?),
@@ -164,6 +184,7 @@ impl Jwt {
         if expires_at.is_some_and(|expires_at| now > expires_at) {
             return None;
         }
+
         Some(Claims {
             user: claims.get("username")?.as_str()?.into(),
             revision: integer_part(claims.get("revision")?)?,
@@ -211,35 +232,38 @@ impl<'a> KeyFile<'a> {
     }
 
     fn invalid(&self, reason: &dyn std::fmt::Display) -> AuthTokenError {
-        let (path, method) = (self.path.to_owned(), self.method.to_owned());
         AuthTokenError::Key {
-            path,
-            method,
+            path: self.path.to_owned(),
+            method: self.method.to_owned(),
             reason: reason.to_string(),
         }
     }
 
-    /// Parses a private key. Returns the key to sign with, and the one to check signatures with.
-    fn private(&self, algorithm: Algorithm) -> Result<(EncodingKey, DecodingKey), AuthTokenError> {
+    /// Parses a private key, and derives the matching verification key.
+    fn private(&self, algorithm: Algorithm) -> Result<Keys, AuthTokenError> {
         if is_symmetric(algorithm) {
-            return Ok((
-                EncodingKey::from_secret(&self.bytes),
-                DecodingKey::from_secret(&self.bytes),
-            ));
+            return Ok(Keys {
+                signing: EncodingKey::from_secret(&self.bytes),
+                verification: DecodingKey::from_secret(&self.bytes),
+            });
         }
+
         let der =
             PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|error| self.invalid(&error))?;
         let invalid = |error: ring::error::KeyRejected| self.invalid(&error);
-        let wrapped = match (&der, algorithm) {
+
+        // Elliptic-curve keys are parsed as PKCS #8, so a SEC 1 key has to be converted first.
+        let converted_key = match (&der, algorithm) {
             (PrivateKeyDer::Sec1(key), Algorithm::ES256) => to_pkcs8(P256, key.secret_sec1_der()),
             (PrivateKeyDer::Sec1(key), Algorithm::ES384) => to_pkcs8(P384, key.secret_sec1_der()),
             _ => Vec::new(),
         };
         let pkcs8 = || match &der {
             PrivateKeyDer::Pkcs8(der) => Ok(der.secret_pkcs8_der()),
-            PrivateKeyDer::Sec1(_) if !wrapped.is_empty() => Ok(&wrapped[..]),
+            PrivateKeyDer::Sec1(_) if !converted_key.is_empty() => Ok(&converted_key[..]),
             _ => Err(self.invalid(&"it is not a key for this method")),
         };
+
         Ok(match algorithm {
             Algorithm::ES256 | Algorithm::ES384 => {
                 let curve = match algorithm {
@@ -248,17 +272,17 @@ impl<'a> KeyFile<'a> {
                 };
                 let pair = EcdsaKeyPair::from_pkcs8(curve, pkcs8()?, &SystemRandom::new())
                     .map_err(invalid)?;
-                (
-                    EncodingKey::from_ec_der(pkcs8()?),
-                    DecodingKey::from_ec_der(pair.public_key().as_ref()),
-                )
+                Keys {
+                    signing: EncodingKey::from_ec_der(pkcs8()?),
+                    verification: DecodingKey::from_ec_der(pair.public_key().as_ref()),
+                }
             }
             Algorithm::EdDSA => {
                 let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8()?).map_err(invalid)?;
-                (
-                    EncodingKey::from_ed_der(pkcs8()?),
-                    DecodingKey::from_ed_der(pair.public_key().as_ref()),
-                )
+                Keys {
+                    signing: EncodingKey::from_ed_der(pkcs8()?),
+                    verification: DecodingKey::from_ed_der(pair.public_key().as_ref()),
+                }
             }
             _ => {
                 let pair = match &der {
@@ -266,10 +290,13 @@ impl<'a> KeyFile<'a> {
                     _ => RsaKeyPair::from_pkcs8(pkcs8()?),
                 };
                 let pair = pair.map_err(invalid)?;
-                let public: &[u8] = pair.public_key().as_ref();
+                let public_key: &[u8] = pair.public_key().as_ref();
                 let signing =
                     EncodingKey::from_rsa_pem(&self.bytes).map_err(|error| self.invalid(&error))?;
-                (signing, DecodingKey::from_rsa_der(public))
+                Keys {
+                    signing,
+                    verification: DecodingKey::from_rsa_der(public_key),
+                }
             }
         })
     }
@@ -398,10 +425,8 @@ mod tests {
     #[test]
     fn a_public_key_alone_checks_tokens_and_cannot_sign_them() {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let (private, public) = (
-            file(pair.serialize_pem().as_bytes()),
-            file(pair.public_key_pem().as_bytes()),
-        );
+        let private = file(pair.serialize_pem().as_bytes());
+        let public = file(pair.public_key_pem().as_bytes());
         let path = public.path().to_str().unwrap();
         let checks =
             Jwt::from_options(&[("sign-method", "ES256"), ("pub-key", path)].into()).unwrap();

@@ -1,5 +1,5 @@
-//! Converts elliptic-curve keys from the form of `openssl ecparam -genkey` ("BEGIN EC PRIVATE KEY", RFC
-//! 5915).
+//! Converts elliptic-curve keys from SEC 1 form to PKCS #8. SEC 1 is what `openssl ecparam -genkey`
+//! writes ("BEGIN EC PRIVATE KEY", RFC 5915).
 
 /// Object identifier of the curve P-256 (RFC 5480, 2.1.1.1).
 pub(super) const P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
@@ -32,6 +32,7 @@ pub(super) fn to_pkcs8(curve: &[u8], key: &[u8]) -> Vec<u8> {
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let length = content.len().to_be_bytes();
     let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];
+
     let mut bytes = vec![tag];
     match length {
         [] => bytes.push(0),

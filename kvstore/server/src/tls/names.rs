@@ -17,13 +17,12 @@ impl AllowedNames {
     /// Checks the names of a certificate that the CA has signed.
     ///
     /// # Errors
-    /// The TLS alert that the other end receives.
+    /// Returns the TLS error for the other end if the certificate has no allowed name.
     pub(crate) fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), Error> {
         let is_allowed = match self {
             Self::Any => true,
-            Self::CommonNames(names) => {
-                super::user(leaf).is_some_and(|own| names.iter().any(|name| **name == *own))
-            }
+            Self::CommonNames(names) => super::user(leaf)
+                .is_some_and(|common_name| names.iter().any(|name| **name == *common_name)),
             Self::Hosts(hosts) => {
                 let parsed = ParsedCertificate::try_from(leaf)?;
                 let names = hosts
@@ -89,25 +88,28 @@ impl ClientCertVerifier for NameVerifier {
 
 /// Checks that a certificate is valid for the IP address of a client, as etcd does.
 ///
-/// If it lists IP addresses or host names, the address has to be one of them, or the address of one of the
-/// hosts.
+/// If the certificate lists IP addresses or host names, the client's address must be one of the
+/// listed addresses or belong to one of the listed hosts.
 ///
 /// # Errors
-/// If it is not; the text names both.
+/// Fails if the address does not match. The message lists the certificate's names and the address.
 pub(crate) async fn check_address(leaf: &CertificateDer<'_>, address: IpAddr) -> io::Result<()> {
     let address = address.to_canonical();
-    let (addresses, hosts) = alternative_names(leaf);
+    let AlternativeNames { addresses, hosts } = alternative_names(leaf);
     if addresses.is_empty() && hosts.is_empty() || addresses.contains(&address) {
         return Ok(());
     }
+
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
-        let Ok(mut found) = tokio::net::lookup_host((host.as_str(), 0)).await else {
+        let Ok(mut host_addresses) = tokio::net::lookup_host((host.as_str(), 0)).await else {
             continue;
         };
-        if found.any(|found| found.ip().to_canonical() == address) {
+        if host_addresses.any(|host_address| host_address.ip().to_canonical() == address) {
             return Ok(());
         }
     }
+
+    // Fall back to a reverse DNS lookup, which can also match wildcard names.
     if !hosts.is_empty() {
         let name = tokio::task::spawn_blocking(move || name_of(address))
             .await
@@ -117,6 +119,7 @@ pub(crate) async fn check_address(leaf: &CertificateDer<'_>, address: IpAddr) ->
             return Ok(());
         }
     }
+
     let text =
         format!("the certificate is valid for {addresses:?} {hosts:?}, and not for {address}");
     Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
@@ -129,11 +132,19 @@ fn host_matches(host: &str, name: &str) -> bool {
     })
 }
 
-fn alternative_names(leaf: &CertificateDer<'_>) -> (Vec<IpAddr>, Vec<String>) {
-    let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
+/// The subject alternative names of a certificate.
+struct AlternativeNames {
+    addresses: Vec<IpAddr>,
+    hosts: Vec<String>,
+}
+
+fn alternative_names(leaf: &CertificateDer<'_>) -> AlternativeNames {
+    let mut addresses = Vec::new();
+    let mut hosts = Vec::new();
     let Ok((_, certificate)) = X509Certificate::from_der(leaf) else {
-        return (addresses, hosts);
+        return AlternativeNames { addresses, hosts };
     };
+
     let names = certificate.subject_alternative_name().ok().flatten();
     for name in names.iter().flat_map(|names| &names.value.general_names) {
         match name {
@@ -145,10 +156,10 @@ fn alternative_names(leaf: &CertificateDer<'_>) -> (Vec<IpAddr>, Vec<String>) {
             _ => {}
         }
     }
-    (addresses, hosts)
+    AlternativeNames { addresses, hosts }
 }
 
-/// Returns the host name of an address, by the resolver of the machine. Blocks.
+/// Looks up the host name of an IP address with the system resolver. Blocks the thread.
 #[expect(unsafe_code, reason = "the standard library has no reverse lookup")]
 fn name_of(address: IpAddr) -> Option<String> {
     let socket = rustix::net::SocketAddrAny::from(SocketAddr::new(address, 0));
@@ -165,6 +176,7 @@ fn name_of(address: IpAddr) -> Option<String> {
             libc::NI_NAMEREQD,
         )
     };
+
     let name = std::ffi::CStr::from_bytes_until_nul(&name)
         .ok()?
         .to_str()

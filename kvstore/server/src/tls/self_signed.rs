@@ -67,6 +67,7 @@ impl ClientCertVerifier for SelfSignedVerifier {
 fn check(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+
     let now = i64::try_from(now.as_secs())
         .ok()
         .and_then(|now| ASN1Time::from_timestamp(now).ok());
@@ -77,6 +78,7 @@ fn check(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     if now > certificate.validity().not_after {
         return Err(CertificateError::Expired.into());
     }
+
     let usage = certificate
         .extended_key_usage()
         .map_err(|_| CertificateError::BadEncoding)?;
@@ -97,10 +99,8 @@ mod tests {
         let outcome = |usages: Vec<ExtendedKeyUsagePurpose>, year| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
             params.extended_key_usages = usages;
-            (params.not_before, params.not_after) = (
-                rcgen::date_time_ymd(2020, 1, 1),
-                rcgen::date_time_ymd(2030, 1, 1),
-            );
+            params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+            params.not_after = rcgen::date_time_ymd(2030, 1, 1);
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
             let now = rcgen::date_time_ymd(year, 1, 2)
                 .unix_timestamp()
