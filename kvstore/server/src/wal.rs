@@ -9,10 +9,10 @@
 //! ```
 //!
 //! Invariants:
-//! - An append writes one frame and syncs it before the next frame is written. So only the last frame
-//!   can be incomplete after a crash. That frame was never acknowledged, and recovery cuts it off. A
-//!   broken frame that precedes a complete frame, or that no crash can explain, means corruption, and
-//!   the log refuses to open.
+//! - An append writes one frame and syncs it before the next frame is written. So only the last
+//!   frame can be incomplete after a crash. That frame was never acknowledged, and recovery cuts it
+//!   off. A broken frame that precedes a complete frame, or that no crash can explain, means
+//!   corruption, and the log refuses to open.
 //! - A segment begins with a prologue from the caller, which repeats the state that older segments held.
 //! - A segment has its full length and is filled with zeros before it is used, so that a sync writes data but
 //!   no file metadata. That halves the latency of a single append.
@@ -41,13 +41,13 @@ use disk::{Access, Disk, Lock, RealDisk, create_dirs};
 use segment::{LogFiles, Segment};
 use spares::{Ready, SpareFiles, Spares};
 
-/// Maximum length of the first segment. It is small so that a new log opens quickly. The next segment
-/// is prepared in the background.
+/// Maximum length of the first segment. It is small so that a new log opens quickly. The next
+/// segment is prepared in the background.
 const FIRST_BYTES: u64 = 1 << 20;
 /// Factor by which segments grow, up to their full length.
 const GROWTH: u64 = 4;
-/// Bytes reserved for writes that were accepted before the disk filled up. The reserve is capped at a
-/// quarter of the segment size.
+/// Bytes reserved for writes that were accepted before the disk filled up. The reserve is capped at
+/// a quarter of the segment size.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,8 +171,8 @@ impl Wal {
     ///
     /// # Errors
     /// - [`WalError::Damaged`] if an acknowledged frame cannot be read.
-    /// - [`WalError::Missing`] if there is a gap between segments. A missing newest segment cannot be
-    ///   detected here.
+    /// - [`WalError::Missing`] if there is a gap between segments. A missing newest segment cannot
+    ///   be detected here.
     /// - [`WalError::InUse`] if another process has the log open.
     /// - [`WalError::Io`] if a file operation fails.
     pub fn open_on(
@@ -234,8 +234,8 @@ impl Wal {
         Ok((wal, summary))
     }
 
-    /// Whether `dir` contains a log with at least one segment. Files left behind by an interrupted creation
-    /// do not count.
+    /// Whether `dir` contains a log with at least one segment. Files left behind by an interrupted
+    /// creation do not count.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
         segment::list(disk, dir).is_ok_and(|files| !files.sequences.is_empty())
     }
@@ -245,9 +245,9 @@ impl Wal {
     /// If the frame needs a new segment, `prologue` provides the beginning of that segment.
     ///
     /// # Errors
-    /// [`WalError::Failed`] after an earlier write or sync failed. [`WalError::NoRoom`] if no segment can be
-    /// created, for example because the disk is full: nothing is lost, and the caller may try again.
-    /// [`WalError::Io`] if a file operation fails.
+    /// [`WalError::Failed`] after an earlier write or sync failed. [`WalError::NoRoom`] if no
+    /// segment can be created, for example because the disk is full: nothing is lost, and the
+    /// caller may try again. [`WalError::Io`] if a file operation fails.
     pub fn append(
         &mut self,
         payload: &[u8],
@@ -313,8 +313,8 @@ impl Wal {
                 break;
             }
 
-            // Release the oldest segment first and sync after each segment, so that a crash leaves no gap. A file
-            // is reused only after the removal of its old name is durable.
+            // Release the oldest segment first and sync after each segment, so that a crash leaves
+            // no gap. A file is reused only after the removal of its old name is durable.
             if self.spares.len() < self.options.spares && oldest.len() == self.options.segment_bytes
             {
                 let spare = segment::discard(&*self.disk, &self.dir, oldest.sequence())?;
@@ -347,8 +347,8 @@ struct RecoveredSegments {
     summary: Opened,
 }
 
-/// Opens the segments in order and calls `visit` with each frame. Fails if the sequence numbers or the
-/// frame numbers have a gap.
+/// Opens the segments in order and calls `visit` with each frame. Fails if the sequence numbers or
+/// the frame numbers have a gap.
 fn recover_segments(
     disk: &dyn Disk,
     dir: &Path,

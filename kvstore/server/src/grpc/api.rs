@@ -58,7 +58,8 @@ impl Api {
 
         let (_, health) = tonic_health::server::health_reporter();
         let mut others = Routes::new(health);
-        // The descriptors are compiled in. If they were invalid, the server would run without reflection.
+        // The descriptors are compiled in. If they were invalid, the server would run without
+        // reflection.
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -149,7 +150,8 @@ impl Api {
     }
 }
 
-/// Whether a call bypasses tonic. Its response is built in one piece, once the buffer limit allows it.
+/// Whether a call bypasses tonic. Its response is built in one piece, once the buffer limit allows
+/// it.
 pub(crate) fn is_unary_kv(service: &str, method: &str) -> bool {
     service == "etcdserverpb.KV" && matches!(method, "Range" | "Put" | "Txn" | "DeleteRange")
 }

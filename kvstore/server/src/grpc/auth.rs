@@ -40,8 +40,8 @@ impl pb::auth_server::Auth for Service {
             }));
         }
 
-        // As in etcd 3.6 and later, this call needs no credentials: clients use it to find out whether they
-        // have to log in.
+        // As in etcd 3.6 and later, this call needs no credentials: clients use it to find out
+        // whether they have to log in.
         self.engine().read_barrier().await?;
         let header = self.header_now();
         let auth_updates = self.engine().auth();

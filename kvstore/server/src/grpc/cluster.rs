@@ -15,7 +15,8 @@ impl Service {
         Ok(())
     }
 
-    /// Returns all members. As in etcd, a member that has not started has no name and no client URLs.
+    /// Returns all members. As in etcd, a member that has not started has no name and no client
+    /// URLs.
     fn members(&self) -> Vec<pb::Member> {
         let local_member_id = self.engine().status().member_id;
         let member = |member: ClusterMember| {

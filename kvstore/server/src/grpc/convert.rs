@@ -74,7 +74,8 @@ pub(super) fn put(request: &pb::PutRequest) -> Result<PutRequest, Status> {
         prev_kv: request.prev_kv,
     };
 
-    // Validate during conversion, so that a transaction reports its first invalid operation, as in etcd.
+    // Validate during conversion, so that a transaction reports its first invalid operation, as in
+    // etcd.
     put.validate().map_err(status::refused)?;
     Ok(put)
 }
@@ -269,8 +270,8 @@ pub(super) fn txn_response(
     }
 }
 
-/// The parts of a transaction request that are needed to build its response. They are kept separately
-/// because the request itself goes to the log.
+/// The parts of a transaction request that are needed to build its response. They are kept
+/// separately because the request itself goes to the log.
 #[derive(Debug)]
 pub(super) struct TxnShape {
     success: Vec<OpShape>,

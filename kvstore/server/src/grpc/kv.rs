@@ -30,9 +30,9 @@ impl Service {
 
     /// Authorizes the user with `check`, proposes the command, and waits for its outcome.
     ///
-    /// If this member was lagging, users or roles may have changed by the time the command is applied,
-    /// and the store rejects the command. The change may not affect this user, so the command is then
-    /// authorized and proposed again.
+    /// If this member was lagging, users or roles may have changed by the time the command is
+    /// applied, and the store rejects the command. The change may not affect this user, so the
+    /// command is then authorized and proposed again.
     pub(super) async fn propose_authorized(
         &self,
         credentials: &Credentials,
@@ -78,8 +78,8 @@ impl Service {
 
     /// Checks that the user may attach keys to `leases`.
     ///
-    /// As in etcd, the user must be allowed to delete the keys that are already attached, because keys
-    /// are deleted together with their lease.
+    /// As in etcd, the user must be allowed to delete the keys that are already attached, because
+    /// keys are deleted together with their lease.
     fn check_leases(
         &self,
         permissions: &Permissions,
@@ -95,8 +95,9 @@ impl Service {
         })
     }
 
-    /// Makes a read linearizable, unless it is `serializable`, by waiting until this member has applied
-    /// everything that any client may have seen. Returns the user's permissions after the wait.
+    /// Makes a read linearizable, unless it is `serializable`, by waiting until this member has
+    /// applied everything that any client may have seen. Returns the user's permissions after the
+    /// wait.
     pub(super) async fn linearize(
         &self,
         credentials: &Credentials,

@@ -28,7 +28,8 @@ impl LearnerSupport {
         match (service, method) {
             ("etcdserverpb.Maintenance", "Status" | "Snapshot") => Self::Always,
             ("etcdserverpb.KV", "Range") => Self::IfSerializable,
-            // etcd has no gRPC reflection. A learner can serve it because it does not depend on member state.
+            // etcd has no gRPC reflection. A learner can serve it because it does not depend on
+            // member state.
             (service, _) if service.starts_with("grpc.reflection.") => Self::Always,
             _ => Self::Never,
         }
@@ -39,7 +40,8 @@ impl Service {
     /// Checks that this member serves the method at `path`.
     ///
     /// # Errors
-    /// Returns etcd's learner error if this member is a learner and learners do not serve the method.
+    /// Returns etcd's learner error if this member is a learner and learners do not serve the
+    /// method.
     pub(super) fn check_learner(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
         if self.engine().is_learner() && LearnerSupport::of(path) == LearnerSupport::Never {
             return Err(status::not_for_learners(is_since_3_6(headers)));

@@ -33,7 +33,8 @@ impl Service {
         };
         self.authorize(credentials, check).await?;
 
-        // As in etcd, take the header before the renewal, so that the lease existed at its revision.
+        // As in etcd, take the header before the renewal, so that the lease existed at its
+        // revision.
         let header = self.header_now();
         let renewed_ttl = match lease {
             Some(id) => self.engine().renew_lease(id).await?,
@@ -117,7 +118,8 @@ impl pb::lease_server::Lease for Service {
         let needs_leader = needs_leader(request.metadata());
         let state = Some((self.clone(), request.into_inner()));
 
-        // The connection polls this stream and each request has one response, so no task or queue is needed.
+        // The connection polls this stream and each request has one response, so no task or queue
+        // is needed.
         let responses = unfold(state, move |state| {
             let credentials = credentials.clone();
             async move {

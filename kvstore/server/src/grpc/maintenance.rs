@@ -33,7 +33,8 @@ fn send_snapshot(snapshot: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
         Status::internal(format!("landbridge: the store cannot be copied: {error}"))
     };
 
-    // The remaining size excludes the trailing checksum, as in etcd and in clients that show progress.
+    // The remaining size excludes the trailing checksum, as in etcd and in clients that show
+    // progress.
     let remaining = snapshot.size_bytes() - backup::HASH_BYTES;
     let mut writer = ChunkWriter {
         sender: chunks,
@@ -108,8 +109,8 @@ fn alarm_to_proto(alarm: Alarm) -> pb::AlarmMember {
     }
 }
 
-/// Formats an alarm like etcd's protobuf text form: each field is followed by a space, and zero fields
-/// are omitted.
+/// Formats an alarm like etcd's protobuf text form: each field is followed by a space, and zero
+/// fields are omitted.
 fn alarm_to_text(alarm: Alarm) -> String {
     let member = if alarm.member_id == 0 {
         String::new()
@@ -216,8 +217,8 @@ impl pb::maintenance_server::Maintenance for Service {
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.header_of_term(revision, status.term)),
             version: ETCD_VERSION.to_owned(),
-            // The total size equals the size in use, because there is no free space for defragmentation to
-            // reclaim. This is the size that the quota limits.
+            // The total size equals the size in use, because there is no free space for
+            // defragmentation to reclaim. This is the size that the quota limits.
             db_size: bytes(status.store_bytes),
             db_size_in_use: bytes(status.store_bytes),
             leader: status.leader.unwrap_or(0),
@@ -291,7 +292,8 @@ impl pb::maintenance_server::Maintenance for Service {
 
         let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
         let snapshot = self.engine().backup();
-        // The task ends when the receiver is dropped, which happens at the latest when the stream ends.
+        // The task ends when the receiver is dropped, which happens at the latest when the stream
+        // ends.
         tokio::task::spawn_blocking(move || {
             send_snapshot(&snapshot, &sender);
             drop(permit);
@@ -322,8 +324,8 @@ impl pb::maintenance_server::Maintenance for Service {
         match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
                 downgrade_target(&version)?;
-                // etcd would now accept members of the target version. This store cannot be downgraded, because no
-                // older version can read its files.
+                // etcd would now accept members of the target version. This store cannot be
+                // downgraded, because no older version can read its files.
                 Err(status::not_capable())
             }
             // A downgrade is never in progress, so there is nothing to cancel.
@@ -333,7 +335,8 @@ impl pb::maintenance_server::Maintenance for Service {
     }
 }
 
-/// Checks that a downgrade targets the previous minor version. As in etcd, the patch version is ignored.
+/// Checks that a downgrade targets the previous minor version. As in etcd, the patch version is
+/// ignored.
 fn downgrade_target(version: &str) -> Result<(), Status> {
     let parts: Vec<u64> = version
         .split(['-', '+'])

@@ -1,12 +1,12 @@
-//! Forwards etcd's services to an external etcd. Users get at most the permissions that the embedded
-//! store would give them.
+//! Forwards etcd's services to an external etcd. Users get at most the permissions that the
+//! embedded store would give them.
 //!
 //! ```text
 //! request ─► access rules ─► one connection for each user ─► the member of etcd that responds
 //! ```
 //!
-//! etcd sees all requests as coming from the proxy's user. The proxy therefore authorizes every request
-//! itself, and forwards none of the client's headers.
+//! etcd sees all requests as coming from the proxy's user. The proxy therefore authorizes every
+//! request itself, and forwards none of the client's headers.
 
 mod etcd;
 mod streams;
@@ -28,8 +28,8 @@ use super::{ServiceSettings, convert, kv, status};
 use crate::access::{AccessError, AccessRules, Authorizer, Credentials, Permissions};
 use crate::engine::ClusterMember;
 
-/// Returns all proxies of the store. Clients see the proxies as the cluster members, and never learn
-/// the addresses of etcd.
+/// Returns all proxies of the store. Clients see the proxies as the cluster members, and never
+/// learn the addresses of etcd.
 pub type ProxyMembers = Arc<dyn Fn() -> Vec<ClusterMember> + Send + Sync>;
 
 type Responses<T> = BoxStream<'static, Result<T, Status>>;

@@ -27,7 +27,8 @@ use super::proto::{etcdserverpb as pb, mvccpb};
 use super::service::{Service, needs_leader};
 use super::status;
 
-/// TTL of the session lease that the server grants to a caller without a lease, as in etcd's sessions.
+/// TTL of the session lease that the server grants to a caller without a lease, as in etcd's
+/// sessions.
 const SESSION_TTL_SECONDS: i64 = 60;
 /// How often the server renews a session lease while the caller waits in the queue.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
@@ -68,7 +69,8 @@ pub(super) struct NewEntry {
     pub(super) lease: i64,
     /// The value of the key.
     pub(super) value: Bytes,
-    /// Whether the transaction that adds the entry also checks if the entry is at the head of the queue.
+    /// Whether the transaction that adds the entry also checks if the entry is at the head of the
+    /// queue.
     pub(super) ask_for_first: bool,
 }
 
@@ -147,8 +149,8 @@ impl Caller {
             .into_inner())
     }
 
-    /// Applies `change` to `key` in a transaction that succeeds only if the key's create revision is
-    /// still `revision`.
+    /// Applies `change` to `key` in a transaction that succeeds only if the key's create revision
+    /// is still `revision`.
     pub(super) async fn replace(
         &self,
         key: &Bytes,
@@ -281,7 +283,8 @@ impl Caller {
         }
         let response = response?;
 
-        // The range responses hold the existing key, if there was one, and then the head of the queue.
+        // The range responses hold the existing key, if there was one, and then the head of the
+        // queue.
         let header = response.header.unwrap_or_default();
         let mut ranges =
             response

@@ -55,20 +55,20 @@ pub struct ServiceSettings {
     pub compaction: CompactionMode,
     /// Timeout for a client's first bytes and, with HTTP/1, for the head of each request.
     pub head_timeout: Duration,
-    /// Maximum number of open connections. A single user may hold seven eighths of them. Connections
-    /// beyond the limit are closed.
+    /// Maximum number of open connections. A single user may hold seven eighths of them.
+    /// Connections beyond the limit are closed.
     ///
-    /// The default is the open file limit at the time these settings are created, minus a reserve for the
-    /// log and for peer connections. See [`crate::raise_open_files`].
+    /// The default is the open file limit at the time these settings are created, minus a reserve
+    /// for the log and for peer connections. See [`crate::raise_open_files`].
     pub max_connections: usize,
     /// Limit for the streams of one connection; etcd's `--max-concurrent-streams`.
     ///
     /// Each watch is a stream, so a low limit blocks clients with many watches. Without a limit, as in etcd,
     /// one connection could use up all memory, since every stream may buffer a request.
     pub max_streams: u32,
-    /// Buffer limit in bytes. It applies separately to responses that clients have not read, and to large
-    /// requests that are still arriving. At the limit, reads wait and requests are rejected. One connection
-    /// may use an eighth of the response limit and half of the request limit.
+    /// Buffer limit in bytes. It applies separately to responses that clients have not read, and to
+    /// large requests that are still arriving. At the limit, reads wait and requests are rejected.
+    /// One connection may use an eighth of the response limit and half of the request limit.
     pub max_buffered_bytes: usize,
     /// Time without traffic after which the server sends an HTTP/2 ping; etcd's `--grpc-keepalive-interval`.
     /// `None` sends none.
@@ -223,9 +223,9 @@ impl Service {
 
     /// Returns the permissions of a client if they pass `check`.
     ///
-    /// A failed check is repeated after a read barrier, because another member may have granted a role or
-    /// issued the token a moment ago. Permissions that were revoked on another member are detected later,
-    /// by their version.
+    /// A failed check is repeated after a read barrier, because another member may have granted a
+    /// role or issued the token a moment ago. Permissions that were revoked on another member are
+    /// detected later, by their version.
     pub(super) async fn authorize(
         &self,
         credentials: &Credentials,

@@ -45,8 +45,8 @@ impl Service {
         Ok(())
     }
 
-    /// Returns the names of the active alarms (etcd's `NOSPACE` and `CORRUPT`). A name appears once for
-    /// each member that raised the alarm.
+    /// Returns the names of the active alarms (etcd's `NOSPACE` and `CORRUPT`). A name appears once
+    /// for each member that raised the alarm.
     pub(crate) fn active_alarms(&self) -> Vec<&'static str> {
         self.engine()
             .alarms()

@@ -53,8 +53,8 @@ pub(super) fn stopped() -> Status {
     Status::unavailable("etcdserver: server stopped")
 }
 
-/// Returns the error for a failed member. The cause is only logged, because clients compare the error
-/// message and must not see file paths.
+/// Returns the error for a failed member. The cause is only logged, because clients compare the
+/// error message and must not see file paths.
 fn unhealthy() -> Status {
     Status::unavailable("etcdserver: unhealthy cluster")
 }

@@ -4,8 +4,9 @@
 //! body ─► flag, length, message ─► the call ─► one buffer of the right size ─► body, then trailers
 //! ```
 //!
-//! tonic allocates 8 KiB for each message that it sends or receives, and treats the message as a stream
-//! of one element. For messages of a few hundred bytes, that overhead costs more than handling the call.
+//! tonic allocates 8 KiB for each message that it sends or receives, and treats the message as a
+//! stream of one element. For messages of a few hundred bytes, that overhead costs more than
+//! handling the call.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! Invariants:
-//! - The connection polls the stream, and asks for the next response only when it can send it. There
-//!   is no task per stream and no queue that could block a writer: a slow client fills its inbox,
-//!   and then reads the remaining events from the history.
+//! - The connection polls the stream, and asks for the next response only when it can send it.
+//!   There is no task per stream and no queue that could block a writer: a slow client fills its
+//!   inbox, and then reads the remaining events from the history.
 //! - A write costs time only for the streams with a matching watch.
 //! - A session makes no other decision while it sends a response. So no event follows the
 //!   cancellation of a watch, and a progress notification follows the events that it covers.
@@ -66,10 +66,11 @@ impl pb::watch_server::Watch for Service {
 struct Session {
     service: Service,
     credentials: Credentials,
-    /// The client's identity when its latest watch was created. A watch continues after the auth token
-    /// expires, but is canceled when the user loses the permission to read its keys.
+    /// The client's identity when its latest watch was created. A watch continues after the auth
+    /// token expires, but is canceled when the user loses the permission to read its keys.
     identity: Option<Identity>,
-    /// The sources of rare events. They share one future so that frequent wake-ups do not poll them all.
+    /// The sources of rare events. They share one future so that frequent wake-ups do not poll them
+    /// all.
     rare_events: FuturesUnordered<Pin<Box<dyn Future<Output = RareEvent> + Send>>>,
     permission_changes: PermissionChanges,
     watches: Watches,

@@ -12,7 +12,8 @@
 pub(super) const HEADER_LEN: usize = 16;
 /// A disk writes each sector completely or not at all.
 const SECTOR: usize = 512;
-/// Frames begin at multiples of this many bytes, so that recovery can find a frame after a broken frame.
+/// Frames begin at multiples of this many bytes, so that recovery can find a frame after a broken
+/// frame.
 const ALIGNMENT: usize = 8;
 
 /// Length in bytes of a frame with this payload.
@@ -90,7 +91,8 @@ pub(super) enum Rest {
     Damaged,
 }
 
-/// Reads the frames of a segment, numbered from `first_number`. `bytes` begins at `offset` in the file.
+/// Reads the frames of a segment, numbered from `first_number`. `bytes` begins at `offset` in the
+/// file.
 pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) -> Scan<'_> {
     let mut payloads = Vec::new();
     let mut end = 0;
@@ -129,7 +131,8 @@ pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) ->
     }
 }
 
-/// Whether a complete frame numbered `expected_number` or later begins in the first `written_len` bytes.
+/// Whether a complete frame numbered `expected_number` or later begins in the first `written_len`
+/// bytes.
 ///
 /// `bytes` also includes the zeros after the written part, because a frame may end in zeros.
 fn has_frame(salt: u64, expected_number: u64, bytes: &[u8], written_len: usize) -> bool {
@@ -154,8 +157,8 @@ fn has_frame(salt: u64, expected_number: u64, bytes: &[u8], written_len: usize) 
 
 /// Whether the broken frame at the start of `bytes` has a sector that never reached the disk.
 ///
-/// Such a sector still holds its preallocated zeros. `offset` is the position of `bytes` in the file.
-/// The frame length is taken from the frame header, but is at least `written_len`.
+/// Such a sector still holds its preallocated zeros. `offset` is the position of `bytes` in the
+/// file. The frame length is taken from the frame header, but is at least `written_len`.
 fn lacks_a_sector(offset: usize, bytes: &[u8], written_len: usize) -> bool {
     let declared_len = bytes
         .first_chunk()

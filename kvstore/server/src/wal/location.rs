@@ -50,8 +50,8 @@ impl FrameLocation {
     /// Reads the frame's payload from disk. Blocks the thread.
     ///
     /// # Errors
-    /// [`WalError::Damaged`] if the file is damaged, or if the segment was released and its file reused.
-    /// [`WalError::Io`] if the read fails.
+    /// [`WalError::Damaged`] if the file is damaged, or if the segment was released and its file
+    /// reused. [`WalError::Io`] if the read fails.
     pub fn read(&self) -> Result<Vec<u8>, WalError> {
         let Inner {
             source,

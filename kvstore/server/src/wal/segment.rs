@@ -27,7 +27,8 @@ pub(super) struct Segment {
     /// Offset of the next frame.
     end: u64,
     len: u64,
-    /// The buffer for encoding frames. It is reused so that an append does not have to allocate one.
+    /// The buffer for encoding frames. It is reused so that an append does not have to allocate
+    /// one.
     buffer: Vec<u8>,
     /// Duration of the last sync.
     pub(super) sync_duration: Duration,
@@ -46,7 +47,8 @@ pub(super) struct SegmentContents {
 pub(super) struct LogFiles {
     /// Sequence numbers of all segments, in order.
     pub(super) sequences: Vec<u64>,
-    /// Preallocated `ready-` files, which are filled with zeros but may lack the full segment length.
+    /// Preallocated `ready-` files, which are filled with zeros but may lack the full segment
+    /// length.
     pub(super) ready: Vec<PathBuf>,
     /// Files with any content, to be overwritten with zeros.
     pub(super) raw: Vec<PathBuf>,
@@ -96,8 +98,8 @@ pub(super) fn discard(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<Path
 }
 
 impl Segment {
-    /// Turns a zero-filled file into a segment. The file is renamed to the segment's name only after the
-    /// header and the prologue are durable.
+    /// Turns a zero-filled file into a segment. The file is renamed to the segment's name only
+    /// after the header and the prologue are durable.
     pub(super) fn create(
         disk: &dyn Disk,
         dir: &Path,

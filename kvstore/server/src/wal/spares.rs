@@ -119,8 +119,8 @@ struct State {
 }
 
 impl Spares {
-    /// Takes over the spare files of an earlier run, and starts the background thread if `preallocation`
-    /// asks for it.
+    /// Takes over the spare files of an earlier run, and starts the background thread if
+    /// `preallocation` asks for it.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -177,7 +177,8 @@ impl Spares {
             return Ok(ready);
         }
 
-        // Create the file on this thread unless the background thread is preparing a file that is long enough.
+        // Create the file on this thread unless the background thread is preparing a file that is
+        // long enough.
         if self.helper.is_none()
             || state.ready.is_some()
             || state
@@ -241,7 +242,8 @@ impl Drop for Spares {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         {
-            // Taking the lock ensures that the thread either sees `stop` or is already waiting for the wake-up.
+            // Taking the lock ensures that the thread either sees `stop` or is already waiting for
+            // the wake-up.
             let _state = self.shared.state();
             self.shared.changed.notify_all();
         }
@@ -252,7 +254,8 @@ impl Drop for Spares {
     }
 }
 
-/// Returns a path for a new spare file. The name is random, so it differs from files of earlier runs.
+/// Returns a path for a new spare file. The name is random, so it differs from files of earlier
+/// runs.
 fn new_spare_path(dir: &Path) -> PathBuf {
     dir.join(format!("spare-new-{:016x}.wal", fastrand::u64(..)))
 }
@@ -262,8 +265,8 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the path at which to prepare a file of `len` bytes. A full-length file reuses a released
-    /// segment if there is one.
+    /// Returns the path at which to prepare a file of `len` bytes. A full-length file reuses a
+    /// released segment if there is one.
     fn next_path(&self, state: &mut State, len: u64) -> PathBuf {
         if len == self.len
             && let Some(path) = state.raw.pop()
@@ -273,7 +276,8 @@ impl Shared {
         new_spare_path(&self.dir)
     }
 
-    /// Runs the background thread, which prepares a file whenever one is requested and none is ready.
+    /// Runs the background thread, which prepares a file whenever one is requested and none is
+    /// ready.
     fn run(&self) {
         let mut state = self.state();
         while !self.stop.load(Ordering::Relaxed) {
@@ -346,7 +350,8 @@ impl Shared {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
                 file.sync_data()?;
-                // Pause for as long as this piece took, up to `PAUSE`, to leave half of the disk's time to the log.
+                // Pause for as long as this piece took, up to `PAUSE`, to leave half of the disk's
+                // time to the log.
                 std::thread::sleep(piece_start.elapsed().min(PAUSE));
             }
         }

@@ -1,7 +1,7 @@
 //! Hashes and checks passwords with bcrypt.
 //!
-//! bcrypt is slow on purpose. It runs on blocking threads with limited concurrency, so that a flood of
-//! login attempts slows down only other login attempts.
+//! bcrypt is slow on purpose. It runs on blocking threads with limited concurrency, so that a flood
+//! of login attempts slows down only other login attempts.
 
 use std::thread::available_parallelism;
 

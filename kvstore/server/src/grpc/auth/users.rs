@@ -18,7 +18,8 @@ use crate::access::Credentials;
 use crate::auth_token::{AuthToken, random_secret};
 use crate::engine::{Command, Outcome};
 
-/// Returns the error for auth management calls when the embedding program configures the access rules.
+/// Returns the error for auth management calls when the embedding program configures the access
+/// rules.
 pub(super) fn configured() -> Status {
     status::unimplemented(
         "users and their permissions are configured, and cannot be changed through this API",
@@ -29,8 +30,8 @@ impl Service {
     /// Returns the options for users that are kept in the store.
     ///
     /// # Errors
-    /// Fails if the embedding program configures the access rules. Only users with root permissions are
-    /// told that reason.
+    /// Fails if the embedding program configures the access rules. Only users with root permissions
+    /// are told that reason.
     pub(super) fn auth_options<T>(&self, request: &Request<T>) -> Result<&AuthOptions, Status> {
         if let Some(options) = self.authorizer().options() {
             return Ok(options);
@@ -63,8 +64,9 @@ impl Service {
         let caller = self.name_of(&Credentials::of(request.extensions())).await?;
 
         let check_root = || self.engine().auth().borrow().check_root(&caller);
-        // Reject unauthorized callers early, so that they cannot make the server hash passwords. Check again
-        // after a read barrier, because the root role may have been granted a moment ago.
+        // Reject unauthorized callers early, so that they cannot make the server hash passwords.
+        // Check again after a read barrier, because the root role may have been granted a moment
+        // ago.
         if check_root().is_err() {
             self.engine().read_barrier().await?;
             check_root().map_err(status::auth_refused)?;
@@ -144,7 +146,8 @@ impl Service {
             let response = match &options.token {
                 AuthToken::None => return Err(authentication_failed()),
                 AuthToken::Jwt(jwt) => {
-                    // Signing fails if this member has only the public key. The error message matches etcd's.
+                    // Signing fails if this member has only the public key. The error message
+                    // matches etcd's.
                     let token = jwt.sign(&name, auth.revision()).ok_or_else(|| {
                         Status::unknown("auth: token signing attempted with verify-only key")
                     })?;
@@ -153,7 +156,8 @@ impl Service {
                 AuthToken::Simple => self.simple_token(&name).await?,
             };
 
-            // Start over if users or roles changed during the check, because the password may have changed.
+            // Start over if users or roles changed during the check, because the password may have
+            // changed.
             if self.engine().auth().borrow().revision() == auth.revision() {
                 return Ok(response);
             }

@@ -50,8 +50,8 @@ pub enum Health {
     Responds,
     /// No etcd member responds. Contains the error from the last member that was tried.
     Unreachable(String),
-    /// etcd's revision went backwards, or its cluster ID changed. Readers would treat the missing keys as
-    /// deleted, so the proxy stops forwarding requests.
+    /// etcd's revision went backwards, or its cluster ID changed. Readers would treat the missing
+    /// keys as deleted, so the proxy stops forwarding requests.
     LostData,
 }
 
@@ -90,8 +90,8 @@ impl Etcd {
         *lock(&self.header)
     }
 
-    /// Health-checks the etcd member in use, and fails over to the next member when a check fails. Runs
-    /// until the future is dropped.
+    /// Health-checks the etcd member in use, and fails over to the next member when a check fails.
+    /// Runs until the future is dropped.
     pub(crate) async fn select_members(self: Arc<Self>) {
         let mut failures = 0;
         for url in self.options.endpoints.iter().cycle() {
@@ -149,8 +149,8 @@ impl Etcd {
         })
     }
 
-    /// Returns a user's connection to etcd. On a shared connection, a user that does not read its responses
-    /// would block all other users.
+    /// Returns a user's connection to etcd. On a shared connection, a user that does not read its
+    /// responses would block all other users.
     pub(super) fn channel(&self, user: &str) -> Result<Channel, Status> {
         if *self.health.borrow() == Health::LostData {
             return Err(lost_data());
@@ -196,8 +196,8 @@ impl Etcd {
         Ok(response)
     }
 
-    /// Ends a stream with an error when the proxy fails over to another etcd member. A partitioned member
-    /// would otherwise keep the stream open without sending anything.
+    /// Ends a stream with an error when the proxy fails over to another etcd member. A partitioned
+    /// member would otherwise keep the stream open without sending anything.
     pub(super) fn until_member_fails<T: Send + 'static>(
         &self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
@@ -256,8 +256,8 @@ pub(super) fn relayed<T>(answer: Result<Response<T>, Status>) -> Result<Response
         .map_err(broken)
 }
 
-/// Converts an etcd error for the client. Connection errors become `Unavailable`, so that the client
-/// retries.
+/// Converts an etcd error for the client. Connection errors become `Unavailable`, so that the
+/// client retries.
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 pub(super) fn broken(status: Status) -> Status {
     match status.source() {

@@ -76,7 +76,8 @@ struct Session {
     changes: PermissionChanges,
     /// The key ranges of all watches that were created on this stream.
     ranges: Vec<KeyRange>,
-    /// The client's requests, or `None` after the client has closed its side. The watches keep running.
+    /// The client's requests, or `None` after the client has closed its side. The watches keep
+    /// running.
     requests: Option<Streaming<pb::WatchRequest>>,
     to_etcd: mpsc::Sender<pb::WatchRequest>,
     responses: super::Responses<pb::WatchResponse>,

@@ -11,8 +11,8 @@
 //! - A stream is woken only after the position has passed its events, so it never sees a partial
 //!   revision.
 //! - If the change feed loses changes, all watches read the history, starting after the position.
-//! - A watch registers before it reads the store, so it cannot miss a change: any change that is not
-//!   yet in the store will arrive in the inbox.
+//! - A watch registers before it reads the store, so it cannot miss a change: any change that is
+//!   not yet in the store will arrive in the inbox.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -87,7 +87,8 @@ impl Hub {
     /// Dispatches new revisions until the store stops.
     pub(crate) async fn run(self: Arc<Self>, mut revisions: watch::Receiver<i64>) {
         while revisions.changed().await.is_ok() {
-            // Do not yield after the last revision, because that would wake another thread for each write.
+            // Do not yield after the last revision, because that would wake another thread for each
+            // write.
             while self.advance() && self.position() < *revisions.borrow() {
                 tokio::task::yield_now().await;
             }
@@ -96,7 +97,8 @@ impl Hub {
 
     /// Dispatches the next revisions. Returns whether there were any.
     pub(super) fn advance(&self) -> bool {
-        // Hold the lock until the position is stored, so that only one task dispatches changes at a time.
+        // Hold the lock until the position is stored, so that only one task dispatches changes at a
+        // time.
         let mut registry = self.registry();
         let Registry {
             index,
@@ -184,7 +186,8 @@ pub(super) struct HubStream {
 }
 
 impl HubStream {
-    /// Registers a watch for changes to `range`, starting with the next revision that the hub dispatches.
+    /// Registers a watch for changes to `range`, starting with the next revision that the hub
+    /// dispatches.
     pub(super) fn register(
         &self,
         watch_id: i64,
@@ -206,7 +209,8 @@ impl HubStream {
 
     /// Takes the contents of the inbox. They are complete up to the returned revision.
     pub(super) fn take(&self) -> (i64, InboxContents) {
-        // Read the position before the inbox. Events that arrive in between belong to later revisions.
+        // Read the position before the inbox. Events that arrive in between belong to later
+        // revisions.
         let position = self.hub.position();
         (position, self.inbox.take(position))
     }
@@ -216,8 +220,8 @@ impl HubStream {
         self.hub.advance_to(revision);
     }
 
-    /// Wakes the stream when all changes up to `revision` are dispatched. A stream waits for only one
-    /// revision at a time, so this replaces any earlier request.
+    /// Wakes the stream when all changes up to `revision` are dispatched. A stream waits for only
+    /// one revision at a time, so this replaces any earlier request.
     pub(super) fn wake_at(&mut self, revision: i64) {
         if self.awaited == Some(revision) && self.hub.position() < revision {
             return;

@@ -31,8 +31,8 @@ pub(super) struct Inbox {
 struct State {
     events: VecDeque<(i64, Event)>,
     bytes: usize,
-    /// Maps the ID of a watch whose events were dropped to the first revision that it must read from the
-    /// history. The inbox holds no events for such a watch.
+    /// Maps the ID of a watch whose events were dropped to the first revision that it must read
+    /// from the history. The inbox holds no events for such a watch.
     unsynced: BTreeMap<i64, i64>,
     /// If set, every watch that is not in `unsynced` must read the history from this revision.
     all_unsynced: Option<i64>,
@@ -45,8 +45,8 @@ struct State {
 pub(super) struct InboxContents {
     /// The events, each with the ID of its watch.
     pub(super) events: VecDeque<(i64, Event)>,
-    /// Maps a watch ID to the first revision that the watch must read from the history. The watch has
-    /// received all earlier events.
+    /// Maps a watch ID to the first revision that the watch must read from the history. The watch
+    /// has received all earlier events.
     pub(super) unsynced: BTreeMap<i64, i64>,
     /// If set, every watch that is not in `unsynced` must read the history from this revision.
     pub(super) all_unsynced: Option<i64>,
@@ -65,8 +65,8 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an event for a watch. Returns true if the caller must wake the stream, which is the case if
-    /// the event was accepted and no wake-up is pending yet.
+    /// Adds an event for a watch. Returns true if the caller must wake the stream, which is the
+    /// case if the event was accepted and no wake-up is pending yet.
     pub(super) fn push(&self, watch: i64, event: &Event) -> bool {
         let mut state = self.state();
         if state.all_unsynced.is_some() || state.unsynced.contains_key(&watch) {
@@ -83,8 +83,8 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Drops all events and makes all watches read the history. `revision` is the first lost revision,
-    /// and is later than all buffered events. Returns true if no wake-up was pending yet.
+    /// Drops all events and makes all watches read the history. `revision` is the first lost
+    /// revision, and is later than all buffered events. Returns true if no wake-up was pending yet.
     pub(super) fn invalidate(&self, revision: i64) -> bool {
         let mut state = self.state();
         self.drop_events(&mut state);

@@ -51,8 +51,8 @@ impl ReadStore for Engine {
 pub(super) struct Watches {
     by_id: BTreeMap<i64, Watch>,
     next_id: i64,
-    /// IDs of the watches that may have something to send, without duplicates. A watch may have been
-    /// canceled since it was queued.
+    /// IDs of the watches that may have something to send, without duplicates. A watch may have
+    /// been canceled since it was queued.
     due: VecDeque<i64>,
     /// Number of synced watches with pending events.
     with_pending: usize,
@@ -112,14 +112,15 @@ pub(super) enum Output {
 }
 
 impl Watch {
-    /// Returns the revision up to which the watch has received all events, or `None` if the watch may
-    /// not get a progress notification yet.
+    /// Returns the revision up to which the watch has received all events, or `None` if the watch
+    /// may not get a progress notification yet.
     fn progress(&self, position: i64) -> Option<i64> {
         let SyncState::Synced(pending) = &self.sync_state else {
             return None;
         };
         let received = position.max(self.watcher.next_revision() - 1);
-        // As in newer etcd versions, a watch gets no progress notification before its start revision.
+        // As in newer etcd versions, a watch gets no progress notification before its start
+        // revision.
         (pending.is_empty() && received >= self.start).then_some(received)
     }
 }
@@ -223,7 +224,8 @@ impl Watches {
             no_delete: has_filter(FilterType::Nodelete),
         };
 
-        // Register the watch before reading the store, so that the hub dispatches every later change.
+        // Register the watch before reading the store, so that the hub dispatches every later
+        // change.
         let registration = self.hub_stream.register(id, range.clone(), filter);
         let (revision, watcher) = store.read(|store| {
             let watcher = Watcher::new(
@@ -356,8 +358,8 @@ impl Watches {
                 continue;
             };
 
-            // Skip events that the watch has already seen. An unsynced watch skips all events, because it
-            // reads them from the history.
+            // Skip events that the watch has already seen. An unsynced watch skips all events,
+            // because it reads them from the history.
             if event.revision() < watch.watcher.next_revision() {
                 continue;
             }
@@ -394,8 +396,8 @@ impl Watches {
         }
     }
 
-    /// Handles a progress request. The response is sent when all watches have reached the store's current
-    /// revision. As in etcd, a stream without watches gets no response.
+    /// Handles a progress request. The response is sent when all watches have reached the store's
+    /// current revision. As in etcd, a stream without watches gets no response.
     pub(super) fn request_progress(&mut self, store: &impl ReadStore) {
         if self.by_id.is_empty() {
             return;
@@ -408,8 +410,8 @@ impl Watches {
         self.wake_for_progress();
     }
 
-    /// Returns progress notifications for the watches that asked for them and have received no event in
-    /// the past interval.
+    /// Returns progress notifications for the watches that asked for them and have received no
+    /// event in the past interval.
     pub(super) fn notify_progress(&mut self, store: &impl ReadStore) -> Vec<Output> {
         self.hub_stream.advance_to(store.read(Store::revision));
         self.take_inbox();
@@ -434,8 +436,8 @@ impl Watches {
         outputs
     }
 
-    /// Advances the watches that are due, until a watch has something to send or [`WATCHES_PER_TURN`]
-    /// watches were checked.
+    /// Advances the watches that are due, until a watch has something to send or
+    /// [`WATCHES_PER_TURN`] watches were checked.
     pub(super) fn step(&mut self, store: &impl ReadStore) -> Option<Output> {
         self.take_inbox();
 
@@ -516,14 +518,16 @@ impl Watches {
         Some(Output::Message(revision, response))
     }
 
-    /// Returns the revision that all watches have reached, if it satisfies a pending progress request.
+    /// Returns the revision that all watches have reached, if it satisfies a pending progress
+    /// request.
     fn progress(&self) -> Option<i64> {
         let requested_revision = self.requested_progress?;
         if !self.due.is_empty() {
             return None;
         }
 
-        // `None` sorts before any revision, so a single unsynced watch delays the progress response.
+        // `None` sorts before any revision, so a single unsynced watch delays the progress
+        // response.
         let received_revision = self
             .by_id
             .values()
@@ -557,7 +561,8 @@ impl Watches {
     }
 }
 
-/// Formats an access error as a cancel reason. Like etcd, it uses the Go gRPC client's error format.
+/// Formats an access error as a cancel reason. Like etcd, it uses the Go gRPC client's error
+/// format.
 fn refusal(error: AccessError) -> String {
     let code = match error {
         AccessError::Anonymous | AccessError::OldRevision => "InvalidArgument",
