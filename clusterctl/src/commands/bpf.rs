@@ -116,6 +116,7 @@ impl List {
         if !pod.is_empty() && self.about.is_some() {
             bail!("name either a pod, or a node and what the entries are about");
         }
+
         let about = self.about.clone().unwrap_or_default();
         let request = ListRequest {
             node,
@@ -131,12 +132,14 @@ impl List {
             )
             .await
         })?;
+
         let list = listing(map, &response)?;
-        let more = [
+        let extra_fields = [
             ("node", json!(response.node)),
             ("omitted", json!(response.omitted)),
         ];
-        print_paged(&list.render(self.output, &more)?)?;
+        print_paged(&list.render(self.output, &extra_fields)?)?;
+
         if self.output.is_for_people() {
             if list.is_empty() {
                 eprintln!("no entries found on node {}", escaped(&response.node));
@@ -161,7 +164,7 @@ async fn fetch(cluster: &Cluster, request: ListRequest) -> anyhow::Result<ListRe
         .into_inner())
 }
 
-/// Returns the first thousands of entries of a node's map, as a table.
+/// Renders up to 5,000 entries of a node's BPF map as a wide table.
 pub(crate) async fn table(cluster: &Cluster, node: &str, map: Map) -> anyhow::Result<String> {
     let request = ListRequest {
         node: node.to_owned(),
@@ -187,7 +190,7 @@ fn listing(map: Map, response: &ListResponse) -> anyhow::Result<Listing> {
     }
 }
 
-/// Backends that a row names.
+/// The maximum number of backends listed in one table row.
 const MAX_BACKENDS: usize = 4;
 
 fn services(services: &[Service]) -> anyhow::Result<Listing> {
@@ -212,52 +215,62 @@ fn services(services: &[Service]) -> anyhow::Result<Listing> {
             address if address.contains(':') => format!("[{address}]:{port}/{protocol}"),
             address => format!("{address}:{port}/{protocol}"),
         };
+
+        let clients = if *external {
+            "outside of the mesh"
+        } else {
+            "pods and nodes"
+        };
+        let affinity = if *affinity_seconds == 0 {
+            "-".to_owned()
+        } else {
+            format!("{affinity_seconds} s")
+        };
+
         let cells = vec![
             dash(name),
             escaped(&address),
             backend_cell(backends),
-            if *external {
-                "outside of the mesh"
-            } else {
-                "pods and nodes"
-            }
-            .to_owned(),
+            clients.to_owned(),
             escaped(algorithm),
-            if *affinity_seconds == 0 {
-                "-".to_owned()
-            } else {
-                format!("{affinity_seconds} s")
-            },
+            affinity,
         ];
         list.push(escaped(&format!("{name} {address}")), service, cells)?;
     }
     Ok(list)
 }
 
-/// Such as `a/shop/cart-1:8080, b/shop/cart-1:8080`, with the weights unless they are equal.
+/// Formats backends as in `a/shop/cart-1:8080, b/shop/cart-1:8080`. If the weights differ, each
+/// backend is followed by its share of the connections.
 fn backend_cell(backends: &[Backend]) -> String {
     let has_weights = backends
         .iter()
         .any(|backend| backend.weight != backends[0].weight);
-    let sum: u64 = backends
+    let total_weight: u64 = backends
         .iter()
         .map(|backend| u64::from(backend.weight))
         .sum();
-    let text = |Backend {
-                    address,
-                    port,
-                    name,
-                    weight,
-                }: &Backend| {
+
+    let format_backend = |Backend {
+                              address,
+                              port,
+                              name,
+                              weight,
+                          }: &Backend| {
         let name = escaped(if name.is_empty() { address } else { name });
-        let share = u64::from(*weight) * 100 / sum.max(1);
+        let share = u64::from(*weight) * 100 / total_weight.max(1);
         if has_weights {
             format!("{name}:{port} {share} %")
         } else {
             format!("{name}:{port}")
         }
     };
-    let mut texts: Vec<_> = backends.iter().take(MAX_BACKENDS).map(text).collect();
+
+    let mut texts: Vec<_> = backends
+        .iter()
+        .take(MAX_BACKENDS)
+        .map(format_backend)
+        .collect();
     match backends.len() {
         0 => return Tone::Bad.paint("none, connections are refused"),
         len if len > MAX_BACKENDS => texts.push(format!("and {} more", len - MAX_BACKENDS)),
@@ -290,22 +303,17 @@ fn policies(policies: &[PodPolicy]) -> anyhow::Result<Listing> {
                 id,
             ]
         };
-        let verdict = |verdict: &str| {
-            if verdict == "deny" {
-                Tone::Bad.paint("deny")
-            } else {
-                Tone::Good.paint(escaped(verdict))
-            }
-        };
         let dash = || "-".to_owned();
-        let rest = match (enforced, audit) {
+
+        // The last row shows what happens to traffic that matches no rule.
+        let default_row = match (enforced, audit) {
             (false, _) => row(
-                verdict("allow"),
+                paint_verdict("allow"),
                 "everyone, because there is no policy",
                 "all",
                 dash(),
             ),
-            (true, false) => row(verdict("deny"), "everyone else", "all", dash()),
+            (true, false) => row(paint_verdict("deny"), "everyone else", "all", dash()),
             (true, true) => row(
                 "report".to_owned(),
                 "everyone else (audit mode)",
@@ -313,28 +321,34 @@ fn policies(policies: &[PodPolicy]) -> anyhow::Result<Listing> {
                 dash(),
             ),
         };
-        let rules = rules.iter().map(|rule| {
-            let Rule {
-                verdict: found,
-                peer,
-                peer_id,
-                ports,
-            } = rule;
-            row(
-                verdict(found),
-                peer,
-                ports,
-                if *peer_id == 0 {
-                    dash()
-                } else {
-                    peer_id.to_string()
-                },
-            )
-        });
-        let rows = rules.chain([rest]).collect();
+
+        let mut rows = Vec::new();
+        for Rule {
+            verdict,
+            peer,
+            peer_id,
+            ports,
+        } in rules
+        {
+            let id = if *peer_id == 0 {
+                dash()
+            } else {
+                peer_id.to_string()
+            };
+            rows.push(row(paint_verdict(verdict), peer, ports, id));
+        }
+        rows.push(default_row);
         list.push_rows(escaped(&format!("{pod} {direction}")), policy, rows)?;
     }
     Ok(list)
+}
+
+fn paint_verdict(verdict: &str) -> String {
+    if verdict == "deny" {
+        Tone::Bad.paint("deny")
+    } else {
+        Tone::Good.paint(escaped(verdict))
+    }
 }
 
 fn addresses(addresses: &[Address]) -> anyhow::Result<Listing> {
@@ -378,8 +392,8 @@ fn connections(connections: &[Connection]) -> anyhow::Result<Listing> {
             ..
         } = connection;
         let cells = vec![
-            side(source, source_name),
-            side(destination, destination_name),
+            endpoint_cell(source, source_name),
+            endpoint_cell(destination, destination_name),
             escaped(protocol),
             escaped(direction),
             escaped(state),
@@ -422,14 +436,15 @@ fn names(addresses: &[NamedAddress]) -> anyhow::Result<Listing> {
     Ok(list)
 }
 
-/// Replaces the address of a side by its name.
-fn side(address: &str, name: &str) -> String {
+/// Formats one end of a connection as `NAME:PORT`, or as its address if it has no name.
+fn endpoint_cell(address: &str, name: &str) -> String {
     match address.rsplit_once(':') {
         Some((_, port)) if !name.is_empty() => escaped(&format!("{name}:{port}")),
         _ => escaped(address),
     }
 }
 
+/// Escapes `text` for a table cell, and shows an empty value as `-`.
 fn dash(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()

@@ -39,17 +39,19 @@ Exit codes:
 
 impl Certs {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
-        let min = self
+        let min_seconds_left = self
             .min
             .map_or(0, |min| i64::try_from(min.as_secs()).unwrap_or(i64::MAX));
+
         self.reading.run(SUMMARY, |answers| {
             let now = seconds_since_1970();
             let mut certificates = answers
                 .clusters
                 .iter()
                 .flat_map(|cluster| &cluster.certificates);
-            let has_problems =
-                certificates.any(|certificate| certificate.expires < now.saturating_add(min));
+            let has_problems = certificates
+                .any(|certificate| certificate.expires < now.saturating_add(min_seconds_left));
+
             let list = listing(answers, now)?;
             let text = list.render(
                 self.reading.output,
@@ -86,6 +88,7 @@ pub(crate) fn listing(answers: &Answers, now: i64) -> anyhow::Result<Listing> {
     Ok(certificates)
 }
 
+/// Describes how a certificate is renewed, or reports that its renewal is overdue.
 fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i64) -> String {
     let CertificateStatus {
         name,
@@ -95,6 +98,8 @@ fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i6
     if name == "ca" {
         return format!("clusterctl replace-ca {}", escaped(&cluster.cluster));
     }
+
+    // Renewal is due after two thirds of the validity period.
     let is_overdue =
         expires.saturating_sub(now).saturating_mul(3) < expires.saturating_sub(*valid_from);
     let renewal = match name.split_once(' ') {

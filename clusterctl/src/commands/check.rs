@@ -34,7 +34,7 @@ Exit codes:
   3  a check failed
   5  some clusters did not respond";
 
-/// The document for programs.
+/// The machine-readable output of `clusterctl check`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
@@ -49,7 +49,7 @@ struct Report {
 struct Outcome {
     code: String,
     part: String,
-    /// The healthy state.
+    /// Describes the state in which the check passes.
     description: String,
     /// Empty if the check has passed.
     problems: Vec<Problem>,
@@ -58,13 +58,14 @@ struct Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Problem {
-    /// Empty for a problem of several clusters.
+    /// The cluster that has the problem. Empty if no single cluster reported it.
     cluster: String,
     message: String,
 }
 
 impl Outcome {
-    /// Whether this check decides the exit code. A service may have no backends on purpose.
+    /// Whether the outcome counts as a failure. A service without backends is only a warning,
+    /// because it may be intentional.
     fn has_failed(&self) -> bool {
         !self.problems.is_empty() && self.code != checks::BACKENDS.code
     }
@@ -83,21 +84,24 @@ impl CheckArgs {
                     kind: "CheckReport",
                     checks: outcomes,
                 };
-                let names = || {
+                let failed_codes = || {
                     let failed = report.checks.iter().filter(|outcome| outcome.has_failed());
                     failed
                         .map(|outcome| outcome.code.as_str())
                         .collect::<Vec<_>>()
                         .join("\n")
                 };
-                self.reading.output.document(&report)?.unwrap_or_else(names)
+                self.reading
+                    .output
+                    .document(&report)?
+                    .unwrap_or_else(failed_codes)
             };
             Ok(Shown { text, has_problems })
         })
     }
 }
 
-/// Returns the results for people.
+/// Renders the check results as human-readable text.
 pub(crate) fn report_text(answers: &Answers) -> String {
     text(&outcomes(answers))
 }
@@ -112,6 +116,7 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
         };
         problems.entry(code.to_owned()).or_default().push(problem);
     };
+
     for cluster in &answers.clusters {
         for (code, message) in cluster.problem_codes.iter().zip(&cluster.problems) {
             add(code, &cluster.cluster, message.clone());
@@ -133,18 +138,20 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
             format!("service {service} has no healthy backend"),
         );
     }
-    // `policy lint` checks policies.
-    let of_clusters = checks::ALL
+
+    // Policy checks belong to `clusterctl policy lint`.
+    let cluster_checks = checks::ALL
         .iter()
         .filter(|check| check.part != Part::Policies);
-    let known = of_clusters.map(|check| Outcome {
+    let known_outcomes = cluster_checks.map(|check| Outcome {
         code: check.code.to_owned(),
         part: check.part.to_string(),
         description: check.healthy.to_owned(),
         problems: problems.remove(check.code).unwrap_or_default(),
     });
-    let mut outcomes: Vec<Outcome> = known.collect();
-    // Codes of a newer apiserver.
+    let mut outcomes: Vec<Outcome> = known_outcomes.collect();
+
+    // The remaining codes come from an apiserver that is newer than this program.
     outcomes.extend(problems.into_iter().map(|(code, problems)| Outcome {
         code,
         part: "Other".to_owned(),
@@ -154,15 +161,16 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
     outcomes
 }
 
-/// Returns pairs of a cluster and a peer that does not know it.
+/// Returns each `(cluster, peer)` pair in which the peer is not connected back to the cluster.
 fn one_way_connections(answers: &Answers) -> Vec<(&str, &str)> {
     let has_peer = |cluster: &str, peer: &str| {
-        let found = answers
+        let status = answers
             .clusters
             .iter()
             .find(|other| other.cluster == cluster);
-        found.is_none_or(|found| found.peers.iter().any(|other| other.name == peer))
+        status.is_none_or(|status| status.peers.iter().any(|other| other.name == peer))
     };
+
     let pairs = answers.clusters.iter().flat_map(|cluster| {
         cluster
             .peers
@@ -175,17 +183,21 @@ fn one_way_connections(answers: &Answers) -> Vec<(&str, &str)> {
 }
 
 fn text(outcomes: &[Outcome]) -> String {
-    let (mut lines, mut part) = (Vec::new(), "");
+    let mut lines = Vec::new();
+    let mut current_part = "";
     for outcome in outcomes {
-        if outcome.part != part {
-            part = &outcome.part;
-            lines.push(part.to_owned());
+        if outcome.part != current_part {
+            current_part = &outcome.part;
+            lines.push(current_part.to_owned());
         }
-        let (code, description) = (escaped(&outcome.code), &outcome.description);
+
+        let code = escaped(&outcome.code);
+        let description = &outcome.description;
         if outcome.problems.is_empty() {
             lines.push(format!("  {} {code} {description}", Mark::Good));
             continue;
         }
+
         let (mark, tone) = if outcome.has_failed() {
             (Mark::Bad, Tone::Bad)
         } else {
@@ -205,20 +217,20 @@ fn text(outcomes: &[Outcome]) -> String {
             Tone::Command.paint(format!("clusterctl explain {code}"))
         ));
     }
-    lines.push(
-        match outcomes
-            .iter()
-            .filter(|outcome| outcome.has_failed())
-            .count()
-        {
-            0 => format!("\n{} all {} checks passed", Mark::Good, outcomes.len()),
-            failed => format!(
-                "\n{} {failed} of {} checks failed",
-                Mark::Bad,
-                outcomes.len()
-            ),
-        },
-    );
+
+    let failed_count = outcomes
+        .iter()
+        .filter(|outcome| outcome.has_failed())
+        .count();
+    lines.push(if failed_count == 0 {
+        format!("\n{} all {} checks passed", Mark::Good, outcomes.len())
+    } else {
+        format!(
+            "\n{} {failed_count} of {} checks failed",
+            Mark::Bad,
+            outcomes.len()
+        )
+    });
     lines.join("\n")
 }
 

@@ -1,4 +1,4 @@
-//! `clusterctl connectivity test`: proves the network with temporary pods.
+//! `clusterctl connectivity test`: tests the network with temporary pods.
 //!
 //! ```text
 //! workload: creates pods, services, a policy ─► plan: who calls whom (pure) ─► probe: runs in each pod ─► report
@@ -20,7 +20,7 @@ use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line
 use serde::Serialize;
 use tokio::time::Instant;
 
-use self::plan::{Check, Kind};
+use self::plan::{Kind, Outcome};
 use self::workload::Workload;
 use crate::client::contexts::Contexts;
 use crate::client::mesh::{Member, Mesh};
@@ -28,9 +28,9 @@ use crate::terminal::completion::clusters;
 use crate::terminal::signals::Signals;
 use crate::{PARTIAL, PROBLEMS, runtime};
 
-/// Longest wait for the connection to a cluster.
+/// Timeout for connecting to a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Failures that the table shows for each kind of check.
+/// The maximum number of failures that the summary shows for each kind of check.
 const SHOWN_FAILURES: usize = 5;
 
 /// Test the network with temporary pods
@@ -101,22 +101,13 @@ Exit codes:
   3  a check failed
   5  some clusters did not respond, or still have the namespace";
 
-/// The document for programs.
+/// The machine-readable output of a connectivity test.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     api_version: &'static str,
     kind: &'static str,
     checks: Vec<Outcome>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Outcome {
-    #[serde(flatten)]
-    check: Check,
-    /// `None` if it has passed.
-    error: Option<String>,
 }
 
 impl Connectivity {
@@ -150,7 +141,9 @@ impl Test {
         if mesh.members.is_empty() {
             bail!("no cluster responds");
         }
-        // The same in all clusters, for the global service. Tests at the same time have different ones.
+
+        // The global service needs the same namespace in all clusters. The time-based suffix keeps
+        // concurrent tests apart.
         let micros = SystemTime::UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
@@ -162,6 +155,7 @@ impl Test {
                 .map(|member| Workload::new(member, &namespace)),
         )
         .await?;
+
         if self.cleanup {
             for workload in &workloads {
                 let count = workload.delete_all().await?;
@@ -177,12 +171,15 @@ impl Test {
                 ExitCode::from(PARTIAL)
             });
         }
+
         let mut signals = Signals::new()?;
         eprintln!("starting pods in the namespace {namespace}");
         let outcomes = tokio::select! {
             outcomes = self.test(&mesh, &workloads) => outcomes,
             () = signals.next() => Err(anyhow!("interrupted")),
         };
+
+        // Clean up even if the test failed or was interrupted.
         let mut is_complete = mesh.unreachable.is_empty();
         for error in join_all(workloads.iter().map(Workload::delete))
             .await
@@ -195,6 +192,7 @@ impl Test {
             );
             is_complete = false;
         }
+
         let report = Report {
             api_version: API_VERSION,
             kind: "ConnectivityTest",
@@ -205,24 +203,26 @@ impl Test {
                 .document(&report)?
                 .unwrap_or_else(|| summary(&report.checks)),
         )?;
-        Ok(
-            match report.checks.iter().any(|outcome| outcome.error.is_some()) {
-                true => ExitCode::from(PROBLEMS),
-                false if is_complete => ExitCode::SUCCESS,
-                false => ExitCode::from(PARTIAL),
-            },
-        )
+
+        let has_failures = report.checks.iter().any(|outcome| outcome.error.is_some());
+        Ok(if has_failures {
+            ExitCode::from(PROBLEMS)
+        } else if is_complete {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(PARTIAL)
+        })
     }
 
+    /// Starts the workloads, runs the probes in all pods, and adds the results that nodes report.
     async fn test(&self, mesh: &Mesh, workloads: &[Workload]) -> anyhow::Result<Vec<Outcome>> {
-        let (deadline, selector) = (
-            Instant::now() + *self.timeout,
-            self.node_selector.as_deref(),
-        );
+        let deadline = Instant::now() + *self.timeout;
+        let selector = self.node_selector.as_deref();
         let started = workloads
             .iter()
             .map(|workload| workload.start(self.nodes.into(), selector, deadline));
         let clusters = try_join_all(started).await?;
+
         let pods = workloads
             .iter()
             .zip(&clusters)
@@ -231,15 +231,11 @@ impl Test {
             });
         let outcomes = try_join_all(pods.map(async |(workload, cluster, pod)| {
             let checks = plan::checks(&clusters, cluster, pod);
-            let errors = workload
-                .probe(
-                    &pod.name,
-                    checks
-                        .iter()
-                        .filter_map(|check| check.probe.as_ref())
-                        .collect(),
-                )
-                .await?;
+            let probes = checks
+                .iter()
+                .filter_map(|check| check.probe.as_ref())
+                .collect();
+            let errors = workload.probe(&pod.name, probes).await?;
             anyhow::Ok(
                 checks
                     .into_iter()
@@ -248,6 +244,7 @@ impl Test {
             )
         }));
         let mut outcomes: Vec<_> = outcomes.await?.into_iter().flatten().collect();
+
         for Member { cluster, .. } in &mesh.members {
             let status = cluster
                 .api
@@ -260,10 +257,8 @@ impl Test {
             let status = status
                 .map_err(|status| cluster.error(&status))?
                 .into_inner();
-            let reported = plan::encryption(&status)
-                .into_iter()
-                .chain(plan::direct_return(&status));
-            outcomes.extend(reported.map(|(check, error)| Outcome { check, error }));
+            outcomes.extend(plan::encryption(&status));
+            outcomes.extend(plan::direct_return(&status));
         }
         Ok(outcomes)
     }
@@ -278,23 +273,25 @@ fn summary(outcomes: &[Outcome]) -> String {
             .or_default()
             .push(outcome);
     }
-    let (mut lines, mut heading) = (Vec::new(), None);
-    for ((is_between, kind), all) in kinds {
-        if heading.replace(is_between) != Some(is_between) {
-            lines.push(
-                if is_between {
-                    "Between clusters"
-                } else {
-                    "Within clusters"
-                }
-                .to_owned(),
-            );
+
+    let mut lines = Vec::new();
+    let mut current_section = None;
+    for ((between_clusters, kind), kind_outcomes) in kinds {
+        if current_section != Some(between_clusters) {
+            current_section = Some(between_clusters);
+            let heading = if between_clusters {
+                "Between clusters"
+            } else {
+                "Within clusters"
+            };
+            lines.push(heading.to_owned());
         }
-        let failed: Vec<_> = all
+
+        let failures: Vec<_> = kind_outcomes
             .iter()
             .filter_map(|outcome| Some((&outcome.check, outcome.error.as_ref()?)))
             .collect();
-        let mark = if failed.is_empty() {
+        let mark = if failures.is_empty() {
             Mark::Good
         } else {
             Mark::Bad
@@ -302,36 +299,36 @@ fn summary(outcomes: &[Outcome]) -> String {
         lines.push(format!(
             "  {mark} {}: {} of {}",
             kind.title(),
-            all.len() - failed.len(),
-            all.len()
+            kind_outcomes.len() - failures.len(),
+            kind_outcomes.len()
         ));
-        for (
-            Check {
+
+        for (check, error) in failures.iter().take(SHOWN_FAILURES) {
+            let plan::Check {
                 from, to, probe, ..
-            },
-            error,
-        ) in failed.iter().take(SHOWN_FAILURES)
-        {
+            } = check;
             let target = probe
                 .as_ref()
                 .map(|probe| format!(" ({})", probe.target()))
                 .unwrap_or_default();
             lines.push(escaped(&format!("      {from} to {to}{target}: {error}")));
         }
-        lines.extend((!failed.is_empty()).then(|| format!("      hint: {}", kind.hint())));
+        if !failures.is_empty() {
+            lines.push(format!("      hint: {}", kind.hint()));
+        }
     }
-    lines.push(
-        match outcomes
-            .iter()
-            .filter(|outcome| outcome.error.is_some())
-            .count()
-        {
-            0 => format!("all {} checks passed", outcomes.len()),
-            failed => format!(
-                "{failed} of {} checks failed; `-o json` lists all",
-                outcomes.len()
-            ),
-        },
-    );
+
+    let failed_count = outcomes
+        .iter()
+        .filter(|outcome| outcome.error.is_some())
+        .count();
+    lines.push(if failed_count == 0 {
+        format!("all {} checks passed", outcomes.len())
+    } else {
+        format!(
+            "{failed_count} of {} checks failed; `-o json` lists all",
+            outcomes.len()
+        )
+    });
     lines.join("\n")
 }

@@ -26,17 +26,18 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    /// The demo replaces this process, so that signals and the exit code are its own.
+    /// Replaces this process with the demo, which then receives signals and sets the exit code.
     pub(crate) fn run(self, output: &OutputArgs) -> anyhow::Result<Infallible> {
-        let this = env::current_exe().context("cannot find this program's own file")?;
-        let program = this.with_file_name("landbridge-demo");
+        let current_exe = env::current_exe().context("cannot find this program's own file")?;
+        let program = current_exe.with_file_name("landbridge-demo");
         ensure!(
             program.exists(),
             "the demo needs {}: on Linux, run `cargo xtask demo up` in a clone of Landbridge's repository",
             program.display()
         );
+
         let mut demo = Command::new(&program);
-        demo.arg0(env::args_os().next().unwrap_or_else(|| this.into()))
+        demo.arg0(env::args_os().next().unwrap_or_else(|| current_exe.into()))
             .envs(output.variables());
         Err(demo.args(self.arguments).exec())
             .with_context(|| format!("cannot run {}", program.display()))

@@ -1,4 +1,4 @@
-//! `clusterctl disconnect`: ends the connection of two clusters.
+//! `clusterctl disconnect`: disconnects two clusters from each other.
 
 use std::process::ExitCode;
 
@@ -51,74 +51,96 @@ Exit codes:
 
 impl Disconnect {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        // One of them may be unknown, because it no longer exists.
+        // One of the two clusters may be unknown, because it no longer exists.
         let (near, far) = match (
             self.contexts.find(&self.near),
             self.contexts.find(&self.far),
         ) {
             (Err(error), Err(_)) => return Err(error),
-            found => found,
+            contexts => contexts,
         };
+
         runtime()?.block_on(async {
             let (near, far) = tokio::join!(
                 with_name(open(near), &self.near),
                 with_name(open(far), &self.far)
             );
-            let (near_is_up, far_is_up) = (near.0.is_ok(), far.0.is_ok());
-            let needs = [
-                needs_peer(near.0.as_ref().ok().and_then(Member::landbridge), &far.1).await,
-                needs_peer(far.0.as_ref().ok().and_then(Member::landbridge), &near.1).await,
-            ];
-            // With --force, a cluster that cannot answer is no reason to stop.
-            let needs = needs.into_iter().map(|needs| {
-                if self.force {
-                    Ok(needs.unwrap_or(true))
-                } else {
-                    needs
-                }
-            });
-            let is_safe = !needs.collect::<anyhow::Result<Vec<_>>>()?.contains(&true);
-            if !is_safe && !self.force {
-                eprintln!("nothing has changed; start backends elsewhere, or use --force");
-                return Ok(ExitCode::from(REFUSED));
-            }
-            for (member, peer) in [(&near.0, &far.1), (&far.0, &near.1)] {
-                if let (Ok(Member::Cilium(cilium)), false) = (member, self.force) {
-                    let checked = cilium.check_removal(peer).await;
-                    checked.context(
-                        "nothing has changed; --force removes the peer from one cluster only",
-                    )?;
-                }
-            }
-            if self.dry_run {
-                let errors: Vec<_> = [near.0, far.0]
-                    .into_iter()
-                    .filter_map(Result::err)
-                    .collect();
-                for error in &errors {
-                    eprintln!("{} {error:#}", Mark::Bad);
-                }
-                if is_safe && errors.is_empty() {
-                    print_line(format_args!(
-                        "{} the clusters can be disconnected: services have other backends",
-                        Mark::Good
-                    ))?;
-                }
-                return Ok(if errors.is_empty() {
-                    ExitCode::SUCCESS
-                } else {
-                    ExitCode::from(PARTIAL)
-                });
-            }
-            let near_done = remove_peer(near.0, &far.1, far_is_up).await?;
-            let far_done = remove_peer(far.0, &near.1, near_is_up).await?;
-            match (near_done, far_done) {
-                (true, true) => Ok(ExitCode::SUCCESS),
-                (false, false) => Ok(ExitCode::FAILURE),
-                _ => Ok(ExitCode::from(PARTIAL)),
-            }
+            self.disconnect(near, far).await
         })
     }
+
+    /// Runs the safety checks in both clusters, then removes each cluster from the other.
+    async fn disconnect(&self, near: Side, far: Side) -> anyhow::Result<ExitCode> {
+        let is_safe = self.is_safe(&near, &far).await?;
+        if !is_safe && !self.force {
+            eprintln!("nothing has changed; start backends elsewhere, or use --force");
+            return Ok(ExitCode::from(REFUSED));
+        }
+
+        for (side, peer) in [(&near, &far), (&far, &near)] {
+            if !self.force
+                && let Ok(Member::Cilium(cilium)) = &side.member
+            {
+                cilium.check_removal(&peer.name).await.context(
+                    "nothing has changed; --force removes the peer from one cluster only",
+                )?;
+            }
+        }
+        if self.dry_run {
+            return report_dry_run(near, far, is_safe);
+        }
+
+        let near_is_up = near.member.is_ok();
+        let far_is_up = far.member.is_ok();
+        let near_done = remove_peer(near.member, &far.name, far_is_up).await?;
+        let far_done = remove_peer(far.member, &near.name, near_is_up).await?;
+        match (near_done, far_done) {
+            (true, true) => Ok(ExitCode::SUCCESS),
+            (false, false) => Ok(ExitCode::FAILURE),
+            _ => Ok(ExitCode::from(PARTIAL)),
+        }
+    }
+
+    /// Returns true if neither cluster depends on the other for a service's last healthy backends.
+    async fn is_safe(&self, near: &Side, far: &Side) -> anyhow::Result<bool> {
+        let results = [
+            needs_peer(near.landbridge(), &far.name).await,
+            needs_peer(far.landbridge(), &near.name).await,
+        ];
+
+        let mut is_safe = true;
+        for result in results {
+            // With --force, a failed check counts as unsafe but does not stop the command.
+            let is_peer_needed = if self.force {
+                result.unwrap_or(true)
+            } else {
+                result?
+            };
+            is_safe &= !is_peer_needed;
+        }
+        Ok(is_safe)
+    }
+}
+
+fn report_dry_run(near: Side, far: Side, is_safe: bool) -> anyhow::Result<ExitCode> {
+    let errors: Vec<_> = [near.member, far.member]
+        .into_iter()
+        .filter_map(Result::err)
+        .collect();
+    for error in &errors {
+        eprintln!("{} {error:#}", Mark::Bad);
+    }
+    if !errors.is_empty() {
+        return Ok(ExitCode::from(PARTIAL));
+    }
+
+    if is_safe {
+        print_line(format_args!(
+            "{} the clusters can be disconnected: services have other backends",
+            Mark::Good
+        ))?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 enum Member {
@@ -126,9 +148,17 @@ enum Member {
     Cilium(Box<Cilium>),
 }
 
-impl Member {
+/// One of the two clusters to disconnect.
+struct Side {
+    /// The connection to the cluster, or the reason why the cluster is unreachable.
+    member: anyhow::Result<Member>,
+    /// The cluster's name in the mesh.
+    name: String,
+}
+
+impl Side {
     const fn landbridge(&self) -> Option<&Cluster> {
-        if let Self::Landbridge(cluster) = self {
+        if let Ok(Member::Landbridge(cluster)) = &self.member {
             Some(cluster)
         } else {
             None
@@ -146,38 +176,49 @@ async fn open(context: anyhow::Result<ClusterContext>) -> anyhow::Result<Member>
     }
 }
 
-/// Returns the cluster and its own name. The name of a cluster that is down is `fallback`.
-async fn with_name(
-    opening: impl Future<Output = anyhow::Result<Member>>,
-    fallback: &str,
-) -> (anyhow::Result<Member>, String) {
+/// Connects to a cluster and asks for its name in the mesh. Uses `fallback` if the cluster is down.
+async fn with_name(opening: impl Future<Output = anyhow::Result<Member>>, fallback: &str) -> Side {
     let mut cluster = match opening.await {
         Ok(Member::Landbridge(cluster)) => cluster,
         Ok(Member::Cilium(cilium)) => {
             let name = cilium.name().to_owned();
-            return (Ok(Member::Cilium(cilium)), name);
+            return Side {
+                member: Ok(Member::Cilium(cilium)),
+                name,
+            };
         }
-        Err(error) => return (Err(error), fallback.to_owned()),
+        Err(error) => {
+            return Side {
+                member: Err(error),
+                name: fallback.to_owned(),
+            };
+        }
     };
+
     let description = cluster
         .api
         .describe_cluster(DescribeClusterRequest {})
         .await;
     match description {
-        Ok(description) => (
-            Ok(Member::Landbridge(cluster)),
-            description.into_inner().name,
-        ),
-        Err(status) => (Err(cluster.error(&status)), fallback.to_owned()),
+        Ok(description) => Side {
+            member: Ok(Member::Landbridge(cluster)),
+            name: description.into_inner().name,
+        },
+        Err(status) => Side {
+            member: Err(cluster.error(&status)),
+            name: fallback.to_owned(),
+        },
     }
 }
 
-/// Returns whether the clients of a cluster have their last healthy backends in `peer`, and names the services.
+/// Returns whether `peer` has the last healthy backends of any service that clients in `cluster`
+/// use, and prints a warning that lists these services.
 pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow::Result<bool> {
     let Some(cluster) = cluster else {
         return Ok(false);
     };
-    // The same question as before a drain.
+
+    // A dry run of draining the peer performs exactly this check.
     let request = DrainRequest {
         peer: peer.to_owned(),
         dry_run: true,
@@ -185,14 +226,16 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
     };
     let services = match cluster.api.clone().drain(request).await {
         Ok(response) => response.into_inner().last_backends,
-        // It has no such peer. The removal says so.
+        // The cluster has no such peer, which the removal step will report.
         Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
             Vec::new()
         }
         Err(status) => return Err(cluster.error(&status).context("nothing has changed")),
     };
+
     if !services.is_empty() {
-        let (services, peer) = (escaped(&services.join(", ")), escaped(peer));
+        let services = escaped(&services.join(", "));
+        let peer = escaped(peer);
         eprintln!(
             "{} clients in cluster {cluster} have the last healthy backends of {services} in cluster {peer}",
             Mark::Warning
@@ -202,11 +245,10 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
 }
 
 async fn remove_from_cilium(cilium: &Cilium, peer: &str) -> anyhow::Result<bool> {
-    let (removed, name, peer) = (
-        cilium.remove_peer(peer).await,
-        escaped(cilium.name()),
-        escaped(peer),
-    );
+    let removed = cilium.remove_peer(peer).await;
+    let name = escaped(cilium.name());
+    let peer = escaped(peer);
+
     match &removed {
         Ok(true) => print_line(format_args!(
             "{} cluster {name} removed its peer {peer}; if the values of Cilium's chart have it, remove it there, too",
@@ -237,15 +279,14 @@ async fn remove_peer(
             return Ok(false);
         }
     };
-    match cluster
-        .api
-        .remove_peer(RemovePeerRequest {
-            peer: peer.to_owned(),
-        })
-        .await
-    {
+
+    let request = RemovePeerRequest {
+        peer: peer.to_owned(),
+    };
+    match cluster.api.remove_peer(request).await {
         Ok(response) => {
-            let (removed, peer) = (response.into_inner().removed, escaped(peer));
+            let removed = response.into_inner().removed;
+            let peer = escaped(peer);
             if !removed && !peer_is_up {
                 eprintln!(
                     "{} cluster {cluster} has no peer {peer}, and {peer} does not respond to tell its own name: find the \
@@ -254,6 +295,7 @@ async fn remove_peer(
                 );
                 return Ok(false);
             }
+
             let outcome = if removed {
                 "removed its peer"
             } else {

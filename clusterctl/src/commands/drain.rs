@@ -1,4 +1,5 @@
-//! `clusterctl drain` and `clusterctl undrain`: take a part of the mesh out of service, and return it.
+//! `clusterctl drain` and `clusterctl undrain`: take a cluster, node or service out of service, and
+//! put it back.
 
 pub(crate) mod progress;
 
@@ -88,15 +89,15 @@ Exit codes:
   5  some clusters are unchanged or were not checked; with --wait: the part may still get new connections
   6  refused, because services have no healthy backend elsewhere";
 
-/// The output for programs.
+/// The machine-readable output of `clusterctl drain`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Document<'a> {
     api_version: &'static str,
     kind: &'static str,
-    /// One for each cluster that was asked.
+    /// The response of each cluster that received the drain request.
     responses: &'a [DrainResponse],
-    /// The last state that each of them has reported.
+    /// The last drain status that each cluster reported.
     drains: &'a [DrainStatus],
 }
 
@@ -156,6 +157,7 @@ impl Drain {
                 }
                 (mesh.members, peer)
             };
+
             let request = DrainRequest {
                 peer,
                 force: self.force,
@@ -167,24 +169,28 @@ impl Drain {
                 close_over_millis: millis(Some(self.close_over)),
                 ..part.request()
             };
-            let (mut responses, mut drains) = (Vec::new(), Vec::new());
-            let code = self
+
+            let mut responses = Vec::new();
+            let mut drains = Vec::new();
+            let exit_code = self
                 .drain(&part, members, &request, &mut responses, &mut drains)
                 .await?;
+
             let document = Document {
                 api_version: API_VERSION,
                 kind: "Drain",
                 responses: &responses,
                 drains: &drains,
             };
-            self.output
-                .document(&document)?
-                .map_or(Ok(()), print_line)?;
-            Ok(ExitCode::from(code))
+            if let Some(text) = self.output.document(&document)? {
+                print_line(text)?;
+            }
+            Ok(ExitCode::from(exit_code))
         })
     }
 
-    /// Returns the exit code, and adds what the clusters say to `responses` and `drains`.
+    /// Checks, starts and follows the drain in each of `members`. Returns the exit code, and stores
+    /// the clusters' replies in `responses` and `drains`.
     async fn drain(
         &self,
         part: &Part,
@@ -193,25 +199,27 @@ impl Drain {
         responses: &mut Vec<DrainResponse>,
         drains: &mut Vec<DrainStatus>,
     ) -> anyhow::Result<u8> {
-        // Several clusters are asked before any of them changes.
-        let first = DrainRequest {
+        // With several clusters, do a dry run in all of them before changing any.
+        let first_request = DrainRequest {
             dry_run: request.dry_run || members.len() > 1,
             ..request.clone()
         };
-        *responses = try_join_all(members.iter().map(|member| call(member, first.clone()))).await?;
+        *responses = try_join_all(
+            members
+                .iter()
+                .map(|member| call(member, first_request.clone())),
+        )
+        .await?;
         if !may_begin(part, responses, self.force) {
             return Ok(REFUSED);
         }
-        let mut code = if responses
+
+        let is_fully_checked = responses
             .iter()
-            .all(|response| response.unchecked.is_empty())
-        {
-            0
-        } else {
-            PARTIAL
-        };
+            .all(|response| response.unchecked.is_empty());
+        let mut exit_code = if is_fully_checked { 0 } else { PARTIAL };
         if self.dry_run {
-            if code == 0
+            if is_fully_checked
                 && responses
                     .iter()
                     .all(|response| response.last_backends.is_empty())
@@ -221,24 +229,39 @@ impl Drain {
                     Mark::Good
                 ))?;
             }
-            return Ok(code);
+            return Ok(exit_code);
         }
-        let (all, mut begun) = (members.len(), Vec::new());
-        for (member, checked) in members.into_iter().zip(responses) {
+
+        // Start the drain everywhere before waiting for any cluster.
+        let member_count = members.len();
+        let mut started_drains = Vec::new();
+        for (member, stored_response) in members.into_iter().zip(responses) {
             let from = if request.peer.is_empty() {
                 String::new()
             } else {
                 format!(" from cluster {}", escaped(&member.name))
             };
-            let response = if first.dry_run {
+            let response = if first_request.dry_run {
                 call(&member, request.clone()).await
             } else {
-                Ok(checked.clone())
+                Ok(stored_response.clone())
             };
             match response {
                 Ok(response) if self.force || response.last_backends.is_empty() => {
-                    *checked = response;
-                    begun.push((member, from, &*checked));
+                    *stored_response = response;
+                    let cluster = if request.peer.is_empty() {
+                        member.name.clone()
+                    } else {
+                        request.peer.clone()
+                    };
+                    let watched = Watched {
+                        part,
+                        cluster,
+                        from,
+                        response: &*stored_response,
+                        output: &self.output,
+                    };
+                    started_drains.push((member, watched));
                 }
                 failed => {
                     let error = failed
@@ -248,34 +271,27 @@ impl Drain {
                 }
             }
         }
-        if begun.is_empty() {
+
+        if started_drains.is_empty() {
             return Ok(1);
         }
-        if begun.len() < all {
-            code = PARTIAL;
+        if started_drains.len() < member_count {
+            exit_code = PARTIAL;
         }
-        for (member, from, response) in begun {
-            let cluster = if request.peer.is_empty() {
-                member.name.clone()
-            } else {
-                request.peer.clone()
-            };
-            let watched = Watched {
-                part,
-                cluster,
-                from,
-                response,
-                output: &self.output,
-            };
-            let (outcome, last) = self.wait.follow(&watched, member).await?;
-            drains.extend(last);
-            code = if outcome == 0 { code } else { outcome };
+
+        for (member, watched) in started_drains {
+            let outcome = self.wait.follow(&watched, member).await?;
+            drains.extend(outcome.last_status);
+            if outcome.exit_code != 0 {
+                exit_code = outcome.exit_code;
+            }
         }
+
         self.say(format_args!(
             "  Progress: clusterctl status    Undo: {}",
             self.target.undo()
         ))?;
-        Ok(code)
+        Ok(exit_code)
     }
 
     fn say(&self, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
@@ -283,7 +299,7 @@ impl Drain {
     }
 }
 
-/// Prints a line for people. Standard output is for the document if a program reads it.
+/// Prints a message to standard output, or to standard error if the output is machine-readable.
 fn say(output: &Format, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
     if output.is_for_people() {
         return print_line(line);
@@ -292,13 +308,13 @@ fn say(output: &Format, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints what the guard for last backends has found. Returns whether the drain may begin.
+/// Reports services that would lose their last healthy backends. Returns whether to proceed.
 fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
-    let last: BTreeSet<_> = responses
+    let affected_services: BTreeSet<_> = responses
         .iter()
         .flat_map(|response| &response.last_backends)
         .collect();
-    let services = last
+    let services = affected_services
         .iter()
         .map(|name| escaped(name))
         .collect::<Vec<_>>()
@@ -311,7 +327,8 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
         "-" => String::new(),
         clusters => format!(" for clients in {clusters}"),
     };
-    if !last.is_empty() && !force {
+
+    if !affected_services.is_empty() && !force {
         eprintln!(
             "{} nothing has changed: {part} has the last healthy backends of {services}{clients}; start others elsewhere, wait \
              for other drains, or use --force",
@@ -319,12 +336,13 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
         );
         return false;
     }
-    if !last.is_empty() {
+    if !affected_services.is_empty() {
         eprintln!(
             "{} {part} has the last healthy backends of {services}{clients}: --force removes them, too",
             Mark::Warning
         );
     }
+
     for cluster in responses.iter().flat_map(|response| &response.unchecked) {
         eprintln!(
             "{} cluster {} has not said whether its clients need {part}",
@@ -335,7 +353,7 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
     true
 }
 
-/// Such as `ann@laptop`.
+/// Returns the user and host to record as the author of a drain, such as `ann@laptop`.
 fn author() -> String {
     let user = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()
@@ -358,51 +376,70 @@ async fn call(member: &Member, request: DrainRequest) -> anyhow::Result<DrainRes
 impl Undrain {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let part = self.target.part()?;
-        let (dry_run, over_millis) = (self.dry_run, millis(self.over));
         let request = DrainRequest {
             undrain: true,
-            dry_run,
-            over_millis,
+            dry_run: self.dry_run,
+            over_millis: millis(self.over),
             ..part.request()
         };
-        runtime()?.block_on(async {
-            let Target { contexts, timeout, from, .. } = &self.target;
-            let (mut mesh, owner) = if from.is_empty() {
-                let mesh = Mesh::open(contexts, std::slice::from_ref(&part.cluster), **timeout).await;
-                let owner = mesh.own_name(&part.cluster);
-                (mesh, owner)
+        runtime()?.block_on(self.undrain(&part, &request))
+    }
+
+    /// Ends the drain in the cluster that owns `part`, and in the peers that drained it themselves.
+    async fn undrain(&self, part: &Part, request: &DrainRequest) -> anyhow::Result<ExitCode> {
+        let Target {
+            contexts,
+            timeout,
+            from,
+            ..
+        } = &self.target;
+        let (mut mesh, owner) = if from.is_empty() {
+            let mesh = Mesh::open(contexts, std::slice::from_ref(&part.cluster), **timeout).await;
+            let owner = mesh.own_name(&part.cluster);
+            (mesh, owner)
+        } else {
+            self.target.clients(part).await?
+        };
+
+        let mut responses = Vec::new();
+        for member in &mesh.members {
+            let peer = if member.name == owner {
+                String::new()
+            } else if part.node.is_none() && member.peers.contains(&owner) {
+                owner.clone()
             } else {
-                self.target.clients(&part).await?
+                continue;
             };
-            let mut responses = Vec::new();
-            for member in &mesh.members {
-                let is_owner = member.name == owner;
-                if is_owner || (part.node.is_none() && member.peers.contains(&owner)) {
-                    let peer = if is_owner { String::new() } else { owner.clone() };
-                    match member.cluster.api.clone().drain(DrainRequest { peer, ..request.clone() }).await {
-                        Ok(response) => responses.push((member.name.as_str(), response.into_inner())),
-                        // An older version has no drains.
-                        Err(status) if status.code() == Code::Unimplemented => {}
-                        Err(status) => mesh.unreachable.push(member.cluster.error(&status)),
-                    }
-                }
+            let request = DrainRequest {
+                peer,
+                ..request.clone()
+            };
+            match member.cluster.api.clone().drain(request).await {
+                Ok(response) => responses.push((member.name.as_str(), response.into_inner())),
+                // Older apiservers do not support drains, so they have nothing to undo.
+                Err(status) if status.code() == Code::Unimplemented => {}
+                Err(status) => mesh.unreachable.push(member.cluster.error(&status)),
             }
-            for error in &mesh.unreachable {
-                eprintln!("{} {error:#}", Mark::Bad);
-            }
-            if responses.is_empty() {
-                bail!("no cluster has returned {part} to service; check its name, and run the command again");
-            }
-            let is_back = self.print(&part, &owner, &responses)?;
-            Ok(match (mesh.unreachable.is_empty(), is_back) {
-                (false, _) => ExitCode::from(PARTIAL),
-                (true, false) => ExitCode::FAILURE,
-                (true, true) => ExitCode::SUCCESS,
-            })
+        }
+
+        for error in &mesh.unreachable {
+            eprintln!("{} {error:#}", Mark::Bad);
+        }
+        if responses.is_empty() {
+            bail!(
+                "no cluster has returned {part} to service; check its name, and run the command again"
+            );
+        }
+
+        let is_in_service = self.print(part, &owner, &responses)?;
+        Ok(match (mesh.unreachable.is_empty(), is_in_service) {
+            (false, _) => ExitCode::from(PARTIAL),
+            (true, false) => ExitCode::FAILURE,
+            (true, true) => ExitCode::SUCCESS,
         })
     }
 
-    /// Prints the responses of clusters. Returns false if the part stays drained.
+    /// Prints the clusters' responses. Returns false if the target remains drained.
     fn print(
         &self,
         part: &Part,
@@ -410,12 +447,13 @@ impl Undrain {
         responses: &[(&str, DrainResponse)],
     ) -> anyhow::Result<bool> {
         let has_owner = responses.iter().any(|(name, _)| *name == owner);
-        let (mut lines, mut is_back) = (BTreeSet::new(), true);
+        let mut lines = BTreeSet::new();
+        let mut is_in_service = true;
         for (name, response) in responses {
-            // The others may not have the change of the owner yet.
+            // Peers may not have received the owner's change yet, so prefer the owner's response.
             let is_current = |drain: &&DrainStatus| drain.only_here || *name == owner || !has_owner;
             for drain in response.remaining.iter().filter(is_current) {
-                is_back &= !part.is_drained_by(owner, drain);
+                is_in_service &= !part.is_drained_by(owner, drain);
                 lines.insert(format!(
                     "  {} is still drained: {}",
                     Part::of(drain),
@@ -423,31 +461,34 @@ impl Undrain {
                 ));
             }
         }
+
         let has_changed = responses.iter().any(|(_, response)| response.changed);
-        let left = responses
+        let time_left = responses
             .iter()
             .filter_map(|(_, response)| time_until(response.complete_millis))
             .max();
-        let state = match left.map(humantime::format_duration) {
-            _ if !is_back => {
+        let state = match time_left.map(humantime::format_duration) {
+            _ if !is_in_service => {
                 "stays out of service, because it is drained for all clusters".to_owned()
             }
             _ if !has_changed => "was in service".to_owned(),
             _ if self.dry_run => "would return to service; nothing has changed".to_owned(),
             None => "is in service again".to_owned(),
-            Some(left) => format!("returns to service within {left}"),
+            Some(time_left) => format!("returns to service within {time_left}"),
         };
+
         print_line(format_args!(
             "{} {part} {state}",
-            if is_back { Mark::Good } else { Mark::Bad }
+            if is_in_service { Mark::Good } else { Mark::Bad }
         ))?;
         lines.iter().try_for_each(print_line)?;
-        Ok(is_back)
+        Ok(is_in_service)
     }
 }
 
 impl Target {
-    /// Splits the target at its last `/`, unless all of it is the name of a cluster.
+    /// Parses `CLUSTER[/NODE]`. The argument is split at its last `/`, unless the whole argument
+    /// names a cluster.
     fn part(&self) -> anyhow::Result<Part> {
         let target = &self.name;
         // In the admin API, an empty name means the whole cluster.
@@ -455,7 +496,8 @@ impl Target {
             self.service.as_deref() != Some(""),
             "--service is empty; use NAMESPACE/NAME"
         );
-        let whole = Part {
+
+        let cluster_part = Part {
             cluster: target.clone(),
             node: None,
             service: self.service.clone(),
@@ -476,11 +518,11 @@ impl Target {
                     service: None,
                 })
             }
-            _ => Ok(whole),
+            _ => Ok(cluster_part),
         }
     }
 
-    /// Opens the cluster that has the part.
+    /// Connects to the cluster that owns the drain target.
     async fn owner(&self, part: &Part) -> anyhow::Result<Member> {
         match Member::open_within(self.contexts.find(&part.cluster)?, *self.timeout).await {
             Ok(owner) => Ok(owner),
@@ -488,14 +530,16 @@ impl Target {
         }
     }
 
-    /// Opens the clusters of `--from`. Also returns the name under which they know the cluster of the part.
+    /// Connects to the `--from` clusters. Also returns their peer name for the drained cluster.
     async fn clients(&self, part: &Part) -> anyhow::Result<(Mesh, String)> {
         let mesh = Mesh::of(self.contexts.find_all(&self.from)?, *self.timeout).await;
-        // That cluster is probably down, so it is asked only if its context has another name.
-        if !mesh
+        // The drained cluster is probably down, so ask it for its name only if no client cluster
+        // knows it by the given name.
+        let is_known_peer = mesh
             .members
             .iter()
-            .any(|member| member.peers.contains(&part.cluster))
+            .any(|member| member.peers.contains(&part.cluster));
+        if !is_known_peer
             && let Ok(context) = self.contexts.find(&part.cluster)
             && let Ok(owner) = Member::open_within(context, *self.timeout).await
         {
@@ -522,7 +566,7 @@ impl Target {
     /// What to do if the cluster to be drained does not respond.
     async fn advice(&self, part: &Part) -> String {
         let mesh = Mesh::open(&self.contexts, &[], *self.timeout).await;
-        let others: Vec<_> = mesh
+        let other_clusters: Vec<_> = mesh
             .members
             .iter()
             .map(|member| member.cluster.context.name.as_str())
@@ -532,19 +576,20 @@ impl Target {
             .as_ref()
             .map(|service| format!(" --service {service}"))
             .unwrap_or_default();
-        if part.node.is_some() || others.is_empty() {
+
+        if part.node.is_some() || other_clusters.is_empty() {
             return "nodes that do not respond get no new connections anyway".to_owned();
         }
         format!(
             "other clusters can still decide to open no new connections to it, also when it returns: \
              clusterctl drain {}{service} --from {}",
             part.cluster,
-            others.join(",")
+            other_clusters.join(",")
         )
     }
 }
 
-/// A cluster, a node or a service in a cluster.
+/// The target of a drain: a whole cluster, one of its nodes, or one of its services.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     cluster: String,
@@ -554,11 +599,11 @@ pub(crate) struct Part {
 
 impl Part {
     pub(crate) fn of(drain: &DrainStatus) -> Self {
-        let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
         Self {
             cluster: drain.cluster.clone(),
-            node: given(&drain.node),
-            service: given(&drain.service),
+            node: non_empty(&drain.node),
+            service: non_empty(&drain.service),
         }
     }
 
@@ -582,7 +627,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// The command that ends a drain. `reported_by` is the cluster whose status has it.
+/// Returns the command that undoes `drain`, which the cluster `reported_by` lists in its status.
 pub(crate) fn undo_of(drain: &DrainStatus, reported_by: &str) -> String {
     let node = if drain.node.is_empty() {
         String::new()
@@ -611,21 +656,19 @@ pub(crate) fn millis(duration: Option<humantime::Duration>) -> u64 {
     })
 }
 
-/// Returns the time from now until a time in milliseconds since 1970, in whole seconds; `None` if it is over.
+/// Returns the time until `unix_millis`, rounded up to seconds, or `None` if it has passed.
 pub(crate) fn time_until(unix_millis: i64) -> Option<Duration> {
     let now = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
     let until = Duration::from_millis(u64::try_from(unix_millis).unwrap_or_default());
-    let left = until.saturating_sub(now);
-    (!left.is_zero()).then(|| {
-        Duration::from_secs(
-            left.as_millis()
-                .div_ceil(1000)
-                .try_into()
-                .unwrap_or(u64::MAX),
-        )
-    })
+    let time_left = until.saturating_sub(now);
+    if time_left.is_zero() {
+        return None;
+    }
+
+    let seconds = time_left.as_millis().div_ceil(1000);
+    Some(Duration::from_secs(seconds.try_into().unwrap_or(u64::MAX)))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `clusterctl events`: prints what changes in the health of clusters, while it happens.
+//! `clusterctl events`: streams changes in cluster health.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -33,12 +33,14 @@ pub(crate) struct Events {
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Code of a cluster that does not respond.
+/// The check code for an unreachable cluster.
 const UNREACHABLE: &str = "M0501";
-/// Lines for events of one kind at the same time. A node that is down causes one for each of the others.
+/// The maximum number of similar events printed at once. When a node goes down, every other node
+/// reports an event.
 const MAX_OF_A_KIND: usize = 3;
 
-/// What holds for a cluster, by an identification that stays the same while numbers in the text change.
+/// The messages of all active problems and failovers. A key stays the same when numbers in a
+/// problem's message change.
 type State = BTreeMap<Key, String>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +55,7 @@ struct Key {
 #[serde(rename_all = "camelCase")]
 struct Event {
     cluster: String,
-    /// Empty for a failover.
+    /// The code of the failed check. Empty for a failover.
     code: String,
     change: Change,
     message: String,
@@ -66,7 +68,7 @@ enum Change {
     Ends,
 }
 
-/// The document for programs.
+/// An event with its timestamp, for machine-readable output.
 #[derive(Serialize)]
 struct Dated<'a> {
     time: String,
@@ -77,12 +79,12 @@ struct Dated<'a> {
 impl Events {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         runtime()?.block_on(async {
-            let mut before = State::new();
+            let mut previous_state = State::new();
             loop {
                 let answers = self.asking.ask(SUMMARY).await?;
-                let now = state(&answers, &before);
-                self.print(&changes(&before, &now))?;
-                before = now;
+                let current_state = state(&answers, &previous_state);
+                self.print(&changes(&previous_state, &current_state))?;
+                previous_state = current_state;
                 sleep(INTERVAL).await;
             }
         })
@@ -90,23 +92,36 @@ impl Events {
 
     fn print(&self, events: &[Event]) -> anyhow::Result<()> {
         let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        if !self.output.is_for_people() {
-            let format = if self.output == Format::Json {
-                Format::Ndjson
-            } else {
-                self.output
-            };
-            let separator = if format == Format::Yaml { "---\n" } else { "" };
-            return events.iter().try_for_each(|event| {
-                let document = format.document(&Dated {
-                    time: time.clone(),
-                    event,
-                })?;
-                print_line(format_args!("{separator}{}", document.unwrap_or_default()))
-            });
+        if self.output.is_for_people() {
+            Self::print_lines(events, &time)
+        } else {
+            self.print_documents(events, &time)
         }
-        let same_kind = |one: &Event, next: &Event| {
-            (&one.cluster, &one.code, one.change) == (&next.cluster, &next.code, next.change)
+    }
+
+    /// Prints each event as a separate machine-readable document.
+    fn print_documents(&self, events: &[Event], time: &str) -> anyhow::Result<()> {
+        let format = if self.output == Format::Json {
+            Format::Ndjson
+        } else {
+            self.output
+        };
+        let separator = if format == Format::Yaml { "---\n" } else { "" };
+
+        for event in events {
+            let document = format.document(&Dated {
+                time: time.to_owned(),
+                event,
+            })?;
+            print_line(format_args!("{separator}{}", document.unwrap_or_default()))?;
+        }
+        Ok(())
+    }
+
+    /// Prints one line per event, and truncates long runs of similar events.
+    fn print_lines(events: &[Event], time: &str) -> anyhow::Result<()> {
+        let same_kind = |event: &Event, next: &Event| {
+            (&event.cluster, &event.code, event.change) == (&next.cluster, &next.code, next.change)
         };
         for events in events.chunk_by(same_kind) {
             for Event {
@@ -132,21 +147,22 @@ impl Events {
                     escaped(message)
                 ))?;
             }
-            if let Some(more @ 1..) = events.len().checked_sub(MAX_OF_A_KIND) {
-                print_line(format_args!("{time}   and {more} more like this"))?;
+            if let Some(omitted_count @ 1..) = events.len().checked_sub(MAX_OF_A_KIND) {
+                print_line(format_args!("{time}   and {omitted_count} more like this"))?;
             }
         }
         Ok(())
     }
 }
 
-/// Collects what holds now. A cluster that does not respond keeps what held before.
-fn state(answers: &Answers, before: &State) -> State {
+/// Collects the active problems and failovers. An unreachable cluster keeps its previous entries.
+fn state(answers: &Answers, previous_state: &State) -> State {
     let key = |cluster: &str, code: &str, subject: &str| Key {
         cluster: cluster.to_owned(),
         code: code.to_owned(),
         subject: subject.to_owned(),
     };
+
     let mut state = State::new();
     for status in &answers.clusters {
         for (code, problem) in status.problem_codes.iter().zip(&status.problems) {
@@ -155,34 +171,37 @@ fn state(answers: &Answers, before: &State) -> State {
                 problem.clone(),
             );
         }
+
         for FailoverStatus {
             service,
-            shares: found,
+            shares: cluster_shares,
             reason,
             ..
         } in &status.failovers
         {
-            let found = shares(
-                &found
+            let destinations = shares(
+                &cluster_shares
                     .iter()
                     .map(|(name, share)| (name.clone(), *share))
                     .collect(),
             );
-            let text = format!("new connections to {service} go to {found}: {reason}");
+            let text = format!("new connections to {service} go to {destinations}: {reason}");
             state.insert(
-                key(&status.cluster, "", &format!("{service} {found}")),
+                key(&status.cluster, "", &format!("{service} {destinations}")),
                 text,
             );
         }
     }
+
     if !answers.unreachable.is_empty() {
-        // The names of silent clusters are those of the configuration, which may be others than in `before`.
+        // Unreachable clusters are known only by their configured names, which may differ from the
+        // mesh names in `previous_state`. So keep the entries of every cluster that did not answer.
         let has_answered =
             |name: &str| answers.clusters.iter().any(|status| status.cluster == name);
-        let kept = before
+        let carried_over = previous_state
             .iter()
             .filter(|(key, _)| key.code != UNREACHABLE && !has_answered(&key.cluster));
-        state.extend(kept.map(|(key, text)| (key.clone(), text.clone())));
+        state.extend(carried_over.map(|(key, text)| (key.clone(), text.clone())));
     }
     for unreachable in &answers.unreachable {
         state.insert(
@@ -193,7 +212,8 @@ fn state(answers: &Answers, before: &State) -> State {
     state
 }
 
-/// Numbers such as the age of a problem change all the time. Names keep their numbers, because a letter stands before them.
+/// Removes words that start with a digit, such as the constantly changing age of a problem. Names
+/// such as `b1` are kept.
 fn without_digits(text: &str) -> String {
     let is_number = |word: &&str| word.starts_with(|char: char| char.is_ascii_digit());
     text.split(' ')
@@ -202,15 +222,20 @@ fn without_digits(text: &str) -> String {
         .join(" ")
 }
 
-fn changes(before: &State, now: &State) -> Vec<Event> {
+fn changes(previous_state: &State, current_state: &State) -> Vec<Event> {
     let event = |change, (key, text): (&Key, &String)| Event {
         cluster: key.cluster.clone(),
         code: key.code.clone(),
         change,
         message: text.clone(),
     };
-    let ended = before.iter().filter(|(key, _)| !now.contains_key(key));
-    let begun = now.iter().filter(|(key, _)| !before.contains_key(key));
+
+    let ended = previous_state
+        .iter()
+        .filter(|(key, _)| !current_state.contains_key(key));
+    let begun = current_state
+        .iter()
+        .filter(|(key, _)| !previous_state.contains_key(key));
     let ended = ended.map(|entry| event(Change::Ends, entry));
     ended
         .chain(begun.map(|entry| event(Change::Begins, entry)))

@@ -18,7 +18,7 @@ use crate::client::contexts::{Access, Contexts};
 use crate::runtime;
 use crate::terminal::signals::Signals;
 
-/// Connections at the same time. Further ones wait.
+/// The maximum number of concurrent connections. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 100;
 
 /// Forward the flow relay of a cluster to a Unix socket on this machine, for Hubble's command line
@@ -43,10 +43,10 @@ Examples:
   clusterctl forward paris /tmp/paris.sock &
   hubble observe --server unix:///tmp/paris.sock --follow";
 
-/// Removes the socket at the end.
-struct Socket<'a>(&'a Path);
+/// Removes the socket file when it is dropped.
+struct SocketGuard<'a>(&'a Path);
 
-impl Drop for Socket<'_> {
+impl Drop for SocketGuard<'_> {
     fn drop(&mut self) {
         let _ = fs::remove_file(self.0);
     }
@@ -56,11 +56,12 @@ impl Forward {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let context = self.contexts.find(&self.cluster)?;
         let socket = path::absolute(&self.socket).context("PATH")?;
-        let shown = escaped(&socket.display().to_string());
+        let display_path = escaped(&socket.display().to_string());
+
         runtime()?.block_on(async {
             let mut signals = Signals::new()?;
             let target = Target::find(&context.access).await?;
-            // An error is clearer now than at the first use.
+            // Connect once up front, because an error is clearer now than when a client connects.
             let unreachable = || {
                 format!(
                     "cluster {} does not respond at {}",
@@ -68,14 +69,16 @@ impl Forward {
                 )
             };
             drop(target.connect().await.with_context(unreachable)?);
+
             remove_unused(&socket)?;
-            let mut listener =
-                listen(&socket).with_context(|| format!("cannot create the socket {shown}"))?;
-            let _socket = Socket(&socket);
+            let mut listener = listen(&socket)
+                .with_context(|| format!("cannot create the socket {display_path}"))?;
+            let _socket = SocketGuard(&socket);
             print_line(format_args!(
-                "forwarding {} to unix://{shown}, until Ctrl-C",
+                "forwarding {} to unix://{display_path}, until Ctrl-C",
                 escaped(&context.name)
             ))?;
+
             tokio::select! {
                 never = forward(&mut listener, &target, &context.access) => never,
                 () = signals.next() => Ok(()),
@@ -84,31 +87,33 @@ impl Forward {
     }
 }
 
-/// Deletes the socket of a process that was killed.
+/// Deletes a stale socket left by a killed process. Fails if anything else exists at `path`.
 fn remove_unused(path: &Path) -> anyhow::Result<()> {
-    let shown = path.display();
+    let display_path = path.display();
     match BlockingStream::connect(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == ErrorKind::ConnectionRefused && is_socket(path) => {
             fs::remove_file(path)
-                .with_context(|| format!("cannot replace the unused socket {shown}"))
+                .with_context(|| format!("cannot replace the unused socket {display_path}"))
         }
-        Ok(_) => bail!("another program serves {shown}: end it, or use another path"),
-        Err(_) if path.exists() => bail!("{shown} exists: delete it, or use another path"),
-        Err(error) => Err(error).with_context(|| format!("cannot create the socket {shown}")),
+        Ok(_) => bail!("another program serves {display_path}: end it, or use another path"),
+        Err(_) if path.exists() => bail!("{display_path} exists: delete it, or use another path"),
+        Err(error) => {
+            Err(error).with_context(|| format!("cannot create the socket {display_path}"))
+        }
     }
 }
 
 fn is_socket(path: &Path) -> bool {
     use std::os::unix::fs::FileTypeExt as _;
-    fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket())
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
 /// Creates a socket that only its owner can open.
 fn listen(path: &Path) -> io::Result<UnixListener> {
-    let before = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
+    let previous_umask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
     let listener = UnixListener::bind(path);
-    rustix::process::umask(before);
+    rustix::process::umask(previous_umask);
     listener
 }
 

@@ -1,4 +1,4 @@
-//! `clusterctl node-cidrs`: changes where a peer may have nodes.
+//! `clusterctl node-cidrs`: changes the CIDRs in which a peer's node IPs are accepted.
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -39,8 +39,8 @@ pub(crate) struct NodeCidrs {
     contexts: Contexts,
 }
 
-/// A CIDR with a shorter prefix has more than the nodes of a cluster.
-const WIDE: u8 = 16;
+/// Adding a CIDR with a shorter prefix prints a warning, as it covers more than a cluster's nodes.
+const WIDE_PREFIX_LEN: u8 = 16;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -55,26 +55,28 @@ fn cidr(text: &str) -> Result<IpPrefix, <IpPrefix as FromStr>::Err> {
 impl NodeCidrs {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let context = self.contexts.find(&self.cluster)?;
-        let wide: Vec<_> = self
+        let wide_cidrs: Vec<_> = self
             .add
             .iter()
-            .filter(|cidr| cidr.len() < WIDE)
+            .filter(|cidr| cidr.len() < WIDE_PREFIX_LEN)
             .map(ToString::to_string)
             .collect();
-        let [add, remove] =
-            [self.add, self.remove].map(|cidrs| cidrs.iter().map(ToString::to_string).collect());
-        let (peer, force) = (escaped(&self.peer), self.force);
+
+        let peer = escaped(&self.peer);
+        let force = self.force;
         let request = ChangeNodeCidrsRequest {
             peer: self.peer,
-            add,
-            remove,
+            add: self.add.iter().map(ToString::to_string).collect(),
+            remove: self.remove.iter().map(ToString::to_string).collect(),
             force,
         };
+
         runtime()?.block_on(async {
             let mut cluster = Cluster::open(context).await?;
             let changed = cluster.api.change_node_cidrs(request).await;
             let ChangeNodeCidrsResponse { node_cidrs, refused_nodes } =
                 changed.map_err(|status| cluster.error(&status))?.into_inner();
+
             let nodes = listed(&refused_nodes);
             if !refused_nodes.is_empty() && !force {
                 eprintln!(
@@ -83,13 +85,14 @@ impl NodeCidrs {
                 );
                 return Ok(ExitCode::from(REFUSED));
             }
+
             print_line(format_args!(
                 "{} cluster {cluster} accepts nodes of {peer} in {}",
                 Mark::Good,
                 listed(&node_cidrs)
             ))?;
-            if !wide.is_empty() {
-                print_line(format_args!("  {peer} can now take the traffic to any host in {}", listed(&wide)))?;
+            if !wide_cidrs.is_empty() {
+                print_line(format_args!("  {peer} can now take the traffic to any host in {}", listed(&wide_cidrs)))?;
             }
             if !refused_nodes.is_empty() {
                 print_line(format_args!("  it refuses those at {nodes}"))?;

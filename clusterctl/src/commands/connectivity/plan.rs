@@ -1,4 +1,4 @@
-//! Decides which pod calls which address, and what it has to see.
+//! Plans which addresses each test pod probes, and which results it expects.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,16 +8,17 @@ use serde::Serialize;
 
 use super::probe::{GUARDED_PORT, OPEN_PORT, Probe};
 
-/// The workload in one cluster, after its start.
+/// The running test workload of one cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TestCluster {
     pub(super) name: String,
     pub(super) peers: Vec<String>,
     pub(super) pods: Vec<TestPod>,
-    /// DNS name and addresses of the service that has backends in this cluster only.
-    pub(super) local_service: (String, Vec<IpAddr>),
+    /// The DNS name of the service that has backends in this cluster only.
+    pub(super) local_service_name: String,
+    pub(super) local_service_ips: Vec<IpAddr>,
     pub(super) global_service: Vec<IpAddr>,
-    /// Of the global service.
+    /// The node port of the global service.
     pub(super) node_port: u16,
 }
 
@@ -27,7 +28,8 @@ pub(super) struct TestPod {
     pub(super) node: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) node_address: IpAddr,
-    /// A stranger is no backend, and the policy denies it the [`GUARDED_PORT`] of the others.
+    /// True for the pod that tests denials. It backs no service, and the network policy denies it
+    /// access to the [`GUARDED_PORT`] of the other pods.
     pub(super) is_stranger: bool,
 }
 
@@ -88,7 +90,7 @@ impl Kind {
 pub(super) struct Check {
     pub(super) kind: Kind,
     pub(super) between_clusters: bool,
-    /// `CLUSTER/NODE`.
+    /// The source of the check, as `CLUSTER/NODE`.
     pub(super) from: String,
     pub(super) to: String,
     /// `None` if the node reports the result.
@@ -96,23 +98,39 @@ pub(super) struct Check {
     pub(super) probe: Option<Probe>,
 }
 
-/// Returns the checks of one pod of the cluster `own`.
-pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> Vec<Check> {
-    let reached = || {
-        all.iter()
-            .filter(|other| other.name == own.name || own.peers.contains(&other.name))
+/// A check and its result.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Outcome {
+    #[serde(flatten)]
+    pub(super) check: Check,
+    /// Why the check failed, or `None` if it passed.
+    pub(super) error: Option<String>,
+}
+
+/// Returns the checks that `pod`, which runs in `local_cluster`, has to perform.
+pub(super) fn checks(
+    clusters: &[TestCluster],
+    local_cluster: &TestCluster,
+    pod: &TestPod,
+) -> Vec<Check> {
+    let reachable_clusters = || {
+        clusters.iter().filter(|other| {
+            other.name == local_cluster.name || local_cluster.peers.contains(&other.name)
+        })
     };
-    let is_usable = |address: &&IpAddr| {
+    let has_same_ip_family = |address: &&IpAddr| {
         pod.addresses
             .iter()
-            .any(|own| own.is_ipv4() == address.is_ipv4())
+            .any(|pod_ip| pod_ip.is_ipv4() == address.is_ipv4())
     };
+
     let mut checks = Vec::new();
     let mut add = |kind, between_clusters, to: String, probe| {
         checks.push(Check {
             kind,
             between_clusters,
-            from: format!("{}/{}", own.name, pod.node),
+            from: format!("{}/{}", local_cluster.name, pod.node),
             to,
             probe: Some(probe),
         });
@@ -122,24 +140,26 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
         clusters,
     };
     let only = |cluster: &TestCluster| BTreeSet::from([cluster.name.clone()]);
-    for cluster in reached() {
-        let is_between = cluster.name != own.name;
-        for other in cluster
+
+    // Probe every other server pod directly.
+    for cluster in reachable_clusters() {
+        let between_clusters = cluster.name != local_cluster.name;
+        for server in cluster
             .pods
             .iter()
-            .filter(|other| !other.is_stranger && (is_between || other.name != pod.name))
+            .filter(|server| !server.is_stranger && (between_clusters || server.name != pod.name))
         {
-            for address in other.addresses.iter().filter(is_usable) {
+            for address in server.addresses.iter().filter(has_same_ip_family) {
                 let mut add = |kind, probe| {
                     add(
                         kind,
-                        is_between,
-                        format!("{}/{}", cluster.name, other.node),
+                        between_clusters,
+                        format!("{}/{}", cluster.name, server.node),
                         probe,
                     );
                 };
-                let [open, guarded] =
-                    [OPEN_PORT, GUARDED_PORT].map(|port| SocketAddr::new(*address, port));
+                let open = SocketAddr::new(*address, OPEN_PORT);
+                let guarded = SocketAddr::new(*address, GUARDED_PORT);
                 if pod.is_stranger {
                     add(Kind::PolicyDenies, Probe::Denied { to: guarded, open });
                     continue;
@@ -154,7 +174,10 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
             }
         }
     }
-    let (name, addresses) = &own.local_service;
+
+    // The local service must resolve in DNS, and only the local cluster may answer for it.
+    let name = &local_cluster.local_service_name;
+    let addresses = &local_cluster.local_service_ips;
     add(
         Kind::Dns,
         false,
@@ -164,48 +187,63 @@ pub(super) fn checks(all: &[TestCluster], own: &TestCluster, pod: &TestPod) -> V
             addresses: addresses.clone(),
         },
     );
-    for address in addresses.iter().filter(is_usable) {
+    for address in addresses.iter().filter(has_same_ip_family) {
         add(
             Kind::Service,
             false,
             "a service".to_owned(),
-            answer(address, OPEN_PORT, only(own)),
+            answer(address, OPEN_PORT, only(local_cluster)),
         );
     }
-    let backends: BTreeSet<String> = reached().map(|cluster| cluster.name.clone()).collect();
-    let is_between = backends.len() > 1;
-    for address in own.global_service.iter().filter(is_usable) {
+
+    // Every reachable cluster must answer for the global service, on its IPs and its node port.
+    let backend_clusters: BTreeSet<String> = reachable_clusters()
+        .map(|cluster| cluster.name.clone())
+        .collect();
+    let between_clusters = backend_clusters.len() > 1;
+    for address in local_cluster
+        .global_service
+        .iter()
+        .filter(has_same_ip_family)
+    {
         add(
             Kind::Service,
-            is_between,
+            between_clusters,
             "a global service".to_owned(),
-            answer(address, OPEN_PORT, backends.clone()),
+            answer(address, OPEN_PORT, backend_clusters.clone()),
         );
     }
-    for other in own
+
+    for server in local_cluster
         .pods
         .iter()
-        .filter(|other| !other.is_stranger && is_usable(&&other.node_address))
+        .filter(|server| !server.is_stranger && has_same_ip_family(&&server.node_address))
     {
-        let probe = answer(&other.node_address, own.node_port, backends.clone());
+        let probe = answer(
+            &server.node_address,
+            local_cluster.node_port,
+            backend_clusters.clone(),
+        );
         add(
             Kind::NodePort,
-            is_between,
-            format!("{}/{}", own.name, other.node),
+            between_clusters,
+            format!("{}/{}", local_cluster.name, server.node),
             probe,
         );
     }
     checks
 }
 
-/// Checks that each node encrypts where it has to, with the errors. Such a node drops plain packets, so what passes is encrypted.
-pub(super) fn encryption(status: &GetStatusResponse) -> Vec<(Check, Option<String>)> {
+/// Checks that every node encrypts the paths that require encryption. An encrypting node drops
+/// plaintext packets, so any probe that passes was encrypted.
+pub(super) fn encryption(status: &GetStatusResponse) -> Vec<Outcome> {
     let modes = status
         .peers
         .iter()
         .map(|peer| (&peer.name, &peer.encryption))
         .chain([(&status.cluster, &status.encryption)]);
-    let mut checks = Vec::new();
+
+    let mut outcomes = Vec::new();
     for (cluster, _) in modes.filter(|(_, mode)| !["", "off"].contains(&mode.as_str())) {
         for node in status.nodes.iter().filter(|node| node.reporting) {
             let error = match node
@@ -220,46 +258,39 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<(Check, Option<Strin
                 Some(paths) => (paths.sessions < paths.nodes)
                     .then(|| format!("no session with {}", paths.missing.join(", "))),
             };
-            let (from, to) = (
-                format!("{}/{}", status.cluster, node.name),
-                format!("cluster {cluster}"),
-            );
-            checks.push((
-                Check {
-                    kind: Kind::Encryption,
-                    between_clusters: *cluster != status.cluster,
-                    from,
-                    to,
-                    probe: None,
-                },
-                error,
-            ));
+
+            let check = Check {
+                kind: Kind::Encryption,
+                between_clusters: *cluster != status.cluster,
+                from: format!("{}/{}", status.cluster, node.name),
+                to: format!("cluster {cluster}"),
+                probe: None,
+            };
+            outcomes.push(Outcome { check, error });
         }
     }
-    checks
+    outcomes
 }
 
-/// Checks that the network forwards the replies of direct server return, at the nodes that probe it.
-pub(super) fn direct_return(
-    status: &GetStatusResponse,
-) -> impl Iterator<Item = (Check, Option<String>)> {
+/// Checks that the network forwards direct server return replies. Nodes that do not probe the
+/// return path are skipped.
+pub(super) fn direct_return(status: &GetStatusResponse) -> impl Iterator<Item = Outcome> {
     status.nodes.iter().filter_map(|node| {
-        let error = (!node.edge.as_ref()?.has_return_path?)
-            .then(|| "packets with a foreign source do not arrive".to_owned());
-        let (from, to) = (
-            format!("{}/{}", status.cluster, node.name),
-            "other nodes".to_owned(),
-        );
-        Some((
-            Check {
-                kind: Kind::DirectReturn,
-                between_clusters: false,
-                from,
-                to,
-                probe: None,
-            },
-            error,
-        ))
+        let has_return_path = node.edge.as_ref()?.has_return_path?;
+        let error = if has_return_path {
+            None
+        } else {
+            Some("packets with a foreign source do not arrive".to_owned())
+        };
+
+        let check = Check {
+            kind: Kind::DirectReturn,
+            between_clusters: false,
+            from: format!("{}/{}", status.cluster, node.name),
+            to: "other nodes".to_owned(),
+            probe: None,
+        };
+        Some(Outcome { check, error })
     })
 }
 
@@ -278,10 +309,8 @@ mod tests {
             node_address: [192, 0, 2, 1].into(),
             is_stranger,
         };
-        let (peers, pods) = (
-            peers.iter().map(|peer| (*peer).to_owned()),
-            [("echo", false), ("stranger", true)].map(pod),
-        );
+        let peers = peers.iter().map(|peer| (*peer).to_owned());
+        let pods = [("echo", false), ("stranger", true)].map(pod);
         TestCluster {
             name: name.to_owned(),
             peers: peers.collect(),

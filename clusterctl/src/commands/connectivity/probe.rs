@@ -1,4 +1,5 @@
-//! The programs in the pods of a test. A server sends the name of its cluster as one line, and then echoes.
+//! The client and server that run in the test pods. The server greets each TCP client with its
+//! cluster name on one line, and then echoes what it receives.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,51 +18,56 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::terminal::signals::Signals;
 
-/// TCP and UDP, for all pods.
+/// The TCP and UDP port that every pod may reach.
 pub(in super::super) const OPEN_PORT: u16 = 8080;
-/// TCP, for the pods that the policy selects.
+/// The TCP port that only the pods allowed by the network policy may reach.
 pub(super) const GUARDED_PORT: u16 = 8081;
 /// New pods, services and policies have this long to reach all nodes.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time for a stream that makes progress. All streams of a test share the link between two clusters.
+/// Total timeout for a stream that keeps making progress. It is generous because all streams of a
+/// test share the link between two clusters.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
-/// A datagram is sent a second time after this long, like a SYN. The streams of the same test can fill a queue on its path.
+/// An unanswered datagram is retransmitted once after this delay, like a SYN. The test's own
+/// streams can fill a queue on the path and cause the loss.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(250);
-/// After its first success, a probe has to succeed this often in a row. Otherwise its retries would hide loss.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How many more times in a row a probe must succeed after its first success. Without these
+/// repeats, the retries would hide packet loss.
 const REPEATS: usize = 3;
-const AT_ONCE: usize = 32;
-/// Connections for each cluster of a service. A cluster with a fifth of the usual backends is missed less than once in a million.
+const MAX_CONCURRENT_PROBES: usize = 32;
+/// The maximum number of connections to a service, per expected cluster. A cluster with a fifth of
+/// the usual number of backends is missed in fewer than one in a million runs.
 const CALLS_PER_CLUSTER: usize = 100;
 const STREAM_LEN: usize = 300_000;
-/// More than one jumbo frame.
+/// The UDP payload size. It exceeds a jumbo frame, so the datagram has to be fragmented.
 const DATAGRAM_LEN: usize = 10_000;
 const MAX_CLIENTS: usize = 1000;
+const MAX_GREETING_BYTES: u64 = 100;
 
-/// Something that a pod tries.
+/// A network operation that a test pod performs, with its expected result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "type")]
 pub(super) enum Probe {
-    /// Each of these clusters answers connections to an address, and no other.
+    /// Connections to `to` are answered by each of `clusters`, and by no other cluster.
     Answer {
         to: SocketAddr,
         clusters: BTreeSet<String>,
     },
-    /// A port is silent, while another one of the same pod answers.
+    /// The port `to` does not answer, while the port `open` of the same pod does.
     Denied { to: SocketAddr, open: SocketAddr },
     /// A large TCP stream comes back unchanged.
     Stream { to: SocketAddr },
     /// A large UDP datagram comes back unchanged.
     Datagram { to: SocketAddr },
-    /// A name has some of these addresses, and no others.
+    /// The DNS name resolves to a non-empty subset of `addresses`.
     Resolve {
         name: String,
         addresses: Vec<IpAddr>,
     },
 }
 
-/// Runs the probes of the standard input, and prints an error or `null` for each.
+/// Reads probes as JSON from standard input, runs them, and prints an error or `null` for each.
 pub(super) async fn run_input() -> anyhow::Result<()> {
     let mut line = String::new();
     io::stdin()
@@ -69,7 +75,8 @@ pub(super) async fn run_input() -> anyhow::Result<()> {
         .context("cannot read the probes")?;
     let probes: Vec<Probe> = serde_json::from_str(&line)
         .context("unknown probes: use the clusterctl of this release")?;
-    let deadline = Instant::now() + PATIENCE;
+
+    let deadline = Instant::now() + PROPAGATION_TIMEOUT;
     let run = async |probe: &Probe| {
         probe
             .run(deadline)
@@ -79,7 +86,7 @@ pub(super) async fn run_input() -> anyhow::Result<()> {
     };
     let errors: Vec<_> = stream::iter(&probes)
         .map(run)
-        .buffered(AT_ONCE)
+        .buffered(MAX_CONCURRENT_PROBES)
         .collect()
         .await;
     print_line(serde_json::to_string(&errors)?)
@@ -89,7 +96,7 @@ pub(super) async fn run_input() -> anyhow::Result<()> {
 pub(super) async fn reach(addresses: Vec<SocketAddr>) -> anyhow::Result<()> {
     for to in addresses {
         Probe::Stream { to }
-            .run(Instant::now() + PATIENCE)
+            .run(Instant::now() + PROPAGATION_TIMEOUT)
             .await
             .with_context(|| format!("cannot reach {to}"))?;
     }
@@ -107,14 +114,19 @@ impl Probe {
         }
     }
 
+    /// Retries the probe until it succeeds or `deadline` passes, then checks that it keeps working.
     async fn run(&self, deadline: Instant) -> anyhow::Result<()> {
         while let Err(error) = self.attempt().await {
             if Instant::now() >= deadline {
                 return Err(error);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
-        for _ in (0..REPEATS).filter(|_| !matches!(self, Self::Denied { .. })) {
+
+        if matches!(self, Self::Denied { .. }) {
+            return Ok(());
+        }
+        for _ in 0..REPEATS {
             self.attempt().await.context("it works only sometimes")?;
         }
         Ok(())
@@ -157,13 +169,16 @@ impl Probe {
                 })?,
             Self::Datagram { to } => in_time(echo_datagram(*to)).await,
             Self::Resolve { name, addresses } => {
-                let found = in_time(async { Ok(lookup_host((name.as_str(), 0)).await?) }).await?;
-                let found: Vec<IpAddr> = found.map(|address| address.ip()).collect();
-                let is_right =
-                    !found.is_empty() && found.iter().all(|address| addresses.contains(address));
+                let resolved_ips =
+                    in_time(async { Ok(lookup_host((name.as_str(), 0)).await?) }).await?;
+                let resolved_ips: Vec<IpAddr> = resolved_ips.map(|address| address.ip()).collect();
+                let is_expected = !resolved_ips.is_empty()
+                    && resolved_ips
+                        .iter()
+                        .all(|address| addresses.contains(address));
                 ensure!(
-                    is_right,
-                    "it has the addresses {found:?} instead of {addresses:?}"
+                    is_expected,
+                    "it has the addresses {resolved_ips:?} instead of {addresses:?}"
                 );
                 Ok(())
             }
@@ -179,8 +194,12 @@ async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Re
 
 /// Connects to a server, and returns the name of its cluster.
 async fn greet(to: SocketAddr) -> anyhow::Result<(String, BufReader<TcpStream>)> {
-    let (mut stream, mut cluster) = (BufReader::new(TcpStream::connect(to).await?), String::new());
-    (&mut stream).take(100).read_line(&mut cluster).await?;
+    let mut stream = BufReader::new(TcpStream::connect(to).await?);
+    let mut cluster = String::new();
+    (&mut stream)
+        .take(MAX_GREETING_BYTES)
+        .read_line(&mut cluster)
+        .await?;
     Ok((cluster.trim_end().to_owned(), stream))
 }
 
@@ -189,8 +208,11 @@ fn payload(len: usize) -> Vec<u8> {
 }
 
 async fn echo_stream(to: SocketAddr) -> anyhow::Result<()> {
-    let (mut reader, mut writer) = tokio::io::split(in_time(greet(to)).await?.1);
-    let (sent, mut received) = (payload(STREAM_LEN), Vec::with_capacity(STREAM_LEN));
+    let (_, connection) = in_time(greet(to)).await?;
+    let (mut reader, mut writer) = tokio::io::split(connection);
+    let sent = payload(STREAM_LEN);
+    let mut received = Vec::with_capacity(STREAM_LEN);
+
     let receive = async {
         while received.len() < STREAM_LEN {
             ensure!(
@@ -201,21 +223,21 @@ async fn echo_stream(to: SocketAddr) -> anyhow::Result<()> {
         Ok(())
     };
     tokio::try_join!(async { Ok(writer.write_all(&sent).await?) }, receive)?;
+
     ensure!(received == sent, "the data has changed");
     Ok(())
 }
 
 async fn echo_datagram(to: SocketAddr) -> anyhow::Result<()> {
-    let any: IpAddr = if to.is_ipv4() {
+    let wildcard_ip: IpAddr = if to.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    let (socket, sent, mut received) = (
-        UdpSocket::bind((any, 0)).await?,
-        payload(DATAGRAM_LEN),
-        vec![0; DATAGRAM_LEN],
-    );
+    let socket = UdpSocket::bind((wildcard_ip, 0)).await?;
+    let sent = payload(DATAGRAM_LEN);
+    let mut received = vec![0; DATAGRAM_LEN];
+
     socket.connect(to).await?;
     socket.send(&sent).await?;
 
@@ -230,21 +252,23 @@ async fn echo_datagram(to: SocketAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Answers probes until a signal comes.
+/// Runs the echo server until the process receives a termination signal.
 pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
     // The first address serves IPv6 and IPv4. The second is for nodes without IPv6.
-    let any = |port| {
+    let wildcard_addresses = |port| {
         [
             IpAddr::from(Ipv6Addr::UNSPECIFIED),
             Ipv4Addr::UNSPECIFIED.into(),
         ]
         .map(|ip| SocketAddr::new(ip, port))
     };
-    let datagrams = UdpSocket::bind(&any(OPEN_PORT)[..]).await?;
-    let guarded = TcpListener::bind(&any(GUARDED_PORT)[..]).await?;
-    let open = TcpListener::bind(&any(OPEN_PORT)[..]).await?;
-    let (mut signals, mut clients, mut buffer) =
-        (Signals::new()?, JoinSet::new(), vec![0; DATAGRAM_LEN]);
+    let datagrams = UdpSocket::bind(&wildcard_addresses(OPEN_PORT)[..]).await?;
+    let guarded = TcpListener::bind(&wildcard_addresses(GUARDED_PORT)[..]).await?;
+    let open = TcpListener::bind(&wildcard_addresses(OPEN_PORT)[..]).await?;
+
+    let mut signals = Signals::new()?;
+    let mut clients = JoinSet::new();
+    let mut buffer = vec![0; DATAGRAM_LEN];
     loop {
         let accepted = tokio::select! {
             () = signals.next() => return Ok(ExitCode::SUCCESS),
@@ -253,15 +277,17 @@ pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
             Some(_) = clients.join_next() => continue,
             received = datagrams.recv_from(&mut buffer) => {
                 if let Ok((len, from)) = received {
-                    // The client notices a failure.
+                    // If sending fails, the client reports the missing reply.
                     let _ = datagrams.send_to(&buffer[..len], from).await;
                 }
                 continue;
             }
         };
-        let (Ok((mut stream, _)), greeting) = (accepted, format!("{cluster}\n")) else {
+
+        let Ok((mut stream, _)) = accepted else {
             continue;
         };
+        let greeting = format!("{cluster}\n");
         clients.spawn(timeout(STREAM_TIMEOUT, async move {
             let (mut reader, mut writer) = stream.split();
             writer.write_all(greeting.as_bytes()).await?;
@@ -286,7 +312,7 @@ mod tests {
         };
 
         let both = async { tokio::try_join!(echo_datagram(to), echo_second) };
-        timeout(PATIENCE, both).await.unwrap().unwrap();
+        timeout(PROPAGATION_TIMEOUT, both).await.unwrap().unwrap();
     }
 
     /// Probes a server that echoes in three parts, and pauses before each.
@@ -296,7 +322,8 @@ mod tests {
             to: listener.local_addr()?,
         };
         let server = async {
-            let (mut stream, mut part) = (listener.accept().await?.0, vec![0; STREAM_LEN / 3]);
+            let mut stream = listener.accept().await?.0;
+            let mut part = vec![0; STREAM_LEN / 3];
             stream.write_all(b"a\n").await?;
             for _ in 0..3 {
                 stream.read_exact(&mut part).await?;

@@ -1,11 +1,11 @@
-//! The objects of a test in one Kubernetes cluster.
+//! Creates and deletes the Kubernetes objects of a connectivity test in one cluster.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{Namespace, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodStatus, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{AttachParams, DeleteParams, ListParams, PostParams};
 use kube::{Api, Client, Resource, ResourceExt as _};
@@ -26,11 +26,18 @@ const NAME_LABEL: &str = "app.kubernetes.io/name";
 /// The value of [`NAME_LABEL`] for the namespaces of all tests.
 const NAME: &str = "landbridge-connectivity-test";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest time for the probes of a pod.
+/// Timeout for running all probes of one pod.
 const PROBE_TIMEOUT: Duration = Duration::from_mins(10);
 const DELETE_TIMEOUT: Duration = Duration::from_mins(1);
-/// The pods of a killed command end after this time.
+/// Kubernetes stops the test pods after this time, in case the command is killed before cleanup.
 const POD_LIFETIME: Duration = Duration::from_mins(30);
+
+/// A node that runs a test pod.
+struct TestNode {
+    name: String,
+    /// The container image of the node's agent, which the test pod reuses.
+    image: String,
+}
 
 pub(super) struct Workload {
     pub(super) cluster: String,
@@ -40,7 +47,7 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    /// Creates nothing yet.
+    /// Prepares a Kubernetes client for the cluster, without creating any objects.
     pub(super) async fn new(member: &Member, namespace: &str) -> anyhow::Result<Self> {
         let Access::Kubernetes {
             kubeconfig,
@@ -87,6 +94,53 @@ impl Workload {
         deadline: Instant,
     ) -> anyhow::Result<TestCluster> {
         let nodes = self.nodes(count, selector).await?;
+
+        self.create_namespace().await?;
+
+        self.create::<NetworkPolicy>(policy()).await?;
+        let local_service = self
+            .create::<Service>(service("local", false))
+            .await?
+            .spec
+            .unwrap_or_default();
+        let global_service = self
+            .create::<Service>(service("global", true))
+            .await?
+            .spec
+            .unwrap_or_default();
+
+        self.wait_for_service_account(deadline).await?;
+        for (number, node) in nodes.iter().enumerate() {
+            self.create::<Pod>(self.pod(&format!("echo-{number}"), "echo", node))
+                .await?;
+        }
+        self.create::<Pod>(self.pod("stranger", "stranger", &nodes[0]))
+            .await?;
+
+        let parse_ips = |texts: Option<Vec<String>>| {
+            texts
+                .iter()
+                .flatten()
+                .filter_map(|text| text.parse().ok())
+                .collect()
+        };
+        let node_port = global_service
+            .ports
+            .iter()
+            .flatten()
+            .find_map(|port| u16::try_from(port.node_port?).ok());
+        Ok(TestCluster {
+            name: self.cluster.clone(),
+            peers: self.peers.clone(),
+            pods: self.ready_pods(deadline).await?,
+            local_service_name: format!("local.{}.svc", self.namespace),
+            local_service_ips: parse_ips(local_service.cluster_ips),
+            global_service: parse_ips(global_service.cluster_ips),
+            node_port: node_port.context("the service has no node port")?,
+        })
+    }
+
+    async fn create_namespace(&self) -> anyhow::Result<()> {
         let namespace = json!({"metadata": {
             "name": self.namespace,
             "labels": {NAME_LABEL: NAME, "pod-security.kubernetes.io/enforce": "restricted"},
@@ -97,19 +151,13 @@ impl Workload {
             .create(&PostParams::default(), &serde_json::from_value(namespace)?)
             .await
             .map_err(api_error)?;
-        self.create::<NetworkPolicy>(policy()).await?;
-        let local = self
-            .create::<Service>(service("local", false))
-            .await?
-            .spec
-            .unwrap_or_default();
-        let global = self
-            .create::<Service>(service("global", true))
-            .await?
-            .spec
-            .unwrap_or_default();
-        while self
-            .api::<ServiceAccount>()
+        Ok(())
+    }
+
+    /// Waits for the namespace's default service account, without which Kubernetes rejects pods.
+    async fn wait_for_service_account(&self, deadline: Instant) -> anyhow::Result<()> {
+        let accounts = self.api::<ServiceAccount>();
+        while accounts
             .get_opt("default")
             .await
             .map_err(api_error)?
@@ -121,46 +169,14 @@ impl Workload {
             );
             sleep(POLL_INTERVAL).await;
         }
-        for (number, node) in nodes.iter().enumerate() {
-            self.create::<Pod>(self.pod(&format!("echo-{number}"), "echo", node))
-                .await?;
-        }
-        self.create::<Pod>(self.pod("stranger", "stranger", &nodes[0]))
-            .await?;
-        let addresses = |texts: Option<Vec<String>>| {
-            texts
-                .iter()
-                .flatten()
-                .filter_map(|text| text.parse().ok())
-                .collect()
-        };
-        let node_port = global
-            .ports
-            .iter()
-            .flatten()
-            .find_map(|port| u16::try_from(port.node_port?).ok());
-        Ok(TestCluster {
-            name: self.cluster.clone(),
-            peers: self.peers.clone(),
-            pods: self.ready_pods(deadline).await?,
-            local_service: (
-                format!("local.{}.svc", self.namespace),
-                addresses(local.cluster_ips),
-            ),
-            global_service: addresses(global.cluster_ips),
-            node_port: node_port.context("the service has no node port")?,
-        })
+        Ok(())
     }
 
-    /// Returns at least one ready node, and the image of its agent.
-    async fn nodes(
-        &self,
-        count: usize,
-        selector: Option<&str>,
-    ) -> anyhow::Result<Vec<(String, String)>> {
-        let selected = ListParams::default().labels(selector.unwrap_or_default());
+    /// Selects up to `count` schedulable nodes that have a ready agent. Fails if there are none.
+    async fn nodes(&self, count: usize, selector: Option<&str>) -> anyhow::Result<Vec<TestNode>> {
+        let node_filter = ListParams::default().labels(selector.unwrap_or_default());
         let nodes = Api::<k8s_openapi::api::core::v1::Node>::all(self.client.clone())
-            .list(&selected)
+            .list(&node_filter)
             .await;
         let agents = ListParams::default().labels(&format!("{NAME_LABEL}=landbridge-agent"));
         let agents = Api::<Pod>::all(self.client.clone())
@@ -168,7 +184,8 @@ impl Workload {
             .await
             .map_err(api_error)?
             .items;
-        let image = |node: &str| {
+
+        let agent_image = |node: &str| {
             let mut specs = agents
                 .iter()
                 .filter(|agent| is_pod_ready(agent))
@@ -180,34 +197,38 @@ impl Workload {
                 .image
                 .clone()
         };
+
         let mut nodes = nodes.map_err(api_error)?.items;
         nodes.retain(|node| {
             node.spec
                 .as_ref()
                 .is_none_or(|spec| spec.unschedulable != Some(true))
         });
-        // Workers first.
+        // Prefer worker nodes, which have the fewest taints.
         nodes.sort_by_key(|node| {
             node.spec
                 .as_ref()
                 .and_then(|spec| spec.taints.as_ref())
                 .map_or(0, Vec::len)
         });
-        let usable = nodes
-            .iter()
-            .filter_map(|node| Some((node.name_any(), image(&node.name_any())?)));
-        let usable: Vec<_> = usable.take(count).collect();
+
+        let usable_nodes = nodes.iter().filter_map(|node| {
+            let name = node.name_any();
+            let image = agent_image(&name)?;
+            Some(TestNode { name, image })
+        });
+        let usable_nodes: Vec<_> = usable_nodes.take(count).collect();
         ensure!(
-            !usable.is_empty(),
+            !usable_nodes.is_empty(),
             "no schedulable node has a ready agent: check --node-selector and `clusterctl nodes`"
         );
-        Ok(usable)
+        Ok(usable_nodes)
     }
 
-    fn pod(&self, name: &str, role: &str, (node, image): &(String, String)) -> Value {
+    fn pod(&self, name: &str, role: &str, node: &TestNode) -> Value {
         let resources = json!({"cpu": "10m", "memory": "32Mi"});
         json!({"metadata": {"name": name, "labels": {"role": role}}, "spec": {
-            "nodeName": node,
+            "nodeName": node.name,
             "tolerations": [{"operator": "Exists"}],
             "restartPolicy": "Never",
             "activeDeadlineSeconds": POD_LIFETIME.as_secs(),
@@ -216,7 +237,7 @@ impl Workload {
             "securityContext": {"runAsNonRoot": true, "runAsUser": 65_534, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{
                 "name": "test",
-                "image": image,
+                "image": node.image,
                 "imagePullPolicy": "IfNotPresent",
                 "command": ["clusterctl", "connectivity", "serve", self.cluster],
                 "resources": {"requests": resources},
@@ -227,6 +248,7 @@ impl Workload {
         }})
     }
 
+    /// Waits until all test pods are ready. Gives up at `deadline`, or earlier for a failed pod.
     async fn ready_pods(&self, deadline: Instant) -> anyhow::Result<Vec<TestPod>> {
         loop {
             let pods = self
@@ -235,45 +257,33 @@ impl Workload {
                 .await
                 .map_err(api_error)?
                 .items;
-            let Some(late) = pods.iter().find(|pod| test_pod(pod).is_none()) else {
+            let Some(unready_pod) = pods.iter().find(|pod| test_pod(pod).is_none()) else {
                 return Ok(pods.iter().filter_map(test_pod).collect());
             };
-            let status = late.status.clone().unwrap_or_default();
+
+            let status = unready_pod.status.clone().unwrap_or_default();
             if Instant::now() >= deadline || status.phase.as_deref() == Some("Failed") {
-                let state = status
-                    .container_statuses
-                    .into_iter()
-                    .flatten()
-                    .find_map(|container| container.state);
-                let state = state.unwrap_or_default();
-                let reason = (state.terminated.and_then(|ended| ended.message))
-                    .or(state
-                        .waiting
-                        .and_then(|waiting| waiting.message.or(waiting.reason)))
-                    .or(status.message);
-                let node = late
+                let node = unready_pod
                     .spec
                     .as_ref()
                     .and_then(|spec| spec.node_name.as_deref())
                     .unwrap_or_default();
-                let reason = reason.unwrap_or_else(|| "its readiness probe fails".to_owned());
+                let reason = unready_reason(status);
                 bail!("the pod on node {node} is not ready: {}", reason.trim_end());
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Runs probes in a pod. Returns the error of each.
+    /// Runs probes in a pod. Returns one entry per probe: its error, or `None` if it passed.
     pub(super) async fn probe(
         &self,
         pod: &str,
         probes: Vec<&Probe>,
     ) -> anyhow::Result<Vec<Option<String>>> {
         let run = async {
-            let (command, streams) = (
-                ["clusterctl", "connectivity", "probe"],
-                AttachParams::default().stdin(true).stderr(false),
-            );
+            let command = ["clusterctl", "connectivity", "probe"];
+            let streams = AttachParams::default().stdin(true).stderr(false);
             let mut process = self
                 .api::<Pod>()
                 .exec(pod, command, &streams)
@@ -283,6 +293,7 @@ impl Workload {
                 .stdin()
                 .zip(process.stdout())
                 .context("no streams")?;
+
             input
                 .write_all(format!("{}\n", serde_json::to_string(&probes)?).as_bytes())
                 .await?;
@@ -295,6 +306,7 @@ impl Workload {
                 "it has ended without results: use the clusterctl of the cluster's release",
             )
         };
+
         let errors = timeout(PROBE_TIMEOUT, run)
             .await
             .context("no results in time")
@@ -322,6 +334,7 @@ impl Workload {
                     .await
                     .map_err(api_error)?;
             }
+
             while !self
                 .api::<Pod>()
                 .list_metadata(&ListParams::default())
@@ -334,6 +347,7 @@ impl Workload {
             }
             anyhow::Ok(())
         };
+
         let deleted = timeout(DELETE_TIMEOUT, delete)
             .await
             .context("its pods do not end")
@@ -349,17 +363,17 @@ impl Workload {
     /// Deletes the namespaces of all tests. Returns their number.
     pub(super) async fn delete_all(&self) -> anyhow::Result<usize> {
         let namespaces = Api::<Namespace>::all(self.client.clone());
-        let found = namespaces
+        let test_namespaces = namespaces
             .list_metadata(&ListParams::default().labels(&format!("{NAME_LABEL}={NAME}")))
             .await;
-        let found = found.map_err(api_error)?.items;
-        for namespace in &found {
+        let test_namespaces = test_namespaces.map_err(api_error)?.items;
+        for namespace in &test_namespaces {
             namespaces
                 .delete(&namespace.name_any(), &DeleteParams::default())
                 .await
                 .map_err(api_error)?;
         }
-        Ok(found.len())
+        Ok(test_namespaces.len())
     }
 
     fn api<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(&self) -> Api<K> {
@@ -393,21 +407,45 @@ fn service(name: &str, is_global: bool) -> Value {
     }})
 }
 
+/// Returns the network policy that restricts [`GUARDED_PORT`] to the echo pods of all clusters.
 fn policy() -> Value {
     let any_cluster = json!({"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"});
-    let friends = json!({"podSelector": {"matchLabels": {"role": "echo"}, "matchExpressions": [any_cluster]}});
+    let echo_pods = json!({"podSelector": {"matchLabels": {"role": "echo"}, "matchExpressions": [any_cluster]}});
     json!({"metadata": {"name": "echo"}, "spec": {
         "podSelector": {"matchLabels": {"role": "echo"}},
         "ingress": [
             {"ports": [{"port": OPEN_PORT}, {"port": OPEN_PORT, "protocol": "UDP"}]},
-            {"ports": [{"port": GUARDED_PORT}], "from": [friends]},
+            {"ports": [{"port": GUARDED_PORT}], "from": [echo_pods]},
         ],
     }})
 }
 
+/// Returns the most specific explanation of why a pod is not ready.
+fn unready_reason(status: PodStatus) -> String {
+    let state = status
+        .container_statuses
+        .into_iter()
+        .flatten()
+        .find_map(|container| container.state)
+        .unwrap_or_default();
+    let termination_message = state.terminated.and_then(|terminated| terminated.message);
+    let waiting_message = state
+        .waiting
+        .and_then(|waiting| waiting.message.or(waiting.reason));
+
+    termination_message
+        .or(waiting_message)
+        .or(status.message)
+        .unwrap_or_else(|| "its readiness probe fails".to_owned())
+}
+
 /// Describes a pod if it is ready.
 fn test_pod(pod: &Pod) -> Option<TestPod> {
-    let status = pod.status.as_ref().filter(|_| is_pod_ready(pod))?;
+    if !is_pod_ready(pod) {
+        return None;
+    }
+
+    let status = pod.status.as_ref()?;
     Some(TestPod {
         name: pod.name_any(),
         node: pod.spec.as_ref()?.node_name.clone()?,

@@ -36,31 +36,38 @@ pub(super) struct Wait {
     timeout: Option<humantime::Duration>,
 }
 
-/// A drain that one cluster has begun.
+/// A drain that one cluster has started, and whose progress the command follows.
 pub(super) struct Watched<'a> {
     pub(super) part: &'a Part,
-    /// The name that the part's cluster calls itself.
+    /// The mesh name of the cluster that owns the drain target.
     pub(super) cluster: String,
-    /// Such as " from cluster a"; empty for all clients.
+    /// A message suffix such as " from cluster a". Empty if the drain applies to all clients.
     pub(super) from: String,
     pub(super) response: &'a DrainResponse,
     pub(super) output: &'a Format,
 }
 
-/// What a look at the status has shown.
-enum Seen {
+/// The result of waiting for a drain.
+pub(super) struct WaitOutcome {
+    pub(super) exit_code: u8,
+    /// The last reported status, or `None` if the drain was undone or its state is unknown.
+    pub(super) last_status: Option<DrainStatus>,
+}
+
+/// The state of a drain according to one status query.
+enum DrainState {
     Drain(Box<DrainStatus>),
     Undone,
-    Nothing(anyhow::Error),
+    Unknown(anyhow::Error),
 }
 
 impl Wait {
-    /// Prints the progress and the result. Returns the exit code, and the last state of the drain.
+    /// Waits for the drain as the flags request, and prints its progress and result.
     pub(super) async fn follow(
         &self,
         watched: &Watched<'_>,
         mut member: Member,
-    ) -> anyhow::Result<(u8, Option<DrainStatus>)> {
+    ) -> anyhow::Result<WaitOutcome> {
         let Watched {
             part,
             from,
@@ -68,52 +75,38 @@ impl Wait {
             output,
             ..
         } = watched;
-        let (waits, again) = (
-            self.confirmed || self.idle,
-            if response.changed { "" } else { ", as before" },
-        );
-        let ramp = time_until(response.complete_millis);
-        if let Some(left) = ramp.map(humantime::format_duration) {
+        let is_waiting = self.confirmed || self.idle;
+        let unchanged_note = if response.changed { "" } else { ", as before" };
+
+        let ramp_time = time_until(response.complete_millis);
+        if let Some(time_left) = ramp_time.map(humantime::format_duration) {
             say(
                 output,
                 format_args!(
-                    "{} {part} gets fewer new connections{from}, and none in {left}{again}",
+                    "{} {part} gets fewer new connections{from}, and none in {time_left}{unchanged_note}",
                     Mark::Good
                 ),
             )?;
         }
-        let patience = match (waits, ramp) {
+
+        let timeout = match (is_waiting, ramp_time) {
             (false, Some(_)) => Duration::ZERO,
             (false, None) => SHORT_WAIT,
             (true, _) => {
-                ramp.unwrap_or_default() + self.timeout.map_or(CONFIRMATION_TIMEOUT, Into::into)
+                ramp_time.unwrap_or_default()
+                    + self.timeout.map_or(CONFIRMATION_TIMEOUT, Into::into)
             }
         };
-        let (mut printed, progress) = (10, Progress::start("draining"));
-        let seen = watched.look_until(&mut member, patience, |drain| {
-            // In thousandths.
-            progress.set(1000_u64.saturating_sub(drain.share.into()), 1000);
-            let tenths = drain.share.div_ceil(100);
-            if waits && (1..printed).contains(&tenths) {
-                printed = tenths;
-                eprintln!(
-                    "  {part} gets {} % of its usual new connections",
-                    tenths * 10
-                );
-            }
-            let has_answers = |effect: &DrainEffect| {
-                effect.waiting_for.is_empty() && !effect.last_resort.is_empty()
-            };
-            drain
-                .effect
-                .as_ref()
-                .is_none_or(|effect| effect.confirmed || has_answers(effect))
-        });
-        let seen = seen.await;
-        drop(progress);
-        let Some(drain) = watched.found(seen) else {
-            return Ok((1, None));
+        let state = watched
+            .poll_until_confirmed(&mut member, timeout, is_waiting)
+            .await;
+        let Some(drain) = watched.drain_or_report(state) else {
+            return Ok(WaitOutcome {
+                exit_code: 1,
+                last_status: None,
+            });
         };
+
         let effect = drain.effect.clone().unwrap_or_default();
         if let Some(resets) = resets(&effect) {
             eprintln!(
@@ -122,16 +115,20 @@ impl Wait {
             );
         }
         if !effect.confirmed {
-            if waits || ramp.is_none() {
-                let mark = if waits { Mark::Bad } else { Mark::Warning };
+            if is_waiting || ramp_time.is_none() {
+                let mark = if is_waiting { Mark::Bad } else { Mark::Warning };
                 eprintln!("{mark} {part} is drained{from}, but {}", doubts(&drain));
             }
-            return Ok((if waits { PARTIAL } else { 0 }, Some(drain)));
+            return Ok(WaitOutcome {
+                exit_code: if is_waiting { PARTIAL } else { 0 },
+                last_status: Some(drain),
+            });
         }
+
         say(
             output,
             format_args!(
-                "{} {part} gets no new connections{from}{again}: all nodes have confirmed",
+                "{} {part} gets no new connections{from}{unchanged_note}: all nodes have confirmed",
                 Mark::Good
             ),
         )?;
@@ -143,6 +140,7 @@ impl Wait {
                 ),
             )?;
         }
+
         if self.idle {
             return self.wait_until_idle(watched, member, &effect).await;
         }
@@ -152,45 +150,54 @@ impl Wait {
                 format_args!("  open connections: {}", open_connections(&effect)),
             )?;
         }
-        Ok((0, Some(drain)))
+        Ok(WaitOutcome {
+            exit_code: 0,
+            last_status: Some(drain),
+        })
     }
 
+    /// Waits until no connections to the drain target are open, and prints their counts meanwhile.
     async fn wait_until_idle(
         &self,
         watched: &Watched<'_>,
         mut member: Member,
-        first: &DrainEffect,
-    ) -> anyhow::Result<(u8, Option<DrainStatus>)> {
+        initial_effect: &DrainEffect,
+    ) -> anyhow::Result<WaitOutcome> {
         let Watched {
             part, from, output, ..
         } = watched;
-        let usual = if first.closed_millis == 0 {
+        let default_timeout = if initial_effect.closed_millis == 0 {
             IDLE_TIMEOUT
         } else {
             CONFIRMATION_TIMEOUT
         };
-        let patience = time_until(first.closed_millis).unwrap_or_default()
-            + self.timeout.map_or(usual, Into::into);
+        let timeout = time_until(initial_effect.closed_millis).unwrap_or_default()
+            + self.timeout.map_or(default_timeout, Into::into);
         let is_idle = |effect: &DrainEffect| {
             effect.confirmed && effect.open.is_empty() && effect.uncounted_nodes.is_empty()
         };
-        let mut printed = String::new();
-        let seen = watched.look_until(&mut member, patience, |drain| {
+
+        let mut last_printed = String::new();
+        let state = watched.poll_until(&mut member, timeout, |drain| {
             let Some(effect) = &drain.effect else {
                 return true;
             };
             let open = open_connections(effect);
-            if !effect.open.is_empty() && open != printed {
+            if !effect.open.is_empty() && open != last_printed {
                 eprintln!("  open connections: {open}");
-                printed = open;
+                last_printed = open;
             }
             is_idle(effect)
         });
-        let Some(drain) = watched.found(seen.await) else {
-            return Ok((1, None));
+        let Some(drain) = watched.drain_or_report(state.await) else {
+            return Ok(WaitOutcome {
+                exit_code: 1,
+                last_status: None,
+            });
         };
+
         let effect = drain.effect.clone().unwrap_or_default();
-        let code = if is_idle(&effect) {
+        let exit_code = if is_idle(&effect) {
             say(
                 output,
                 format_args!("{} {part} has no open connections{from}", Mark::Good),
@@ -211,31 +218,69 @@ impl Wait {
             );
             PARTIAL
         };
-        Ok((code, Some(drain)))
+        Ok(WaitOutcome {
+            exit_code,
+            last_status: Some(drain),
+        })
     }
 }
 
 impl Watched<'_> {
-    /// Looks at the drain until it `is_done`, is undone, or `patience` has passed. An apiserver may restart meanwhile.
-    async fn look_until(
+    /// Shows a progress bar until all nodes have responded to the drain or `timeout` expires. With
+    /// `print_steps`, also prints a line for each 10 % step.
+    async fn poll_until_confirmed(
         &self,
         member: &mut Member,
-        patience: Duration,
-        mut is_done: impl FnMut(&DrainStatus) -> bool,
-    ) -> Seen {
-        let begin = Instant::now();
-        loop {
-            let seen = self.look(member).await;
-            let has_ended = match &seen {
-                Seen::Drain(drain) => is_done(drain),
-                Seen::Undone => true,
-                Seen::Nothing(_) => false,
-            };
-            if has_ended || begin.elapsed() >= patience {
-                return seen;
+        timeout: Duration,
+        print_steps: bool,
+    ) -> DrainState {
+        let part = self.part;
+        let mut printed_tenths = 10;
+        let progress = Progress::start("draining");
+
+        self.poll_until(member, timeout, |drain| {
+            // `share` is the remaining share of new connections, in thousandths.
+            progress.set(1000_u64.saturating_sub(drain.share.into()), 1000);
+            let tenths = drain.share.div_ceil(100);
+            if print_steps && (1..printed_tenths).contains(&tenths) {
+                printed_tenths = tenths;
+                eprintln!(
+                    "  {part} gets {} % of its usual new connections",
+                    tenths * 10
+                );
             }
+
+            // Also stop if all nodes have responded, but some use the target as a last resort.
+            drain.effect.as_ref().is_none_or(|effect| {
+                effect.confirmed
+                    || (effect.waiting_for.is_empty() && !effect.last_resort.is_empty())
+            })
+        })
+        .await
+    }
+
+    /// Polls the drain until `is_done` holds, the drain is undone, or `timeout` expires. Reconnects
+    /// after an error, because the apiserver may restart meanwhile.
+    async fn poll_until(
+        &self,
+        member: &mut Member,
+        timeout: Duration,
+        mut is_done: impl FnMut(&DrainStatus) -> bool,
+    ) -> DrainState {
+        let start_time = Instant::now();
+        loop {
+            let state = self.fetch_state(member).await;
+            let has_ended = match &state {
+                DrainState::Drain(drain) => is_done(drain),
+                DrainState::Undone => true,
+                DrainState::Unknown(_) => false,
+            };
+            if has_ended || start_time.elapsed() >= timeout {
+                return state;
+            }
+
             sleep(INTERVAL).await;
-            if matches!(seen, Seen::Nothing(_))
+            if matches!(state, DrainState::Unknown(_))
                 && let Ok(opened) =
                     Member::open_within(member.cluster.context.clone(), CALL_TIMEOUT).await
             {
@@ -244,7 +289,7 @@ impl Watched<'_> {
         }
     }
 
-    async fn look(&self, member: &Member) -> Seen {
+    async fn fetch_state(&self, member: &Member) -> DrainState {
         let status = async {
             member
                 .cluster
@@ -256,7 +301,7 @@ impl Watched<'_> {
         };
         match in_time(&member.name, CALL_TIMEOUT, status).await {
             Ok(status) => {
-                let is_ours = |drain: &DrainStatus| {
+                let is_watched_drain = |drain: &DrainStatus| {
                     self.part.is_drained_by(&self.cluster, drain)
                         && drain.only_here != self.from.is_empty()
                         && drain.target == 0
@@ -265,23 +310,23 @@ impl Watched<'_> {
                     .into_inner()
                     .drains
                     .into_iter()
-                    .find(is_ours)
-                    .map_or(Seen::Undone, |drain| Seen::Drain(drain.into()))
+                    .find(is_watched_drain)
+                    .map_or(DrainState::Undone, |drain| DrainState::Drain(drain.into()))
             }
-            Err(error) => Seen::Nothing(error),
+            Err(error) => DrainState::Unknown(error),
         }
     }
 
     /// Returns the drain, or prints why there is none.
-    fn found(&self, seen: Seen) -> Option<DrainStatus> {
-        match seen {
-            Seen::Drain(drain) => return Some(*drain),
-            Seen::Undone => eprintln!(
+    fn drain_or_report(&self, state: DrainState) -> Option<DrainStatus> {
+        match state {
+            DrainState::Drain(drain) => return Some(*drain),
+            DrainState::Undone => eprintln!(
                 "{} somebody has undone the drain of {}",
                 Mark::Bad,
                 self.part
             ),
-            Seen::Nothing(error) => eprintln!(
+            DrainState::Unknown(error) => eprintln!(
                 "{} the drain of {} goes on, but its state is unknown: {error:#}",
                 Mark::Bad,
                 self.part
@@ -291,7 +336,7 @@ impl Watched<'_> {
     }
 }
 
-/// Says why a complete drain is not confirmed.
+/// Explains why a drain that has finished ramping down is not confirmed.
 pub(crate) fn doubts(drain: &DrainStatus) -> String {
     let Some(effect) = &drain.effect else {
         return "this version of the apiserver cannot confirm it".to_owned();
@@ -300,24 +345,28 @@ pub(crate) fn doubts(drain: &DrainStatus) -> String {
         .last_resort
         .iter()
         .map(|user| format!("{} in cluster {}", user.service, user.cluster));
-    let clauses = [
-        (!effect.last_resort.is_empty()).then(|| {
-            format!(
-                "still used as the last resort by clients of {}",
-                list(users)
-            )
-        }),
-        (!effect.waiting_for.is_empty())
-            .then(|| format!("not confirmed by {}", effect.waiting_for.join(", "))),
-    ];
-    let text = clauses
-        .into_iter()
-        .flatten()
-        .reduce(|all, clause| format!("{all}, and {clause}"));
-    escaped(&text.unwrap_or_else(|| "not confirmed yet".to_owned()))
+
+    let mut reasons = Vec::new();
+    if !effect.last_resort.is_empty() {
+        reasons.push(format!(
+            "still used as the last resort by clients of {}",
+            list(users)
+        ));
+    }
+    if !effect.waiting_for.is_empty() {
+        reasons.push(format!(
+            "not confirmed by {}",
+            effect.waiting_for.join(", ")
+        ));
+    }
+
+    if reasons.is_empty() {
+        return "not confirmed yet".to_owned();
+    }
+    escaped(&reasons.join(", and "))
 }
 
-/// Such as `reset within 10m`, if connections are going to be closed.
+/// Returns text such as `reset within 10m` if open connections are scheduled to be closed.
 pub(crate) fn resets(effect: &DrainEffect) -> Option<String> {
     Some(format!(
         "reset within {}",
@@ -325,7 +374,7 @@ pub(crate) fn resets(effect: &DrainEffect) -> Option<String> {
     ))
 }
 
-/// Such as `shop/cart 8, shop/web 2`.
+/// Formats the number of open connections per service, such as `shop/cart 8, shop/web 2`.
 pub(crate) fn open_connections(effect: &DrainEffect) -> String {
     const MAX_SERVICES: usize = 5;
     let sorted: BTreeMap<_, _> = effect.open.iter().collect();
@@ -340,6 +389,7 @@ pub(crate) fn open_connections(effect: &DrainEffect) -> String {
             sorted.values().skip(MAX_SERVICES).copied().sum::<u64>()
         ));
     }
+
     match &effect.uncounted_nodes[..] {
         [] if parts.is_empty() => parts.push("none".to_owned()),
         [] => {}
@@ -352,7 +402,6 @@ pub(crate) fn open_connections(effect: &DrainEffect) -> String {
 impl Part {
     pub(super) fn is_drained_by(&self, cluster: &str, drain: &DrainStatus) -> bool {
         let drained = Self::of(drain);
-        drained.cluster == cluster
-            && (&drained.node, &drained.service) == (&self.node, &self.service)
+        drained.cluster == cluster && drained.node == self.node && drained.service == self.service
     }
 }
