@@ -11,6 +11,11 @@ pub(crate) mod endpoints;
 pub(crate) mod faults;
 pub(crate) mod proxy;
 pub(crate) mod reconciler;
+mod settings;
+pub(crate) mod setup;
 pub(crate) mod state_dir;
 pub(crate) mod view;
 pub(crate) mod writer;
+
+pub(crate) use self::settings::{BpfArgs, DatapathSettings};
+pub(crate) use self::setup::OpenDatapath;

@@ -5,48 +5,34 @@
 pub(crate) mod prefilter;
 pub(crate) mod return_path;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use landbridge_agent_mesh::{DsrSettings, OtherCni};
 use landbridge_kvstore_schema::{ClusterName, ForwardingMode};
+use tokio::sync::watch;
 
-/// Settings for traffic with the outside.
+use crate::datapath::OpenDatapath;
+use crate::node::NodeContext;
+
+/// The flags for external traffic.
 #[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "External traffic")]
 pub(crate) struct EdgeArgs {
     /// Forward clients of node ports and load balancers to other nodes in XDP, and apply prefilters there
-    #[arg(
-        long,
-        env = "LANDBRIDGE_AGENT_ACCELERATION",
-        value_name = "MODE",
-        default_value = "disabled",
-        help_heading = "Edge"
-    )]
+    #[arg(long, value_name = "MODE", default_value = "disabled")]
     pub(crate) acceleration: Acceleration,
+
     /// How clients outside reach backends on other nodes: snat, dsr (direct server return), or hybrid (dsr for TCP)
-    #[arg(
-        long,
-        env = "LANDBRIDGE_AGENT_FORWARDING_MODE",
-        value_name = "MODE",
-        default_value = "snat",
-        help_heading = "Edge"
-    )]
-    pub(crate) forwarding_mode: ForwardingMode,
+    #[arg(long, value_name = "MODE", default_value = "snat")]
+    forwarding_mode: ForwardingMode,
+
     /// Connected clusters that take part in direct server return, separated by commas. They have to name this one, too
     ///
     /// Their nodes can make pods of this cluster send replies with any source address to the outside.
-    #[arg(
-        long,
-        env = "LANDBRIDGE_AGENT_DSR_CLUSTERS",
-        value_name = "NAMES",
-        value_delimiter = ',',
-        help_heading = "Edge"
-    )]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     dsr_clusters: Vec<ClusterName>,
+
     /// Pace new pods with kubernetes.io/egress-bandwidth, with the queueing discipline fq on the uplinks
-    #[arg(
-        long,
-        env = "LANDBRIDGE_AGENT_BANDWIDTH_MANAGER",
-        help_heading = "Edge"
-    )]
+    #[arg(long)]
     pub(crate) bandwidth_manager: bool,
 }
 
@@ -83,4 +69,38 @@ impl EdgeArgs {
             clusters: self.dsr_clusters.iter().cloned().collect(),
         }
     }
+}
+
+/// Adds the tasks for the prefilter and for direct server return, and reports the settings.
+///
+/// # Errors
+/// If another part has taken the prefilter map.
+pub(crate) fn start(
+    node: &mut NodeContext<'_>,
+    args: &EdgeArgs,
+    datapath: &mut OpenDatapath,
+) -> anyhow::Result<()> {
+    let args = args.clone();
+    node.report.add(move |report| {
+        report.edge.needs_xdp = args.acceleration == Acceleration::Native;
+        report.edge.forwarding_mode = args.forwarding_mode;
+    });
+
+    let prefilter_map = datapath
+        .maps
+        .take_prefilter()
+        .context("bug: the prefilter map was already taken")?;
+    prefilter::start(node, prefilter_map);
+
+    let probes = node.plan.return_probes.subscribe();
+    let probe_result = watch::Sender::new(None);
+    node.report
+        .follow(probe_result.subscribe(), |report, has_return_path| {
+            report.edge.has_return_path = has_return_path;
+        });
+    node.tasks.add("return path", async move {
+        return_path::run(probes, probe_result).await
+    });
+
+    Ok(())
 }

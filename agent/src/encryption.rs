@@ -21,7 +21,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{EncryptionPlan, NodeRef, Peers, Reachability, Rotation, RotationStep};
+use landbridge_agent_mesh::{
+    EncryptionPlan, NodeRef, Peers, Reachability, Rotation, RotationStep, wireguard_mtu,
+};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{EncryptionReport, WireGuardKind};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -29,16 +31,17 @@ use tokio::task::block_in_place;
 use tokio::time::sleep_until;
 use tracing::{info, warn};
 
-use self::device::{Device, DeviceOpener};
-pub(crate) use self::device::{DeviceSettings, WireGuardMode};
+use self::device::{Device, DeviceOpener, DeviceSettings, WireGuardMode};
 use self::key_checks::{KeyChecks, Message};
 use self::keys::KeyFiles;
 use self::routes::TunnelRoutes;
+use crate::datapath::OpenDatapath;
 use crate::datapath::reconciler::NewWireGuard;
 use crate::health::Health;
 use crate::host::netlink::{Netlink, NetlinkError, NetworkChange, Notifications};
 use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::repair_schedule::RepairSchedule;
+use crate::node::NodeContext;
 
 /// How often the device is read and compared while nothing happens.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,6 +53,62 @@ const ATTENTION_TIME: Duration = Duration::from_secs(4);
 const PAUSE_FACTOR: u32 = 3;
 /// Nodes in [`EncryptionReport::key_waits_for`].
 const FEW: usize = 5;
+
+/// The flags for WireGuard. Whether traffic is encrypted is a setting of the cluster and of its connections.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Encryption")]
+pub(crate) struct EncryptionArgs {
+    /// What runs WireGuard, if traffic is encrypted
+    #[arg(long, value_name = "MODE", default_value = "auto")]
+    wireguard: WireGuardMode,
+
+    /// Replace the WireGuard key of the node after this time; 0s for never
+    #[arg(long, value_name = "DURATION", default_value = "30d")]
+    key_lifetime: humantime::Duration,
+}
+
+/// Adds the task that runs WireGuard. `health` has the results of the health probes.
+///
+/// # Errors
+/// If the state directory is not writable, or if a netlink socket cannot be opened.
+pub(crate) fn start(
+    node: &mut NodeContext<'_>,
+    args: &EncryptionArgs,
+    datapath: &OpenDatapath,
+    health: watch::Receiver<Health>,
+) -> anyhow::Result<()> {
+    let settings = node.settings;
+    let has_ipv6_uplink = node
+        .uplinks
+        .iter()
+        .any(|uplink| uplink.addresses[1].is_some());
+    let device = DeviceSettings {
+        mode: args.wireguard,
+        tunnel_port: settings.ports.tunnel,
+        folder: settings.wireguard_folder(),
+        mtu: wireguard_mtu(node.network.link_mtu()),
+        has_ipv6: node.pods.has_ipv6() || has_ipv6_uplink,
+    };
+
+    let inputs = Inputs {
+        plans: node.plan.encryption.subscribe(),
+        health,
+        reconciler: datapath.new_wireguard.clone(),
+    };
+    let (encryptor, state) = Encryptor::new(
+        settings.node_ref(),
+        &settings.state_dir,
+        *args.key_lifetime,
+        device,
+        inputs,
+    )?;
+
+    node.report
+        .follow(state, |report, state| report.encryption = state);
+    node.tasks
+        .add("encryption", encryptor.run(node.store.clone()));
+    Ok(())
+}
 
 /// What the task reads, and its way to the reconciler.
 pub(crate) struct Inputs {
@@ -90,7 +149,8 @@ impl Encryptor {
     /// If the state directory is not writable.
     pub(crate) fn new(
         this: NodeRef,
-        (state_dir, lifetime): (&Path, Duration),
+        state_dir: &Path,
+        lifetime: Duration,
         settings: DeviceSettings,
         inputs: Inputs,
     ) -> anyhow::Result<(Self, watch::Receiver<EncryptionReport>)> {

@@ -21,3 +21,130 @@ pub(crate) mod recorder;
 pub(crate) mod ring;
 pub(crate) mod traffic;
 pub(crate) mod workload;
+
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use tokio::sync::watch;
+
+use self::flow::FlowResolver;
+use self::monitor::{LiveFlows, Monitor};
+use self::recorder::FlowRecorder;
+use self::ring::FlowRing;
+use crate::datapath::OpenDatapath;
+use crate::node::NodeContext;
+
+/// The flags for flows and for Hubble's clients.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Hubble")]
+pub(crate) struct HubbleArgs {
+    /// Keep recent flows for Hubble's command line, Hubble Relay and the metrics `hubble_*`
+    #[arg(
+        long = "hubble",
+        action = clap::ArgAction::Set,
+        default_value_t = true,
+        value_name = "BOOL"
+    )]
+    pub(crate) is_enabled: bool,
+
+    /// Unix socket for Hubble's clients on this node. The default is that of Cilium
+    #[arg(long, value_name = "PATH", default_value = "/run/cilium/hubble.sock")]
+    pub(crate) hubble_socket: PathBuf,
+
+    /// Address for the apiserver and Hubble Relay, with the same port on all nodes. It is open with --hubble false, too
+    ///
+    /// It needs TLS: without --tls-ca, the agent does not listen there. Clients need a certificate for the user
+    /// `hubble-<cluster>`, which `landbridge-apiserver certificate` issues.
+    #[arg(long, value_name = "IP:PORT", default_value = "[::]:4244")]
+    pub(crate) hubble_listen: SocketAddr,
+
+    /// Memory for recent flows, in MiB. Each MiB has room for about 5,000
+    #[arg(
+        long,
+        value_name = "MIB",
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u16).range(1..=4096)
+    )]
+    hubble_buffer: u16,
+
+    /// Leave the queries of URLs out of flows
+    #[arg(
+        long = "hubble-redact-http-urlquery",
+        value_name = "BOOL",
+        default_value_t = true,
+        action = clap::ArgAction::Set
+    )]
+    pub(crate) redacts_queries: bool,
+
+    /// Show the values of these HTTP headers in flows, separated by commas
+    #[arg(
+        long = "hubble-redact-http-headers-allow",
+        value_name = "NAMES",
+        value_delimiter = ','
+    )]
+    pub(crate) shown_headers: Vec<String>,
+
+    /// Largest number of flows per second and CPU. Further ones are missing in Hubble, its metrics and `monitor`
+    #[arg(long, value_name = "N", default_value = "10000")]
+    events_per_second: NonZeroU32,
+}
+
+/// The flows that the gRPC servers offer to their clients.
+pub(crate) struct Flows {
+    /// The recent flows. The ring stays empty if Hubble is disabled.
+    pub(crate) recent: watch::Receiver<FlowRing>,
+    /// The flows for `landbridge-agent monitor`, which also works without Hubble.
+    pub(crate) live: LiveFlows,
+}
+
+/// Adds the task that turns the events of the BPF programs into flows.
+///
+/// # Errors
+/// If another part has taken the event buffer.
+pub(crate) fn start(
+    node: &mut NodeContext<'_>,
+    args: &HubbleArgs,
+    datapath: &mut OpenDatapath,
+) -> anyhow::Result<Flows> {
+    let events = datapath
+        .maps
+        .take_events()
+        .context("bug: the event buffer was already taken")?;
+    let resolver = FlowResolver::new(
+        datapath.view.clone(),
+        node.pods.router(),
+        node.settings.ports.node_ports,
+    );
+
+    let buffer_bytes = usize::from(args.hubble_buffer) << 20;
+    let (recorder, recent) = args
+        .is_enabled
+        .then(|| FlowRecorder::new(buffer_bytes, &mut node.metrics))
+        .unzip();
+    let recent = recent.unwrap_or_else(|| watch::Sender::new(FlowRing::new(0)).subscribe());
+
+    let has_audit_mode = node.settings.policies.audits_host_firewall();
+    let (monitor, live, audited_packets) = Monitor::new(
+        events,
+        resolver,
+        recorder,
+        has_audit_mode,
+        args.events_per_second,
+    );
+    node.tasks
+        .add_on_own_thread("monitor", async move { monitor.run().await });
+
+    if has_audit_mode {
+        let audits_pods = node.settings.policies.policy_audit_mode;
+        node.report.add(move |report| {
+            report.policy_audit_mode = audits_pods;
+            report.host_policy_audit_mode = !audits_pods;
+        });
+        node.report
+            .follow(audited_packets, |report, count| report.audited = count);
+    }
+
+    Ok(Flows { recent, live })
+}

@@ -20,29 +20,81 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use itertools::EitherOrBoth::{Both, Left, Right};
 use itertools::merge_join_by;
 use landbridge_agent_mesh::{
     HealthOptions, InquiryMessage, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability,
 };
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterName, NodeReport, PathReport};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::health::icmp::{Echo, EchoSocket, Message};
+use crate::node::NodeContext;
+use crate::node::plan::{TargetAddresses, Targets};
 
-/// Nodes to probe.
-pub(crate) type Targets = BTreeMap<NodeRef, TargetAddresses>;
+/// The flags for health probes between nodes.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Health probes")]
+pub(crate) struct HealthArgs {
+    /// New connections avoid nodes with a longer round trip, while services have other backends
+    #[arg(long, value_name = "DURATION", default_value = "400ms")]
+    max_round_trip: humantime::Duration,
+}
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TargetAddresses {
-    pub(crate) health: IpAddr,
-    /// Where notices for the node go.
-    pub(crate) router: IpAddr,
-    /// Set if its path forwards smaller packets than pods may send.
-    pub(crate) packet_len: Option<u16>,
-    pub(crate) is_cilium: bool,
+/// What the health probes offer to other parts of the agent.
+pub(crate) struct Probes {
+    pub(crate) results: watch::Receiver<Health>,
+    pub(crate) inquiries: InquiryChannel,
+}
+
+/// Adds the task that probes the other nodes.
+///
+/// # Errors
+/// If a raw socket cannot be opened.
+pub(crate) fn start(node: &mut NodeContext<'_>, args: &HealthArgs) -> anyhow::Result<Probes> {
+    let (inquiries, prober_inquiries) = InquiryChannel::pair();
+    let (prober, results) = HealthProber::new(
+        node.settings.node_ref(),
+        node.pods.routers().into_iter(),
+        node.network.pod_mtu,
+        *args.max_round_trip,
+        node.plan.probe_targets.subscribe(),
+        prober_inquiries,
+    )
+    .context("cannot open a raw socket for probes")?;
+
+    node.report.follow(results.clone(), report_paths);
+    node.tasks.add_graceful("health probes", |stop| async move {
+        prober.run(stop).await.context("cannot probe other nodes")
+    });
+
+    Ok(Probes { results, inquiries })
+}
+
+fn report_paths(report: &mut NodeReport, health: Health) {
+    report.has_own_path_fault = health.quality.is_own_fault;
+
+    for (target, path) in health.paths {
+        let round_trip_micros = path.round_trip.unwrap_or_default().as_micros();
+        let fault = if path.reachable {
+            health.quality.fault(&target)
+        } else {
+            None
+        };
+        let path_report = PathReport {
+            reachable: path.reachable,
+            round_trip_micros: u32::try_from(round_trip_micros).unwrap_or(u32::MAX),
+            mtu: path.mtu.unwrap_or_default().into(),
+            loss_percent: path.loss_percent,
+            fault,
+        };
+
+        let cluster_paths = report.paths.entry(target.cluster).or_default();
+        cluster_paths.insert(target.node, path_report);
+    }
 }
 
 /// Results of the probes.
@@ -156,10 +208,6 @@ impl HealthProber {
             published_changes: 0,
         };
         Ok((task, results))
-    }
-
-    pub(crate) fn targets(&self) -> watch::Receiver<Targets> {
-        self.targets.clone()
     }
 
     /// Probes until `stop`.

@@ -13,6 +13,9 @@
 //!                  └─────► status ───► store, metrics
 //! ```
 //!
+//! Each part has a function `start`, which adds the part's tasks, metrics and section of the node
+//! report. Its flags are declared next to that function.
+//!
 //! Each map and each routing table has one writer. For most of them that is `datapath::reconciler`,
 //! and `ARCHITECTURE.md` lists the others. `agent/mesh` decides what they contain, and is pure. Maps,
 //! programs and routes stay in the kernel when the agent stops.
@@ -40,5 +43,7 @@ mod datapath;
 
 mod health;
 mod store;
+
+mod node;
 
 mod host;

@@ -122,23 +122,32 @@ pub(crate) async fn check(
         // loaded.
         missing.push(Missing::Kernel(error));
     }
-    if netlink.lacks_tunnels(config.ports.tunnel_protocol).await {
-        missing.push(Missing::Tunnels(config.ports.tunnel_protocol));
+    if netlink
+        .lacks_tunnels(config.node.ports.tunnel_protocol)
+        .await
+    {
+        missing.push(Missing::Tunnels(config.node.ports.tunnel_protocol));
     }
-    if filesystem_type(&config.cgroup) != Some(CGROUP2_MAGIC) {
-        missing.push(Missing::CgroupV2(config.cgroup.clone()));
+    if filesystem_type(&config.datapath.bpf.cgroup) != Some(CGROUP2_MAGIC) {
+        missing.push(Missing::CgroupV2(config.datapath.bpf.cgroup.clone()));
     }
     // The directory itself is created later.
-    if config.bpf_dir.ancestors().find_map(filesystem_type) != Some(BPF_FS_MAGIC) {
-        missing.push(Missing::BpfFilesystem(config.bpf_dir.clone()));
+    if config
+        .datapath
+        .bpf_dir
+        .ancestors()
+        .find_map(filesystem_type)
+        != Some(BPF_FS_MAGIC)
+    {
+        missing.push(Missing::BpfFilesystem(config.datapath.bpf_dir.clone()));
     }
     if netlink
         .interface(OVERLAY_INTERFACE)
         .await
         .is_ok_and(|own| own.is_none())
-        && is_taken(config.ports.tunnel)
+        && is_taken(config.node.ports.tunnel)
     {
-        missing.push(Missing::OverlayPort(config.ports.tunnel));
+        missing.push(Missing::OverlayPort(config.node.ports.tunnel));
     }
     missing.extend(
         config
@@ -147,7 +156,7 @@ pub(crate) async fn check(
             .and_then(CniDirs::obstacle)
             .map(Missing::FirstConfiguration),
     );
-    match Uplinks::find(netlink, &config.uplinks).await {
+    match Uplinks::find(netlink, &config.node.uplinks).await {
         Ok(uplinks) if missing.is_empty() => {
             for missing in uplinks.missing() {
                 warn!(uplink = missing, used = %uplinks, "no interface has this name or address of --uplink");
@@ -193,8 +202,8 @@ fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> 
         }
         .alone(),
         overlay_mtu: 1450,
-        overlay_port: config.ports.tunnel.into(),
-        flags: config.datapath_flags(),
+        overlay_port: config.node.ports.tunnel.into(),
+        flags: config.datapath.flags,
         ..NodeConfig::default()
     };
     verify_programs(&kernel, constants)

@@ -22,7 +22,6 @@ mod trace;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -57,15 +56,19 @@ use self::load::LoadService;
 use self::maps::MapService;
 use self::preview::PreviewService;
 use self::trace::TraceService;
+use crate::datapath::OpenDatapath;
 use crate::datapath::faults::FaultClient;
 use crate::datapath::view::NodeView;
+use crate::flows::HubbleArgs;
 use crate::flows::clients::{ClientLimit, MAX_CLIENTS};
 use crate::flows::hubble::observer::ObserverService;
 use crate::flows::hubble::peers::PeerService;
+use crate::flows::monitor::LiveFlows;
 use crate::flows::ring::FlowRing;
 use crate::flows::traffic::{TrafficReader, TrafficService, TrafficSubscribers};
 use crate::host::pod_network::PodNetwork;
-use crate::server::node_api::NodeSocket;
+use crate::node::NodeContext;
+use crate::server::node_api::{NodeService, NodeSocket};
 
 /// Largest request, most of which are filters.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
@@ -77,21 +80,51 @@ const MAX_REFUSED: usize = 8;
 /// Time for clients to get the end of their streams when the agent stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Settings of the servers for the apiserver and for Hubble's clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerConfig {
-    /// Address for clients with TLS.
-    pub listen: SocketAddr,
-    /// `None` if it is off.
-    pub hubble: Option<HubbleConfig>,
+/// Adds the task that serves the node API to the CNI plugin and to `landbridge-agent monitor`.
+pub(crate) fn start_node_api(
+    node: &mut NodeContext<'_>,
+    socket: NodeSocket,
+    datapath: &OpenDatapath,
+    flows: LiveFlows,
+) {
+    let service = NodeService {
+        node: Arc::new(node.settings.node_ref()),
+        endpoints: datapath.endpoints.clone(),
+        view: datapath.view.clone(),
+        flows,
+        stop: CancellationToken::new(),
+    };
+
+    node.tasks.add_graceful("node API", |stop| async move {
+        Ok(service.serve(socket, stop).await?)
+    });
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HubbleConfig {
-    /// Unix socket for clients on this node.
-    pub socket: PathBuf,
-    /// Memory for flows, in bytes.
-    pub buffer_bytes: usize,
+/// Adds the task that serves the apiserver and Hubble's clients. Without `tls`, port 4244 stays closed.
+///
+/// # Errors
+/// If the port or Hubble's Unix socket is in use.
+pub(crate) async fn start(
+    node: &mut NodeContext<'_>,
+    args: &HubbleArgs,
+    tls: Option<TlsFiles>,
+    datapath: &OpenDatapath,
+    flows: watch::Receiver<FlowRing>,
+) -> anyhow::Result<()> {
+    let server = GrpcServer::bind(
+        args,
+        tls,
+        node.settings.node_ref(),
+        datapath,
+        node.pods,
+        flows,
+    )
+    .await?;
+
+    let store = node.store.clone();
+    node.tasks
+        .add_graceful("gRPC server", |stop| server.run(store, stop));
+    Ok(())
 }
 
 /// Port 4244 and Hubble's socket, with what they serve.
@@ -116,18 +149,16 @@ impl GrpcServer {
     /// # Errors
     /// If a socket is in use.
     pub(crate) async fn bind(
-        config: &ServerConfig,
+        args: &HubbleArgs,
         tls: Option<TlsFiles>,
         node: NodeRef,
-        (view, faults): (NodeView, FaultClient),
+        datapath: &OpenDatapath,
         pods: PodNetwork,
         ring: watch::Receiver<FlowRing>,
-        connected: Arc<ConnectedSockets>,
     ) -> anyhow::Result<Self> {
-        let socket = config
-            .hubble
-            .as_ref()
-            .map(|hubble| NodeSocket::bind(&hubble.socket))
+        let socket = args
+            .is_enabled
+            .then(|| NodeSocket::bind(&args.hubble_socket))
             .transpose();
         let socket = socket.context(
             "cannot serve Hubble's clients: change --hubble-socket, or use --hubble false",
@@ -135,11 +166,11 @@ impl GrpcServer {
         let port = match tls {
             Some(files) => {
                 tls::warn_about_names(&files, &node);
-                Some((listen(config.listen).await?, files))
+                Some((listen(args.hubble_listen).await?, files))
             }
             None => None,
         };
-        let of_node = view.clone();
+        let of_node = datapath.view.clone();
         let pods = Box::new(move || {
             pods.prefixes()
                 .chain(of_node.status().chained_pods.iter().copied())
@@ -149,15 +180,15 @@ impl GrpcServer {
             TrafficReader::new(ring.clone(), node.cluster.clone(), pods);
         Ok(Self {
             node: Arc::new(node),
-            view,
-            faults,
+            view: datapath.view.clone(),
+            faults: datapath.faults.clone(),
             ring,
             traffic,
             traffic_subscribers,
-            connected,
+            connected: Arc::clone(&datapath.sockets),
             socket,
             port,
-            configured_port: config.listen.port(),
+            configured_port: args.hubble_listen.port(),
         })
     }
 

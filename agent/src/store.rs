@@ -1,9 +1,126 @@
-//! The connection to the store of the cluster: the records that the agent reads, and its certificate.
+//! The connection to the store of the cluster: the records that the agent reads and writes, and its certificates.
 
 pub(crate) mod apiservers;
 pub(crate) mod certificate;
 pub(crate) mod direct_peers;
 pub(crate) mod feeds;
 pub(crate) mod journal;
-pub(crate) mod node_epochs;
-pub(crate) mod node_gateways;
+mod node_epochs;
+mod node_gateways;
+mod settings;
+
+use futures_util::FutureExt as _;
+use tokio::sync::mpsc;
+
+use self::certificate::{CertificateRenewal, CertificateState};
+use self::direct_peers::DirectPeers;
+use self::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use self::journal::{Journal, JournalWriter};
+pub(crate) use self::settings::{StoreArgs, StoreSettings};
+use crate::node::{NodeContext, NodeSettings};
+
+/// Adds the tasks that use the store, and returns the queue of records for the reconciler.
+pub(crate) fn start(
+    node: &mut NodeContext<'_>,
+    settings: &StoreSettings,
+) -> mpsc::Receiver<StoreEvent> {
+    let store = node.store.clone();
+    let file = settings.apiservers_file.clone();
+    node.tasks.add("apiservers", async move {
+        apiservers::follow(file.as_deref(), &store).await
+    });
+
+    let events = start_feeds(node, settings);
+    start_publishers(node);
+    start_certificate_renewal(node, settings);
+    certificate::workloads::start(node);
+
+    events
+}
+
+/// Builds the pipeline `feeds ─► direct peers ─► journal ─► reconciler`, starting at its end.
+fn start_feeds(node: &mut NodeContext<'_>, settings: &StoreSettings) -> mpsc::Receiver<StoreEvent> {
+    let (mut queue, events) = mpsc::channel(EVENT_QUEUE_LEN);
+    let journal = journal(node.settings);
+    let journal_writer = JournalWriter::insert(&mut queue, journal.clone());
+
+    let state_dir = &node.settings.state_dir;
+    direct_peers::remove_credentials(state_dir);
+    if settings.has_direct_peers {
+        let peers = DirectPeers::insert(&mut queue, node.settings.local.clone(), state_dir);
+        node.report.follow(peers.problems(), |report, problems| {
+            report.problems.extend(problems);
+        });
+        node.tasks.add("direct peers", peers.run());
+    }
+
+    node.report
+        .follow(journal_writer.problem(), |report, problem| {
+            report.problems.extend(problem);
+        });
+    node.tasks.add("journal", journal_writer.run());
+
+    for number in 0..PREFIXES.len() {
+        let feed = feeds::run(node.store.clone(), number, journal.clone(), queue.clone());
+        node.tasks.add("feed", async move {
+            feed.await;
+            Ok(())
+        });
+    }
+
+    events
+}
+
+fn journal(settings: &NodeSettings) -> Journal {
+    let local = &settings.local;
+    let owner = format!("{}/{}/{}", local.cluster, local.id.get(), local.node);
+
+    Journal::new(&settings.socket.with_file_name(""), &owner)
+}
+
+/// Adds the tasks that write this node's epochs and Gateways to the store.
+fn start_publishers(node: &mut NodeContext<'_>) {
+    let name = &node.settings.local.node;
+    let store = &node.store;
+    let plan = &node.plan;
+
+    let epochs = node_epochs::publish(store.clone(), name.clone(), plan.epochs.subscribe());
+    node.tasks.add("epochs", epochs);
+
+    let lease = node_gateways::keep_lease(store.clone(), name.clone(), plan.gateways.subscribe());
+    node.tasks.add("Gateway lease", lease.map(|never| never));
+
+    let gateways = node_gateways::publish(store.clone(), name.clone(), plan.gateways.subscribe());
+    node.tasks.add("Gateways", gateways.map(|never| never));
+}
+
+/// Keeps the agent's client certificate valid, and reports when it expires.
+fn start_certificate_renewal(node: &mut NodeContext<'_>, settings: &StoreSettings) {
+    let Some(files) = settings.client.tls.clone() else {
+        return;
+    };
+    let store = node.store.clone();
+
+    let mut certificate = CertificateState::new(files.clone());
+    node.report.add(move |report| {
+        if let Some((validity, ca)) = certificate.get() {
+            report.certificate = Some(validity);
+            report.used_ca = ca;
+        }
+    });
+
+    if let Some(source) = settings.certificate_source.clone() {
+        node.tasks.add(
+            "certificate renewal",
+            async move { source.run(store).await },
+        );
+    } else {
+        // Without a service account token, the signing request reaches the apiserver in the node report.
+        let (renewal, request) = CertificateRenewal::new(store, &node.settings.local.node, files);
+        node.report.follow(request, |report, request| {
+            report.certificate_request = request;
+        });
+        node.tasks
+            .add("certificate renewal", async move { renewal.run().await });
+    }
+}

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
-use landbridge_agent::agent::Agent;
+use landbridge_agent::agent;
 use landbridge_agent::cleanup::CleanupArgs;
 use landbridge_agent::config::{Args, Config};
 use landbridge_agent::flows::monitor::MonitorArgs;
@@ -68,5 +68,5 @@ async fn run(args: Args) -> anyhow::Result<()> {
             "agent stopping, the datapath keeps its state"
         );
     };
-    Box::pin(Agent::run(config, shutdown)).await
+    Box::pin(agent::run(config, shutdown)).await
 }

@@ -21,6 +21,7 @@ use tracing::{info, warn};
 
 use crate::datapath::view::NodeView;
 use crate::host::files::replace;
+use crate::node::NodeContext;
 use crate::store::feeds::PREFIXES;
 
 const PLUGIN: &str = "landbridge-cni";
@@ -49,6 +50,17 @@ pub(crate) struct CniDirs {
     pub(crate) configuration: PathBuf,
 }
 
+/// Adds the task that installs the CNI plugin. Without `dirs`, the agent does not install the plugin.
+pub(crate) fn start(node: &mut NodeContext<'_>, dirs: Option<CniDirs>, view: NodeView) {
+    let Some(dirs) = dirs else {
+        return;
+    };
+
+    let is_chained = node.pods.cidr().is_none();
+    let installation = dirs.keep_installed(node.settings.socket.clone(), is_chained, view);
+    node.tasks.add("CNI installation", installation);
+}
+
 impl CniDirs {
     /// Installs both files when the datapath is ready for pods, and installs them again if they are gone.
     ///
@@ -56,7 +68,8 @@ impl CniDirs {
     /// If a file cannot be written.
     pub(crate) async fn keep_installed(
         self,
-        (agent_socket, is_chained): (PathBuf, bool),
+        agent_socket: PathBuf,
+        is_chained: bool,
         mut view: NodeView,
     ) -> anyhow::Result<()> {
         loop {

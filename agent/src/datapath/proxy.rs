@@ -86,10 +86,12 @@ impl ProxyKeeper {
     /// # Errors
     /// If the kernel refuses a step, or the folder is not writable.
     pub(crate) async fn set_up(
-        (folder, options): (Folder, Options),
+        folder: Folder,
+        options: Options,
         netlink: &Netlink,
         datapath: &mut Datapath,
-        (mtu, has_ipv6): (u32, bool),
+        mtu: u32,
+        has_ipv6: bool,
     ) -> anyhow::Result<(Self, HandoverServer)> {
         let mut maps = datapath
             .take_proxy_maps()

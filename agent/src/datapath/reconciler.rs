@@ -25,23 +25,20 @@ mod repair;
 mod small_maps;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU16;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    ClaimKind, EncryptionPlan, HealthCheck, LocalNode, MacAddress, Mesh, MeshNode, NodeChange,
-    NodeRef, Pass, PassScope, Prefilter, Problem, Reachability, ReturnProbe, SlowStarts,
-    WantedCertificates,
+    MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem, Reachability,
 };
-use landbridge_bpf_loader::{Datapath, DatapathError};
+use landbridge_bpf_loader::DatapathError;
 use landbridge_daemon::chain;
 use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::{
-    FailoverReport, IpPrefix, NamespacedName, NodeEpochs, NodeGateways, WireGuardKind,
+    FailoverReport, IpPrefix, NamespacedName, NodeEpochs, WireGuardKind,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
@@ -51,19 +48,19 @@ use tracing::{debug, error, info, warn};
 
 use self::desired_routes::desired_routes;
 use self::progress::StoreProgress;
-use crate::datapath::endpoints::{EndpointRequest, EndpointTable, Endpoints};
+use crate::datapath::endpoints::{EndpointRequest, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
 use crate::datapath::proxy::{ProxyKeeper, proxy_state};
 use crate::datapath::view::{NodeState, Query, SyncStatus};
 use crate::datapath::writer::{DatapathWriter, NetworkChanged};
-use crate::health::{Health, TargetAddresses, Targets};
-use crate::host::netlink::{Netlink, Notifications};
-use crate::host::node_network::{NodeNetwork, Routing, Uplinks};
-use crate::host::pod_namespaces::{NamespacePaths, PodNamespaces};
+use crate::health::Health;
+use crate::host::netlink::Notifications;
+use crate::host::node_network::Routing;
+use crate::host::pod_namespaces::PodNamespaces;
 use crate::host::repair_schedule::RepairSchedule;
 use crate::host::routes::{Route, RouteTable};
+use crate::node::plan::{EpochReport, NodePlan, TargetAddresses, Targets};
 use crate::store::feeds::{PREFIXES, StoreEvent};
-use crate::store::node_epochs::EpochReport;
 
 /// Store events per batch.
 const BATCH_LEN: usize = 4096;
@@ -117,10 +114,8 @@ pub(crate) struct Reconciler {
     are_sockets_stale: bool,
     inputs: Inputs,
     outputs: Outputs,
+    plan: NodePlan,
 }
-
-/// Addresses that this node should announce. `None` before the store is read.
-pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
 
 /// The load balancer addresses of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -132,9 +127,6 @@ pub(crate) struct AddressStatus {
     /// Wanted addresses that another machine has.
     pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
 }
-
-/// The health check that each port answers.
-pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
 
 /// The WireGuard interface exists, and needs its programs.
 pub(crate) type NewWireGuard = (WireGuardKind, oneshot::Sender<Result<(), DatapathError>>);
@@ -154,89 +146,40 @@ pub(crate) struct Inputs {
     pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
 }
 
-/// Values that the reconciler publishes.
+/// What the reconciler publishes in addition to the [`NodePlan`].
 pub(crate) struct Outputs {
     pub(crate) status: watch::Sender<SyncStatus>,
-    pub(crate) probe_targets: watch::Sender<Targets>,
-    pub(crate) health_checks: watch::Sender<HealthChecks>,
-    pub(crate) announced: watch::Sender<WantedAddresses>,
-    pub(crate) slow_starts: watch::Sender<SlowStarts>,
-    /// `None` before the store is read.
-    pub(crate) encryption: watch::Sender<Option<Arc<EncryptionPlan>>>,
-    /// `None` before the store is read.
-    pub(crate) prefilter: watch::Sender<Option<Prefilter>>,
-    pub(crate) return_probes: watch::Sender<Vec<ReturnProbe>>,
-    /// `None` before the maps are written.
-    pub(crate) gateways: watch::Sender<Option<NodeGateways>>,
-    /// `None` before the store is read.
-    pub(crate) certificates: watch::Sender<Option<WantedCertificates>>,
-    pub(crate) epochs: watch::Sender<EpochReport>,
-    pub(crate) namespace_paths: watch::Sender<NamespacePaths>,
     /// Each new value starts a check for sockets with a stale backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
 }
 
-/// The node that the reconciler takes over.
-pub(crate) struct Node {
-    pub(crate) local: LocalNode,
-    pub(crate) datapath: Datapath,
-    pub(crate) endpoints: EndpointTable,
-    pub(crate) proxy: Option<ProxyKeeper>,
-    pub(crate) netlink: Netlink,
-    pub(crate) network: NodeNetwork,
-    pub(crate) uplinks: Uplinks,
-    pub(crate) policy_audit_mode: bool,
-    pub(crate) host_policies: landbridge_agent_mesh::HostSettings,
-    pub(crate) ports: landbridge_agent_mesh::PortSettings,
-    pub(crate) other_cni: landbridge_agent_mesh::OtherCni,
-    pub(crate) localhost_node_ports: bool,
-    pub(crate) dsr: landbridge_agent_mesh::DsrSettings,
-    pub(crate) has_pacing: bool,
-    /// Where this agent reaches the store.
-    pub(crate) store: BTreeSet<SocketAddr>,
+/// The state that the reconciler takes over from the kernel and from the previous agent.
+pub(super) struct RestoredNode {
+    pub(super) mesh: Mesh,
+    pub(super) endpoints: Endpoints,
+    pub(super) writer: DatapathWriter,
+    pub(super) proxy: Option<ProxyKeeper>,
+    /// Whether the previous agent left nodes or services in the BPF maps.
+    pub(super) took_over_maps: bool,
 }
 
 impl Reconciler {
-    /// Reads maps and routes from the kernel and restores the endpoints.
+    /// Creates the reconciler, and makes its first pass.
     ///
     /// # Errors
-    /// If maps, routes or endpoints cannot be read.
-    pub(crate) async fn start(
-        node: Node,
+    /// If old Gateway endpoints cannot be removed, or if an uplink has changed during the setup.
+    pub(super) async fn start(
+        node: RestoredNode,
         inputs: Inputs,
         outputs: Outputs,
+        plan: NodePlan,
     ) -> anyhow::Result<Self> {
-        heap::configure();
-        let netlink = Arc::new(node.netlink);
-        let mut datapath = DatapathWriter::new(
-            node.datapath,
-            Arc::clone(&netlink),
-            node.network,
-            node.uplinks,
-            node.has_pacing,
-        )
-        .await?;
-        let took_over = !datapath.maps().nodes.is_empty() || !datapath.maps().services.is_empty();
-        let audit_mode = node.policy_audit_mode;
-        let endpoints =
-            Endpoints::restore(node.endpoints, netlink, audit_mode, &mut datapath).await?;
-        datapath.check_queues(endpoints.is_any_paced()).await;
-        let slow_starts = outputs.slow_starts.borrow().clone();
         let mut reconciler = Self {
-            mesh: Mesh::new(node.local, datapath.maps())
-                .with_limits(datapath.limits())
-                .with_store(node.store)
-                .with_ports(node.ports)
-                .with_other_cni(node.other_cni)
-                .with_link_mtu(node.network.link_mtu())
-                .with_host_settings(node.host_policies)
-                .with_dsr(node.dsr)
-                .with_slow_starts(slow_starts)
-                .with_localhost_node_ports(node.localhost_node_ports),
-            endpoints,
-            datapath,
-            progress: StoreProgress::new(took_over),
+            mesh: node.mesh,
+            endpoints: node.endpoints,
+            datapath: node.writer,
+            progress: StoreProgress::new(node.took_over_maps),
             repairs: RepairSchedule::default(),
             reachability: Arc::default(),
             faults: Faults::default(),
@@ -253,7 +196,9 @@ impl Reconciler {
             are_sockets_stale: true,
             inputs,
             outputs,
+            plan,
         };
+
         reconciler.forget_old_gateways().await?;
         reconciler.update_endpoints();
         reconciler.check_addresses().await?;
@@ -463,9 +408,7 @@ impl Reconciler {
             // Probes need the device, which may be gone.
             self.publish_encryption_plan();
             // Even an empty list has to reach the prober: only then can it report that it has settled.
-            self.outputs
-                .probe_targets
-                .send_replace(self.probe_targets());
+            self.plan.probe_targets.send_replace(self.probe_targets());
         }
     }
 
@@ -515,10 +458,7 @@ impl Reconciler {
                     .status
                     .send_modify(|status| status.chained_pods = pods);
             }
-            send_if_changed(
-                &self.outputs.namespace_paths,
-                self.endpoints.namespace_paths(),
-            );
+            send_if_changed(&self.plan.namespace_paths, self.endpoints.namespace_paths());
             self.mesh.set_endpoints(endpoints);
             self.is_dirty = true;
         }
@@ -602,11 +542,11 @@ impl Reconciler {
                 {
                     self.publish_encryption_plan();
                 }
-                send_if_changed(&self.outputs.health_checks, self.mesh.health_checks());
-                send_if_changed(&self.outputs.announced, self.mesh.announced_here());
-                send_if_changed(&self.outputs.prefilter, Some(self.mesh.prefilter()));
+                send_if_changed(&self.plan.health_checks, self.mesh.health_checks());
+                send_if_changed(&self.plan.announced_addresses, self.mesh.announced_here());
+                send_if_changed(&self.plan.prefilter, Some(self.mesh.prefilter()));
                 if self.datapath.network().routing == Routing::Overlay {
-                    send_if_changed(&self.outputs.return_probes, self.mesh.return_probes());
+                    send_if_changed(&self.plan.return_probes, self.mesh.return_probes());
                 }
             }
             if !self.faults.is_empty() {
@@ -641,7 +581,7 @@ impl Reconciler {
 
     fn publish_encryption_plan(&self) {
         send_if_changed(
-            &self.outputs.encryption,
+            &self.plan.encryption,
             Some(Arc::new(self.mesh.encryption_plan())),
         );
     }
@@ -657,7 +597,7 @@ impl Reconciler {
             .iter()
             .any(|write| self.datapath.maps().can_make_stale(write));
         send_if_changed(
-            &self.outputs.certificates,
+            &self.plan.certificates,
             self.mesh
                 .is_complete()
                 .then(|| self.mesh.wanted_certificates()),
@@ -671,7 +611,7 @@ impl Reconciler {
         if std::mem::take(&mut self.are_sockets_stale) {
             self.outputs.socket_checks.send_replace(());
         }
-        send_if_changed(&self.outputs.slow_starts, self.mesh.slow_starts());
+        send_if_changed(&self.plan.slow_starts, self.mesh.slow_starts());
         self.log_problems();
         let failovers = || self.mesh.failovers().iter().take(MAX_FAILOVERS);
         if failovers().ne(self.failovers.iter()) {
@@ -736,7 +676,7 @@ impl Reconciler {
             },
             cluster_size: self.mesh.cluster_size(),
         };
-        send_if_changed(&self.outputs.epochs, report);
+        send_if_changed(&self.plan.epochs, report);
     }
 
     fn log_problems(&mut self) {
@@ -803,9 +743,9 @@ impl Reconciler {
 
     fn update_probe_targets(&self, scope: PassScope, nodes: &[NodeChange]) {
         if scope == PassScope::Everything {
-            send_if_changed(&self.outputs.probe_targets, self.probe_targets());
+            send_if_changed(&self.plan.probe_targets, self.probe_targets());
         } else if !nodes.is_empty() {
-            self.outputs.probe_targets.send_modify(|targets| {
+            self.plan.probe_targets.send_modify(|targets| {
                 for NodeChange { name, after, .. } in nodes {
                     targets.remove(name);
                     targets.extend(after.as_ref().and_then(|node| self.probe_target(node)));
@@ -846,7 +786,7 @@ impl Reconciler {
 
         // Behind another CNI, no interface has programs for external traffic.
         if self.endpoints.network().cidr().is_some() {
-            let prefilter = self.outputs.prefilter.borrow();
+            let prefilter = self.plan.prefilter.borrow();
             let has_prefilter = prefilter
                 .as_ref()
                 .is_some_and(|prefilter| !prefilter.is_empty());

@@ -11,13 +11,23 @@ use tokio::task::{block_in_place, yield_now};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::status::report::PrefilterState;
+use crate::node::NodeContext;
 
 /// Keys that are written at once. The task can be cancelled between them.
 const BATCH_LEN: usize = 16_384;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of problems in the node report. The log has all problems.
+const MAX_REPORTED_PROBLEMS: usize = 5;
 
-pub(crate) struct PrefilterWriter {
+/// The prefilter's section of the node report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct PrefilterState {
+    /// The number of CIDRs in the BPF map.
+    cidrs: u32,
+    problems: Vec<String>,
+}
+
+struct PrefilterWriter {
     map: PrefilterMap,
     /// `None` before the store is read. Until then the map stays as it is.
     desired: watch::Receiver<Option<Prefilter>>,
@@ -26,31 +36,28 @@ pub(crate) struct PrefilterWriter {
     actual: Option<Vec<PrefilterKey>>,
 }
 
-impl PrefilterWriter {
-    pub(crate) fn new(
-        map: PrefilterMap,
-    ) -> (
-        Self,
-        watch::Sender<Option<Prefilter>>,
-        watch::Receiver<PrefilterState>,
-    ) {
-        let ((sender, desired), (state, states)) = (
-            watch::channel(None),
-            watch::channel(PrefilterState::default()),
-        );
-        (
-            Self {
-                map,
-                desired,
-                state,
-                actual: None,
-            },
-            sender,
-            states,
-        )
-    }
+/// Adds the task that keeps the prefilter map up to date.
+pub(super) fn start(node: &mut NodeContext<'_>, map: PrefilterMap) {
+    let writer = PrefilterWriter {
+        map,
+        desired: node.plan.prefilter.subscribe(),
+        state: watch::Sender::default(),
+        actual: None,
+    };
 
-    pub(crate) async fn run(mut self) -> ! {
+    node.report
+        .follow(writer.state.subscribe(), |report, state| {
+            report.edge.prefilter_cidrs = state.cidrs;
+            report
+                .problems
+                .extend(state.problems.into_iter().take(MAX_REPORTED_PROBLEMS));
+        });
+    node.tasks
+        .add("prefilter", async move { writer.run().await });
+}
+
+impl PrefilterWriter {
+    async fn run(mut self) -> ! {
         loop {
             let mut has_failed = false;
             let desired = self.desired.borrow_and_update().clone();

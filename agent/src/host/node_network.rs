@@ -93,7 +93,8 @@ impl NodeNetwork {
         netlink: &Netlink,
         uplinks: &Uplinks,
         pods: PodNetwork,
-        (routing, ports): (Routing, PortSettings),
+        routing: Routing,
+        ports: PortSettings,
         mtu: Option<u32>,
     ) -> Result<Self, NodeNetworkError> {
         let mtu = uplinks

@@ -36,10 +36,13 @@ use tracing::{debug, info, warn};
 
 use self::arp::ArpSocket;
 use self::ndp::NdpSocket;
-use crate::datapath::reconciler::{AddressStatus, WantedAddresses};
+use crate::datapath::OpenDatapath;
+use crate::datapath::reconciler::AddressStatus;
 use crate::host::netlink::{Netlink, NetlinkError};
 use crate::host::node_network::Uplinks;
 use crate::host::sysctl;
+use crate::node::NodeContext;
+use crate::node::plan::WantedAddresses;
 
 /// Packets that are read before something else is done, so that a flood of them does not delay it.
 const BATCH_LEN: usize = 64;
@@ -62,31 +65,32 @@ struct Link {
     ndp: Option<NdpSocket>,
 }
 
-impl AddressAnnouncer {
-    /// Returns a sender for the wanted addresses and a receiver of the status, too.
-    pub(crate) fn new(
-        uplinks: &Uplinks,
-        gateway_addresses: GatewayAddressMap,
-    ) -> Result<
-        (
-            Self,
-            watch::Sender<WantedAddresses>,
-            watch::Receiver<AddressStatus>,
-        ),
-        NetlinkError,
-    > {
-        let (wanted_sender, wanted) = watch::channel(None);
-        let (status, status_receiver) = watch::channel(AddressStatus::default());
-        let announcer = Self {
-            netlink: Netlink::connect()?,
-            uplinks: uplinks.clone(),
-            gateway_addresses,
-            wanted,
-            status,
-        };
-        Ok((announcer, wanted_sender, status_receiver))
-    }
+/// Adds the task that announces this node's load balancer addresses.
+///
+/// # Errors
+/// If a netlink socket cannot be opened.
+pub(super) fn start(node: &mut NodeContext<'_>, datapath: &mut OpenDatapath) -> anyhow::Result<()> {
+    let gateway_addresses = datapath
+        .maps
+        .take_gateway_addresses()
+        .context("bug: the map of Gateway addresses was already taken")?;
+    let announcer = AddressAnnouncer {
+        netlink: Netlink::connect()?,
+        uplinks: node.uplinks.clone(),
+        gateway_addresses,
+        wanted: node.plan.announced_addresses.subscribe(),
+        status: datapath.address_status.clone(),
+    };
 
+    node.report
+        .follow(announcer.status.subscribe(), |report, status| {
+            report.taken_over_addresses = status.taken_over;
+        });
+    node.tasks.add("load balancer addresses", announcer.run());
+    Ok(())
+}
+
+impl AddressAnnouncer {
     /// Announces addresses, and starts again after an error: pods do not need them.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let mut backoff = Backoff::default();

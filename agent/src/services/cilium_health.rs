@@ -7,7 +7,7 @@ use axum::routing::get;
 use landbridge_daemon::http;
 use tokio::sync::watch;
 
-use crate::health::Targets;
+use crate::node::plan::Targets;
 use crate::services::health_check_ports::listen;
 
 const PORT: u16 = 4240;
@@ -42,7 +42,7 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::health::TargetAddresses;
+    use crate::node::plan::TargetAddresses;
 
     fn nodes(is_cilium: bool) -> Targets {
         let (name, address) = (

@@ -27,7 +27,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::datapath::reconciler::HealthChecks;
+use crate::node::plan::HealthChecks;
 
 /// Connections that may wait in the kernel.
 const BACKLOG: u32 = 128;

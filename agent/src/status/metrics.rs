@@ -10,8 +10,7 @@ use landbridge_daemon::metrics::collector::Collector;
 use landbridge_daemon::metrics::encoding::DescriptorEncoder;
 use landbridge_daemon::metrics::metrics::counter::ConstCounter;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
-use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
-use landbridge_daemon::metrics::{Registry, Unit, encode_certificates, encode_samples};
+use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::{
     ClusterName, ConnectErrors, EdgeReport, EncryptionReport, NamespacedName, NodeReport,
     PathFault, PathReport,
@@ -21,19 +20,6 @@ use tokio::sync::watch;
 use crate::datapath::view::{NodeView, ServiceHealth, SyncStatus};
 use crate::status::crashes::HELPER_PROGRAMS;
 use crate::store::feeds::PREFIXES;
-
-/// Registers the duration of the reconciler's passes.
-pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
-    // 1 ms to 16 s.
-    let duration = Histogram::new(exponential_buckets(0.001, 4.0, 8));
-    registry.register_with_unit(
-        "landbridge_agent_reconciler_pass_duration",
-        "Duration of the passes that bring maps and routes up to date",
-        Unit::Seconds,
-        duration.clone(),
-    );
-    duration
-}
 
 /// Reads the metrics of the node on each scrape.
 #[derive(Debug)]
@@ -631,7 +617,7 @@ mod tests {
         let (_status, status) = watch::channel(status);
         let (_report, reports) = watch::channel(Some(report));
         let mut registry = registry("agent", "1.0.0");
-        register_pass_duration(&mut registry).observe(0.002);
+        crate::datapath::setup::register_pass_duration(&mut registry).observe(0.002);
         let view = NodeView::new(status, watch::channel(Arc::default()).1).0;
         registry.register_collector(Box::new(NodeMetrics {
             cluster: cluster("a"),

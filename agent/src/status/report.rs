@@ -7,32 +7,26 @@
 //!   cluster are.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::join3;
-use landbridge_agent_mesh::NodeRef;
 use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
-use landbridge_daemon::{chain, latest};
+use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, DrainedConnections, DropCount, EdgeReport,
-    EncryptionReport, IpPrefix, LandbridgeRecord, NodeReport, ObjectName, PathReport,
-    TunnelProtocol,
+    AppliedDrains, ClusterName, ConnectErrors, DropCount, LandbridgeRecord, NodeReport,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::datapath::OpenDatapath;
 use crate::datapath::faults::FaultClient;
-use crate::datapath::reconciler::AddressStatus;
-use crate::datapath::view::{NodeView, QueryError};
+use crate::datapath::view::{NodeView, QueryError, SyncStatus};
 use crate::datapath::writer::DatapathStats;
-use crate::health::Health;
-use crate::status::crashes::HelperCrashes;
+use crate::node::{NodeContext, ReportSections};
 use crate::status::map_pressure::MapPressure;
-use crate::store::certificate::CertificateState;
-use crate::store::certificate::workloads::WorkloadState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Limits of what a node writes on average, in bytes per second.
@@ -40,8 +34,6 @@ const MAX_CHANGE_RATE: u32 = 20_000;
 const MAX_MEASUREMENT_RATE: u32 = 200;
 /// The limit for measured values of all nodes together.
 const MAX_CLUSTER_MEASUREMENT_RATE: u32 = 1_000;
-/// The log has all of them.
-const MAX_PREFILTER_PROBLEMS: usize = 5;
 /// How long a report remains after the agent has crashed.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 /// Longest wait for the reconciler.
@@ -53,7 +45,9 @@ pub(crate) struct Reporter {
     client: KvClient,
     cluster: ClusterName,
     key: String,
-    sources: ReportSources,
+    view: NodeView,
+    faults: FaultClient,
+    sections: ReportSections,
     map_pressure: MapPressure,
     /// The last report, for the metrics. `None` while the node cannot be measured.
     latest: watch::Sender<Option<NodeReport>>,
@@ -66,71 +60,34 @@ pub(crate) struct Reporter {
     is_failing: bool,
 }
 
-/// Where the values of the report come from.
-pub(crate) struct ReportSources {
-    pub(crate) view: NodeView,
-    pub(crate) health: watch::Receiver<Health>,
-    pub(crate) faults: FaultClient,
-    /// Packets that audit mode forwarded although policies deny them. `None` without audit mode.
-    pub(crate) audited: Option<watch::Receiver<u64>>,
-    /// Whether that is limited to host policies.
-    pub(crate) audits_only_host: bool,
-    pub(crate) crashes: HelperCrashes,
-    pub(crate) addresses: watch::Receiver<AddressStatus>,
-    /// Why this node cannot read the stores of peers. `None` if it should not.
-    pub(crate) unread_peers: Option<watch::Receiver<Vec<String>>>,
-    /// Why the records cannot be saved for the next agent.
-    pub(crate) journal_problem: watch::Receiver<Option<String>>,
-    pub(crate) aborted_connections: watch::Receiver<u64>,
-    pub(crate) drained_connections: watch::Receiver<Option<DrainedConnections>>,
-    pub(crate) encryption: watch::Receiver<EncryptionReport>,
-    /// With the settings.
-    pub(crate) edge: EdgeReport,
-    pub(crate) workloads: watch::Receiver<WorkloadState>,
-    pub(crate) prefilter: watch::Receiver<PrefilterState>,
-    pub(crate) has_return_path: watch::Receiver<Option<bool>>,
-    /// `None` with direct routing.
-    pub(crate) tunnel_port: Option<u16>,
-    pub(crate) tunnel_protocol: TunnelProtocol,
-    /// The networks of the uplinks.
-    pub(crate) subnets: Vec<IpPrefix>,
-    /// Request to renew the agent's certificate. `None` if the report is not used for that.
-    pub(crate) certificate_request: Option<watch::Receiver<String>>,
-    /// The agent's certificate for the store. `None` without TLS.
-    pub(crate) certificate: Option<CertificateState>,
-}
-
-/// What the map of the prefilter has.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PrefilterState {
-    pub(crate) cidrs: u32,
-    /// One sentence each.
-    pub(crate) problems: Vec<String>,
-}
-
 impl Reporter {
-    /// Creates a reporter and a receiver of the latest report.
+    /// Creates a reporter with all sections that the parts of the agent have added so far.
     pub(crate) fn new(
-        client: KvClient,
-        NodeRef { cluster, node }: NodeRef,
-        sources: ReportSources,
+        node: &mut NodeContext<'_>,
+        datapath: &OpenDatapath,
         map_pressure: MapPressure,
-    ) -> (Self, watch::Receiver<Option<NodeReport>>) {
-        let (latest, reports) = watch::channel(None);
-        let key = NodeReport::key(&node).to_string();
-        let reporter = Self {
-            client,
-            cluster,
-            key,
-            sources,
+    ) -> Self {
+        let local = &node.settings.local;
+
+        Self {
+            client: node.store.clone(),
+            cluster: local.cluster.clone(),
+            key: NodeReport::key(&local.node).to_string(),
+            view: datapath.view.clone(),
+            faults: datapath.faults.clone(),
+            sections: std::mem::take(&mut node.report),
             map_pressure,
-            latest,
+            latest: watch::Sender::default(),
             lease: None,
             written: None,
             drains: BTreeMap::new(),
             is_failing: false,
-        };
-        (reporter, reports)
+        }
+    }
+
+    /// Returns a receiver of the latest report, which is `None` while the node cannot be measured.
+    pub(crate) fn reports(&self) -> watch::Receiver<Option<NodeReport>> {
+        self.latest.subscribe()
     }
 
     /// Reports until `stop`, and then deletes the report from the store.
@@ -160,9 +117,9 @@ impl Reporter {
 
     async fn report(&mut self) {
         let queries = join3(
-            self.sources.view.datapath_stats(),
-            self.sources.faults.list(),
-            self.sources.view.applied_drains(),
+            self.view.datapath_stats(),
+            self.faults.list(),
+            self.view.applied_drains(),
         );
         let (mut stats, faults, drains) = match timeout(QUERY_TIMEOUT, queries).await {
             Ok((Ok(stats), Ok(faults), Ok(drains))) => (stats, faults, drains),
@@ -185,8 +142,9 @@ impl Reporter {
             unwritten,
             faults,
             drains: self.drains.clone(),
-            ..self.sources.report(stats)
+            ..datapath_report(&self.view.status(), stats)
         };
+        self.sections.fill_in(&mut report);
         self.latest.send_replace(Some(report.clone()));
         let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
@@ -241,83 +199,20 @@ impl Reporter {
     }
 }
 
-impl ReportSources {
-    fn paths(health: &Health) -> BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>> {
-        let mut paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>> = BTreeMap::new();
-        for (node, path) in &health.paths {
-            let round_trip = path.round_trip.unwrap_or_default().as_micros();
-            let report = PathReport {
-                reachable: path.reachable,
-                round_trip_micros: u32::try_from(round_trip).unwrap_or(u32::MAX),
-                mtu: path.mtu.unwrap_or_default().into(),
-                loss_percent: path.loss_percent,
-                fault: health.quality.fault(node).filter(|_| path.reachable),
-            };
-            paths
-                .entry(node.cluster.clone())
-                .or_default()
-                .insert(node.node.clone(), report);
-        }
-        paths
-    }
-
-    fn report(&mut self, DatapathStats { drops, maps, edge }: DatapathStats) -> NodeReport {
-        let status = self.view.status();
-        let health = latest(&self.health);
-        let workloads = latest(&self.workloads);
-        let prefilter = latest(&self.prefilter);
-        let certificate = self.certificate.as_mut().and_then(CertificateState::get);
-
-        let mut problems = status.problems.to_vec();
-        problems.extend(self.unread_peers.iter().flat_map(latest));
-        problems.extend(latest(&self.journal_problem));
-        problems.extend(workloads.problem);
-        problems.extend(prefilter.problems.into_iter().take(MAX_PREFILTER_PROBLEMS));
-
-        NodeReport {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            workload_certificate: workloads.validity,
-            applied_revision: status.applied_revision,
-            synced: status.synced_clusters.to_vec(),
-            paths: Self::paths(&health),
-            omitted_paths: BTreeMap::new(),
-            subnets: self.subnets.clone(),
-            tunnel_port: self.tunnel_port,
-            tunnel_protocol: self.tunnel_protocol,
-            endpoints: status.endpoints,
-            drops: drops.into_iter().map(drop_count).collect(),
-            maps,
-            unwritten: BTreeMap::new(),
-            problems,
-            failovers: BTreeMap::clone(&status.failovers),
-            has_own_path_fault: health.quality.is_own_fault,
-            services: self.view.service_health().reports.clone(),
-            drains: BTreeMap::new(),
-            drained_connections: latest(&self.drained_connections),
-            aborted_connections: latest(&self.aborted_connections),
-            faults: Vec::new(),
-            proxy: status.proxy,
-            crashes: self.crashes.recent(SystemTime::now()),
-            taken_over_addresses: latest(&self.addresses).taken_over,
-            encryption: latest(&self.encryption),
-            edge: EdgeReport {
-                needs_xdp: self.edge.needs_xdp,
-                forwarding_mode: self.edge.forwarding_mode,
-                has_return_path: latest(&self.has_return_path),
-                prefilter_cidrs: prefilter.cidrs,
-                ..edge
-            },
-            policy_audit_mode: self.audited.is_some() && !self.audits_only_host,
-            host_policy_audit_mode: self.audited.is_some() && self.audits_only_host,
-            audited: self.audited.as_ref().map_or(0, latest),
-            certificate_request: self
-                .certificate_request
-                .as_ref()
-                .map(latest)
-                .unwrap_or_default(),
-            certificate: certificate.as_ref().map(|(validity, _)| *validity),
-            used_ca: certificate.map(|(_, ca)| ca).unwrap_or_default(),
-        }
+/// Returns a report that has only the state of the reconciler and the counters of the BPF programs.
+fn datapath_report(status: &SyncStatus, stats: DatapathStats) -> NodeReport {
+    NodeReport {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        applied_revision: status.applied_revision,
+        synced: status.synced_clusters.to_vec(),
+        endpoints: status.endpoints,
+        problems: status.problems.to_vec(),
+        failovers: BTreeMap::clone(&status.failovers),
+        proxy: status.proxy,
+        drops: stats.drops.into_iter().map(drop_count).collect(),
+        maps: stats.maps,
+        edge: stats.edge,
+        ..NodeReport::default()
     }
 }
 
@@ -405,10 +300,7 @@ async fn lost(lease: &mut Option<LeaseKeeper>) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-    use std::thread;
-
-    use landbridge_kvstore_schema::{MapUsage, PathCounts};
+    use landbridge_kvstore_schema::{MapUsage, ObjectName, PathCounts, PathReport};
 
     use super::*;
 
@@ -532,59 +424,5 @@ mod tests {
                 longest_round_trip_micros: 200
             }
         );
-    }
-
-    /// Returns a channel that another thread keeps writing until the receiver is dropped.
-    fn busy_channel<T: Default + Send + Sync + 'static>() -> watch::Receiver<T> {
-        let (sender, receiver) = watch::channel(T::default());
-        thread::spawn(move || {
-            while sender.send(T::default()).is_ok() {
-                thread::sleep(Duration::from_micros(100));
-            }
-        });
-        receiver
-    }
-
-    #[test]
-    fn a_report_does_not_deadlock_with_the_writers_of_its_sources() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut sources = ReportSources {
-            view: NodeView::new(busy_channel(), busy_channel()).0,
-            health: busy_channel(),
-            faults: FaultClient::new().0,
-            audited: Some(busy_channel()),
-            audits_only_host: false,
-            crashes: HelperCrashes::new(folder.path(), folder.path()),
-            addresses: busy_channel(),
-            unread_peers: Some(busy_channel()),
-            journal_problem: busy_channel(),
-            aborted_connections: busy_channel(),
-            drained_connections: busy_channel(),
-            encryption: busy_channel(),
-            edge: EdgeReport::default(),
-            workloads: busy_channel(),
-            prefilter: busy_channel(),
-            has_return_path: busy_channel(),
-            tunnel_port: None,
-            tunnel_protocol: TunnelProtocol::default(),
-            subnets: Vec::new(),
-            certificate_request: Some(busy_channel()),
-            certificate: None,
-        };
-
-        let (finished, is_finished) = mpsc::channel();
-        thread::spawn(move || {
-            for _ in 0..5000 {
-                sources.report(DatapathStats {
-                    drops: Vec::new(),
-                    maps: Vec::new(),
-                    edge: EdgeReport::default(),
-                });
-            }
-            finished.send(())
-        });
-        is_finished
-            .recv_timeout(landbridge_lab::WAIT_TIMEOUT)
-            .expect("the report is deadlocked");
     }
 }

@@ -49,10 +49,6 @@ impl JournalWriter {
         }
     }
 
-    pub(crate) const fn journal(&self) -> &Journal {
-        &self.journal
-    }
-
     /// Returns a receiver of the reason why the node has no journal.
     pub(crate) fn problem(&self) -> watch::Receiver<Option<String>> {
         self.problem.subscribe()

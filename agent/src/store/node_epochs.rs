@@ -10,17 +10,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use crate::node::plan::EpochReport;
+
 /// How often the record is compared with the store, which may have lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
-
-/// What the reconciler knows about epochs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct EpochReport {
-    /// Empty before the first pass, and with an apiserver that has no epochs.
-    pub(crate) record: NodeEpochs,
-    /// The number of nodes in this cluster.
-    pub(crate) cluster_size: usize,
-}
 
 /// Runs until the future is dropped.
 pub(crate) async fn publish(

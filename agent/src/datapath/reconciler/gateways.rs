@@ -84,7 +84,7 @@ impl Reconciler {
             let is_ready =
                 !addresses.is_empty() && self.proxy.as_ref().is_some_and(ProxyKeeper::is_alive);
             send_if_changed(
-                &self.outputs.gateways,
+                &self.plan.gateways,
                 Some(NodeGateways {
                     addresses,
                     is_ready,

@@ -28,6 +28,7 @@ use tracing::{info, warn};
 use super::client_certificate::{ClientCertificate, seconds};
 use super::request_for;
 use crate::host::files;
+use crate::node::NodeContext;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The first pause after a failure. It doubles up to [`CHECK_INTERVAL`].
@@ -55,37 +56,29 @@ pub(crate) struct WorkloadCertificateKeeper {
     held: Svids,
 }
 
-impl WorkloadCertificateKeeper {
-    pub(crate) fn new(
-        (store, node): (KvClient, ObjectName),
-        file: PathBuf,
-    ) -> (
-        Self,
-        watch::Sender<Option<WantedCertificates>>,
-        watch::Receiver<WorkloadState>,
-    ) {
-        let ((sender, wanted), (state, reported)) = (
-            watch::channel(None),
-            watch::channel(WorkloadState::default()),
-        );
-        let held = fs::read(&file)
-            .ok()
-            .and_then(|text| serde_json::from_slice(&text).ok())
-            .unwrap_or_default();
-        (
-            Self {
-                store,
-                node,
-                file,
-                wanted,
-                state,
-                held,
-            },
-            sender,
-            reported,
-        )
-    }
+/// Adds the task that obtains the mTLS certificates of this node's pods.
+pub(crate) fn start(node: &mut NodeContext<'_>) {
+    let file = node.settings.proxy_folder().certificates();
+    let saved_text = fs::read(&file).unwrap_or_default();
+    let keeper = WorkloadCertificateKeeper {
+        store: node.store.clone(),
+        node: node.settings.local.node.clone(),
+        file,
+        wanted: node.plan.certificates.subscribe(),
+        state: watch::Sender::default(),
+        held: serde_json::from_slice(&saved_text).unwrap_or_default(),
+    };
 
+    node.report
+        .follow(keeper.state.subscribe(), |report, state| {
+            report.workload_certificate = state.validity;
+            report.problems.extend(state.problem);
+        });
+    node.tasks
+        .add("workload certificates", async move { keeper.run().await });
+}
+
+impl WorkloadCertificateKeeper {
     pub(crate) async fn run(mut self) -> ! {
         let mut pause = FIRST_PAUSE;
         loop {

@@ -1,0 +1,140 @@
+//! Joins the cluster: obtains the agent's client certificate and the node's pod network.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use landbridge_agent_mesh::{LocalNode, OtherCni};
+use landbridge_daemon::chain;
+use landbridge_kvstore_client::{ClientError, KvClient};
+use landbridge_kvstore_schema::{Keyspace, Node, NodeEpochs, Origin, RecordName};
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::config::Config;
+use crate::datapath::endpoints::address_history::AddressHistory;
+use crate::datapath::state_dir::StateDir;
+use crate::host::node_network::Uplinks;
+use crate::host::pod_cidr::PodCidr;
+use crate::host::pod_network::PodNetwork;
+use crate::store::apiservers;
+
+/// Longest wait for the record of a new node.
+const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
+const NODE_RECORD_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the wait is logged.
+const NODE_RECORD_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the network of this node's pods. Only a new node has to wait for the store.
+///
+/// # Errors
+/// If a new node gets no certificate or no pod CIDR in time, or if the node cannot use CNI chaining.
+pub(super) async fn join_cluster(
+    config: &Config,
+    store: &KvClient,
+    uplinks: &Uplinks,
+    state: &StateDir,
+) -> anyhow::Result<PodNetwork> {
+    let joining = async {
+        if let Some(source) = &config.store.certificate_source {
+            source.obtain(store).await?;
+        }
+
+        if config.node.other_cni == OtherCni::Chained {
+            chained_network(uplinks, state)
+        } else {
+            pod_cidr(&config.node.local, store, state)
+                .await
+                .map(PodNetwork::Cidr)
+        }
+    };
+
+    // The apiservers may start or move while the node is waiting for them.
+    tokio::select! {
+        pods = joining => pods,
+        never = apiservers::follow(config.store.apiservers_file.as_deref(), store) => never,
+    }
+}
+
+/// Returns the network of a node behind another CNI.
+fn chained_network(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNetwork> {
+    if state.pod_cidr()?.is_some() {
+        bail!(
+            "--chained: Landbridge was the CNI of this node; drain it, and run landbridge-agent cleanup first"
+        );
+    }
+    if let Some(vpn) = uplinks.vpn() {
+        bail!(
+            "--chained: the programs for the VPN interface {} would bypass those of the other CNI; set --uplink to an Ethernet interface",
+            vpn.name
+        );
+    }
+
+    let mut addresses = uplinks
+        .iter()
+        .take(1)
+        .flat_map(|uplink| uplink.addresses)
+        .flatten();
+    let first = addresses
+        .next()
+        .with_context(|| format!("--chained: the uplink {uplinks} has no address"))?;
+    Ok(PodNetwork::Chained {
+        first,
+        second: addresses.next(),
+    })
+}
+
+/// Returns the node's `PodCIDR`: the saved one, otherwise the one in the node's record.
+async fn pod_cidr(
+    local: &LocalNode,
+    client: &KvClient,
+    state: &StateDir,
+) -> anyhow::Result<PodCidr> {
+    if let Some(cidr) = state.pod_cidr()? {
+        return Ok(cidr);
+    }
+    let keyspace = Keyspace::state(local.cluster.clone());
+    let key = keyspace.key(&RecordName::Node(local.node.clone()));
+    let epochs_key = NodeEpochs::key(&local.node).to_string();
+    let origin = Origin {
+        keyspace,
+        cluster_id: local.id,
+    };
+    let begin = Instant::now();
+    let mut next_log = begin;
+    loop {
+        let reason = match tokio::try_join!(client.get(&key), client.get(&epochs_key)) {
+            Ok((Some(entry), earlier_epochs)) => {
+                let node = Node::decode(&origin, &local.node, &entry.value)?;
+                let v4 = node.ipv4_pod_cidrs.first().copied();
+                match PodCidr::new(v4, node.ipv6_pod_cidrs.first().copied())? {
+                    Some(cidr) => {
+                        // An agent has run as this node before, so the machine was installed again or has a new PodCIDR.
+                        if earlier_epochs.is_some() {
+                            state.save_address_history(&AddressHistory::lost())?;
+                        }
+                        state.save_pod_cidr(cidr)?;
+                        return Ok(cidr);
+                    }
+                    None => format!("record {key} has no PodCIDR"),
+                }
+            }
+            Ok((None, _)) => format!(
+                "no record {key}: check that the Node object {} exists",
+                local.node
+            ),
+            Err(ClientError::PermissionDenied { .. }) => format!(
+                "the store does not admit agent-{0} yet: check that the Node object {0} exists",
+                local.node
+            ),
+            Err(error) => chain(&error),
+        };
+        if begin.elapsed() >= NODE_RECORD_TIMEOUT {
+            bail!("no PodCIDR for this node after {NODE_RECORD_TIMEOUT:?}: {reason}");
+        }
+        if Instant::now() >= next_log {
+            warn!(reason, "waiting for the PodCIDR of this node");
+            next_log = Instant::now() + NODE_RECORD_LOG_INTERVAL;
+        }
+        sleep(NODE_RECORD_INTERVAL).await;
+    }
+}

@@ -1,0 +1,154 @@
+//! The flags for BPF, and the options with which the programs are loaded.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use landbridge_agent_mesh::{DsrSettings, HostSettings};
+use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
+use landbridge_bpf_loader::{Attachment, DatapathOptions, MapSizes};
+use landbridge_proxy_contract::control::Options as ProxyOptions;
+
+use crate::host::node_network::{OVERLAY_INTERFACE, Uplinks};
+use crate::node::NodeContext;
+
+/// The settings of the BPF programs, of the reconciler and of the proxy. Some follow from the flags of other parts.
+#[derive(Clone, Debug)]
+pub(crate) struct DatapathSettings {
+    pub(crate) bpf: BpfArgs,
+    /// The directory for pinned maps and programs, on a BPF filesystem.
+    pub(crate) bpf_dir: PathBuf,
+    /// The features that are enabled in the BPF programs, as [`NodeConfig::flags`].
+    pub(crate) flags: u32,
+    pub(crate) proxy: ProxyOptions,
+    pub(crate) host_firewall: HostSettings,
+    pub(crate) dsr: DsrSettings,
+    pub(crate) has_localhost_node_ports: bool,
+    pub(crate) has_pacing: bool,
+    /// The addresses at which this agent reaches the store. No service may take them over.
+    pub(crate) store_addresses: BTreeSet<SocketAddr>,
+}
+
+/// The flags for BPF programs and maps.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "BPF")]
+pub(crate) struct BpfArgs {
+    /// How BPF programs attach to network interfaces
+    #[arg(long, value_name = "MODE", default_value = "auto")]
+    tc: TcMode,
+
+    /// Maximum size of a BPF map in entries, such as policy=524288 (repeatable, or separated by commas)
+    ///
+    /// Metrics: `landbridge_agent_map_entries` and, for the size, `landbridge_agent_map_max_entries`.
+    /// Connections continue when a size changes. Maps: `ipcache`, `cidrs`, `endpoints`, `policy`, `services`,
+    /// `backends`, `tables` (Maglev), `sources` (loadBalancerSourceRanges), `affinity`, `connections`,
+    /// `fragments`, `masquerade`, `service_flows`, `sockets`, `udp_peers` and `events` (in bytes).
+    #[arg(long, value_name = "MAP=SIZE", value_delimiter = ',', value_parser = map_size)]
+    map_size: Vec<(String, u32)>,
+
+    /// Root of the cgroup v2 hierarchy, where programs select backends for sockets
+    #[arg(long, value_name = "DIR", default_value = "/sys/fs/cgroup")]
+    pub(crate) cgroup: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum TcMode {
+    /// tcx if the kernel has it, otherwise clsact
+    Auto,
+    /// tcx links (Linux 6.6 or later)
+    Tcx,
+    /// Filters of a clsact qdisc
+    Clsact,
+}
+
+impl BpfArgs {
+    pub(crate) fn map_sizes(&self) -> MapSizes {
+        let mut sizes = MapSizes::default();
+        for (name, size) in &self.map_size {
+            sizes
+                .set(name, *size)
+                .expect("the parser has checked the size");
+        }
+        sizes
+    }
+
+    /// Returns how programs attach to interfaces, or `None` for the best method that the kernel supports.
+    const fn attachment(&self) -> Option<Attachment> {
+        match self.tc {
+            TcMode::Auto => None,
+            TcMode::Tcx => Some(Attachment::Tcx),
+            TcMode::Clsact => Some(Attachment::Clsact),
+        }
+    }
+}
+
+impl DatapathSettings {
+    pub(super) fn loader_options(&self, node: &NodeContext<'_>) -> DatapathOptions {
+        let settings = node.settings;
+        let router_ips = node.pods.routers();
+        let health_ips = node.pods.health();
+
+        let config = NodeConfig {
+            router: address_of_family(&router_ips, IpAddr::is_ipv4),
+            health: address_of_family(&health_ips, IpAddr::is_ipv4),
+            router6: address_of_family(&router_ips, IpAddr::is_ipv6),
+            health6: address_of_family(&health_ips, IpAddr::is_ipv6),
+            uplinks: masquerade_addresses(&node.uplinks),
+            overlay_mtu: node.network.overlay_mtu4,
+            overlay_port: settings.ports.tunnel.into(),
+            node_ports: settings.ports.node_ports.ports().into_inner().into(),
+            cluster: settings.local.id.get().into(),
+            cluster_shift: settings.local.id.max_clusters().local_bits(),
+            masquerade_ports: settings.masquerade_ports.clone().into_inner().into(),
+            flags: self.flags,
+            // The loader fills in the remaining fields.
+            ..NodeConfig::default()
+        };
+
+        DatapathOptions {
+            pins: self.bpf_dir.clone(),
+            cgroup: self.bpf.cgroup.clone(),
+            overlay_interface: OVERLAY_INTERFACE.to_owned(),
+            uplink_interfaces: node
+                .uplinks
+                .iter()
+                .map(|uplink| uplink.name.clone())
+                .collect(),
+            config,
+            sizes: self.bpf.map_sizes(),
+            attachment: self.bpf.attachment(),
+        }
+    }
+}
+
+/// Returns the first address of an IP family, or `::` if there is none.
+fn address_of_family(addresses: &[IpAddr], has_family: fn(&IpAddr) -> bool) -> Address {
+    let address = addresses.iter().copied().find(has_family);
+    address.map(Address::from).unwrap_or_default()
+}
+
+/// Returns the source addresses for masquerading on each uplink. The loader fills in the interface indices.
+fn masquerade_addresses(uplinks: &Uplinks) -> [Uplink; MAX_UPLINKS] {
+    let mut entries = [Uplink::NONE; MAX_UPLINKS];
+
+    for (entry, uplink) in entries.iter_mut().zip(uplinks.iter()) {
+        let [ipv4, ipv6] = uplink.addresses;
+        entry.masquerade = ipv4.map(Address::from).unwrap_or_default();
+        entry.masquerade6 = ipv6.map(Address::from).unwrap_or_default();
+    }
+
+    entries
+}
+
+fn map_size(text: &str) -> Result<(String, u32), String> {
+    let (name, size) = text
+        .split_once('=')
+        .ok_or("no size, use MAP=SIZE such as policy=524288")?;
+    let size = size
+        .parse()
+        .map_err(|_| format!("size {size:?} is not a number"))?;
+    MapSizes::default()
+        .set(name, size)
+        .map_err(|error| error.to_string())?;
+    Ok((name.to_owned(), size))
+}

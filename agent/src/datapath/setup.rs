@@ -1,0 +1,284 @@
+//! Loads the BPF programs, connects the other parts of the agent to the reconciler, and starts the reconciler.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use landbridge_agent_mesh::Mesh;
+use landbridge_bpf_loader::maps::Exemption;
+use landbridge_bpf_loader::{ConnectedSockets, Datapath, Kernel};
+use landbridge_daemon::heap;
+use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
+use landbridge_daemon::metrics::{Registry, Unit};
+use tokio::sync::{mpsc, watch};
+use tokio::task::block_in_place;
+use tracing::{info, warn};
+
+use super::DatapathSettings;
+use super::endpoints::{EndpointClient, EndpointTable, Endpoints};
+use super::faults::FaultClient;
+use super::proxy::ProxyKeeper;
+use super::reconciler::{AddressStatus, Inputs, NewWireGuard, Outputs, Reconciler, RestoredNode};
+use super::state_dir::StateDir;
+use super::view::{NodeView, ServiceHealth};
+use super::writer::DatapathWriter;
+use crate::health::Health;
+use crate::host::firewall::log_dropping_chains;
+use crate::host::local_ports::warn_about_conflicts;
+use crate::host::netlink::{Netlink, Notifications};
+use crate::host::node_network::Routing;
+use crate::host::pod_namespaces;
+use crate::node::{NodeContext, NodeSettings};
+use crate::store::feeds::StoreEvent;
+
+/// The default ports of WireGuard and Tailscale. A host firewall that closed them would cut a node
+/// behind a VPN off from its store.
+const VPN_PORTS: [u16; 2] = [51_820, 41_641];
+
+/// The loaded BPF programs, and the channels to a reconciler that has not started yet.
+pub(crate) struct OpenDatapath {
+    /// Other parts take the maps that they own. The reconciler gets all remaining maps.
+    pub(crate) maps: Datapath,
+    pub(crate) sockets: Arc<ConnectedSockets>,
+    pub(crate) view: NodeView,
+    pub(crate) endpoints: EndpointClient,
+    pub(crate) faults: FaultClient,
+    pub(crate) new_wireguard: mpsc::Sender<NewWireGuard>,
+    pub(crate) address_status: watch::Sender<AddressStatus>,
+    pub(crate) service_health: watch::Sender<Arc<ServiceHealth>>,
+    /// Each new value starts a check for sockets with a stale backend.
+    pub(crate) socket_checks: watch::Sender<()>,
+    netlink: Netlink,
+    proxy: Option<ProxyKeeper>,
+    inputs: Inputs,
+    outputs: Outputs,
+}
+
+impl OpenDatapath {
+    /// Loads the BPF programs, and sets up the proxy's network namespace.
+    ///
+    /// # Errors
+    /// If the kernel rejects the programs, or if a netlink request fails.
+    pub(crate) async fn open(
+        node: &mut NodeContext<'_>,
+        settings: &DatapathSettings,
+        netlink: Netlink,
+        store_events: mpsc::Receiver<StoreEvent>,
+        health: watch::Receiver<Health>,
+    ) -> anyhow::Result<Self> {
+        let mut maps = block_in_place(|| Datapath::open_growing(&settings.loader_options(node)))?;
+        log_environment(&maps, node.settings);
+
+        let sockets = maps
+            .take_sockets()
+            .context("bug: the socket map was already taken")?;
+        let proxy = set_up_proxy(node, settings, &netlink, &mut maps).await;
+        report_network(node, &netlink).await?;
+
+        let outputs = Outputs {
+            status: watch::Sender::default(),
+            socket_checks: watch::Sender::default(),
+            pass_duration: register_pass_duration(&mut node.metrics),
+        };
+        let service_health = watch::Sender::default();
+        let address_status = watch::Sender::default();
+        let namespaces = watch::Sender::default();
+        let (view, queries) = NodeView::new(outputs.status.subscribe(), service_health.subscribe());
+        let (endpoints, endpoint_requests) = EndpointClient::new();
+        let (faults, fault_requests) = FaultClient::new();
+        let (new_wireguard, wireguard) = mpsc::channel(1);
+
+        let inputs = Inputs {
+            store_events,
+            endpoint_requests,
+            fault_requests,
+            queries,
+            health,
+            network_changes: Notifications::subscribe()?,
+            pod_namespaces: namespaces.subscribe(),
+            announced: address_status.subscribe(),
+            wireguard,
+        };
+
+        let paths = node.plan.namespace_paths.subscribe();
+        node.tasks
+            .add("pod namespaces", pod_namespaces::follow(paths, namespaces));
+
+        Ok(Self {
+            maps,
+            sockets: Arc::new(sockets),
+            view: view.with_proxy(node.settings.proxy_folder()),
+            endpoints,
+            faults,
+            new_wireguard,
+            address_status,
+            service_health,
+            socket_checks: outputs.socket_checks.clone(),
+            netlink,
+            proxy,
+            inputs,
+            outputs,
+        })
+    }
+
+    /// Takes over the maps, routes and endpoints of the previous agent, and adds the reconciler's task.
+    ///
+    /// # Errors
+    /// If the maps, routes or endpoints cannot be read.
+    pub(crate) async fn start_reconciler(
+        self,
+        node: &mut NodeContext<'_>,
+        settings: &DatapathSettings,
+        state: StateDir,
+    ) -> anyhow::Result<()> {
+        let endpoint_table = EndpointTable::load(node.pods, state)?;
+        heap::configure();
+
+        let netlink = Arc::new(self.netlink);
+        let mut writer = DatapathWriter::new(
+            self.maps,
+            Arc::clone(&netlink),
+            node.network,
+            node.uplinks.clone(),
+            settings.has_pacing,
+        )
+        .await?;
+        let took_over_maps = !writer.maps().nodes.is_empty() || !writer.maps().services.is_empty();
+
+        let audit_mode = node.settings.policies.policy_audit_mode;
+        let endpoints =
+            Endpoints::restore(endpoint_table, netlink, audit_mode, &mut writer).await?;
+        writer.check_queues(endpoints.is_any_paced()).await;
+
+        let restored_node = RestoredNode {
+            mesh: new_mesh(node, settings, &writer),
+            endpoints,
+            writer,
+            proxy: self.proxy,
+            took_over_maps,
+        };
+        let reconciler = Box::pin(Reconciler::start(
+            restored_node,
+            self.inputs,
+            self.outputs,
+            node.plan.clone(),
+        ))
+        .await?;
+        info!(node = %node.settings.local.node, router = %node.pods.router(), "datapath ready");
+
+        node.tasks.add_graceful("reconciler", |stop| async move {
+            Ok(Box::pin(reconciler.run(stop)).await?)
+        });
+        Ok(())
+    }
+}
+
+/// Returns `None` if this kernel cannot run the proxy. Traffic without L7 features still works then.
+async fn set_up_proxy(
+    node: &mut NodeContext<'_>,
+    settings: &DatapathSettings,
+    netlink: &Netlink,
+    maps: &mut Datapath,
+) -> Option<ProxyKeeper> {
+    let setup = ProxyKeeper::set_up(
+        node.settings.proxy_folder(),
+        settings.proxy.clone(),
+        netlink,
+        maps,
+        node.network.pod_mtu,
+        node.pods.has_ipv6(),
+    );
+
+    match setup.await {
+        Ok((proxy, handover)) => {
+            node.tasks
+                .add("proxy handover", async move { Ok(handover.run().await?) });
+            Some(proxy)
+        }
+        Err(error) => {
+            warn!(
+                error = format!("{error:#}"),
+                "cannot set up the proxy; L7 policies need it"
+            );
+            None
+        }
+    }
+}
+
+/// Reports the node's subnets, and the tunnel settings on which all connected clusters must agree.
+async fn report_network(node: &mut NodeContext<'_>, netlink: &Netlink) -> anyhow::Result<()> {
+    let subnets = node.uplinks.subnets(&netlink.host_addresses().await?);
+    let ports = node.settings.ports;
+    let has_tunnels = node.settings.routing == Routing::Overlay;
+
+    node.report.add(move |report| {
+        report.subnets.clone_from(&subnets);
+        report.tunnel_port = has_tunnels.then_some(ports.tunnel);
+        report.tunnel_protocol = ports.tunnel_protocol;
+    });
+    Ok(())
+}
+
+fn new_mesh(node: &NodeContext<'_>, settings: &DatapathSettings, writer: &DatapathWriter) -> Mesh {
+    let mut host_firewall = settings.host_firewall.clone();
+    if node.uplinks.vpn().is_some() {
+        host_firewall
+            .exemptions
+            .extend(VPN_PORTS.map(Exemption::to_any));
+    }
+
+    Mesh::new(node.settings.local.clone(), writer.maps())
+        .with_limits(writer.limits())
+        .with_store(settings.store_addresses.clone())
+        .with_ports(node.settings.ports)
+        .with_other_cni(node.settings.other_cni)
+        .with_link_mtu(node.network.link_mtu())
+        .with_host_settings(host_firewall)
+        .with_dsr(settings.dsr.clone())
+        .with_slow_starts(node.plan.slow_starts.borrow().clone())
+        .with_localhost_node_ports(settings.has_localhost_node_ports)
+}
+
+/// Registers the duration of the reconciler's passes.
+pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
+    // The buckets range from 1 ms to 16 s.
+    let duration = Histogram::new(exponential_buckets(0.001, 4.0, 8));
+    registry.register_with_unit(
+        "landbridge_agent_reconciler_pass_duration",
+        "Duration of the passes that bring maps and routes up to date",
+        Unit::Seconds,
+        duration.clone(),
+    );
+    duration
+}
+
+/// Logs what the agent found on the node.
+fn log_environment(datapath: &Datapath, settings: &NodeSettings) {
+    warn_about_conflicts(
+        &settings.masquerade_ports,
+        &settings.ports.node_ports.ports(),
+    );
+    log_dropping_chains(settings.masquerade, settings.ports.tunnel);
+    let Kernel { release, missing } = datapath.kernel();
+    if datapath.kernel().is_older_than_tested() {
+        warn!(
+            kernel = release,
+            "this kernel accepts the programs, but is older than all tested ones"
+        );
+    }
+    for feature in missing {
+        let fallback = feature.fallback().unwrap_or_default();
+        warn!(kernel = release, %feature, fallback, "kernel feature missing, using the fallback");
+    }
+    let (empty, full) = (
+        datapath.reserved().memory().empty,
+        datapath.sizes().memory().full,
+    );
+    info!(
+        now_mib = empty >> 20,
+        full_mib = full >> 20,
+        "memory of the BPF maps"
+    );
+    if settings.policies.policy_audit_mode {
+        warn!("policy audit mode: packets that policies deny are forwarded (--policy-audit-mode)");
+    }
+}

@@ -1,0 +1,64 @@
+//! The desired state that the reconciler computes for the other parts of the agent.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use landbridge_agent_mesh::{
+    ClaimKind, EncryptionPlan, HealthCheck, NodeRef, Prefilter, ReturnProbe, SlowStarts,
+    WantedCertificates,
+};
+use landbridge_kvstore_schema::{NodeEpochs, NodeGateways};
+use tokio::sync::watch;
+
+use crate::host::pod_namespaces::NamespacePaths;
+
+/// One channel for each task, so that a task wakes up only when its own part of the plan changes.
+///
+/// The reconciler is the only writer. A value of `None` means that the reconciler has not read the store
+/// yet, and that the task must keep whatever the previous agent left in the kernel.
+#[derive(Clone, Default)]
+pub(crate) struct NodePlan {
+    pub(crate) probe_targets: watch::Sender<Targets>,
+    pub(crate) health_checks: watch::Sender<HealthChecks>,
+    pub(crate) announced_addresses: watch::Sender<WantedAddresses>,
+    /// The backends in slow start. The initial value is what the previous agent saved.
+    pub(crate) slow_starts: watch::Sender<SlowStarts>,
+    pub(crate) encryption: watch::Sender<Option<Arc<EncryptionPlan>>>,
+    pub(crate) prefilter: watch::Sender<Option<Prefilter>>,
+    pub(crate) return_probes: watch::Sender<Vec<ReturnProbe>>,
+    /// The Gateways that this node serves. The value stays `None` until the BPF maps are written.
+    pub(crate) gateways: watch::Sender<Option<NodeGateways>>,
+    pub(crate) certificates: watch::Sender<Option<WantedCertificates>>,
+    pub(crate) epochs: watch::Sender<EpochReport>,
+    pub(crate) namespace_paths: watch::Sender<NamespacePaths>,
+}
+
+/// The load balancer addresses that this node should announce, or `None` before the store is read.
+pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
+
+/// The response of each health check node port.
+pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
+
+/// The nodes that get health probes.
+pub(crate) type Targets = BTreeMap<NodeRef, TargetAddresses>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TargetAddresses {
+    pub(crate) health: IpAddr,
+    /// The address at which the node receives notices from other agents.
+    pub(crate) router: IpAddr,
+    /// The MTU of the path to the node, in bytes, if it is smaller than the pod MTU.
+    pub(crate) packet_len: Option<u16>,
+    pub(crate) is_cilium: bool,
+}
+
+/// The epochs that this node has applied or requests, which other nodes need to lift their address fences.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EpochReport {
+    /// The record is empty before the first pass, and with an older apiserver that has no epochs.
+    pub(crate) record: NodeEpochs,
+    /// The number of nodes in this cluster.
+    pub(crate) cluster_size: usize,
+}

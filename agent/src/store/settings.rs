@@ -1,0 +1,167 @@
+//! The flags that tell the agent how to reach the store of its cluster.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
+
+use super::apiservers;
+use super::certificate::CertificateSource;
+
+/// The timeout of one request to the store.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug)]
+pub(crate) struct StoreSettings {
+    pub(crate) client: ClientOptions,
+    /// A file that lists the endpoints of the store. If it is set, `client` has no endpoints.
+    pub(crate) apiservers_file: Option<PathBuf>,
+    /// `None` if the client certificate was issued by hand, or if the store has no TLS.
+    pub(crate) certificate_source: Option<CertificateSource>,
+    pub(super) has_direct_peers: bool,
+}
+
+/// The flags for the connection to the store.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Store")]
+pub(crate) struct StoreArgs {
+    /// URL of the cluster's store (repeatable, or separated by commas)
+    #[arg(
+        long,
+        alias = "kvstore-endpoints",
+        env = "LANDBRIDGE_AGENT_KVSTORE_ENDPOINTS",
+        value_name = "URL",
+        value_delimiter = ',',
+        required_unless_present = "apiservers_file"
+    )]
+    kvstore_endpoint: Vec<String>,
+
+    /// File with the URLs of the store, on Kubernetes. The agent follows its changes, and the members of the store
+    ///
+    /// Use it in place of --kvstore-endpoint and --certificate-url.
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with = "kvstore_endpoint",
+        requires_all = ["tls_ca", "token"],
+        groups = ["client_certificate", "issuer"]
+    )]
+    apiservers_file: Option<PathBuf>,
+
+    /// CA certificates (PEM) that verify the store
+    #[arg(long, value_name = "FILE", requires = "client_certificate")]
+    tls_ca: Option<PathBuf>,
+
+    /// Client certificate (PEM) of the agent, if it is not issued by --certificate-url
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires_all = ["tls_ca", "tls_key"],
+        group = "client_certificate"
+    )]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of the client certificate
+    #[arg(long, value_name = "FILE", requires_all = ["tls_ca", "tls_cert"])]
+    tls_key: Option<PathBuf>,
+
+    /// URL where an apiserver issues client certificates, on Kubernetes (repeatable, or separated by commas)
+    ///
+    /// Use it in place of --tls-cert and --tls-key. --tls-ca verifies this URL, too. The agent proves its
+    /// identity with --token, and keeps key and certificate in its state directory.
+    #[arg(
+        long,
+        value_name = "URL",
+        value_delimiter = ',',
+        requires_all = ["tls_ca", "token"],
+        groups = ["client_certificate", "issuer"]
+    )]
+    certificate_url: Vec<String>,
+
+    /// File with the service account token of this pod, for the audience landbridge.io
+    #[arg(long, value_name = "FILE", requires = "issuer")]
+    token: Option<PathBuf>,
+
+    /// Read the stores of connected clusters, instead of the apiserver's copies. The apiserver needs --direct-peers, too
+    ///
+    /// The node then follows those clusters while its own apiserver is down.
+    #[arg(long)]
+    direct_peers: bool,
+}
+
+impl StoreSettings {
+    pub(crate) fn new(args: StoreArgs, state_dir: &Path) -> Self {
+        let tls = args.tls_files(state_dir);
+        let certificate_source =
+            args.token
+                .zip(tls.clone())
+                .map(|(token, files)| CertificateSource {
+                    urls: args.certificate_url,
+                    token,
+                    files,
+                });
+
+        Self {
+            client: ClientOptions {
+                endpoints: args.kvstore_endpoint,
+                tls,
+                request_timeout: REQUEST_TIMEOUT,
+            },
+            apiservers_file: args.apiservers_file,
+            certificate_source,
+            has_direct_peers: args.direct_peers,
+        }
+    }
+
+    /// Creates a client for the store, which connects at its first request.
+    ///
+    /// # Errors
+    /// If the file with the endpoints cannot be read, or if an endpoint is invalid.
+    pub(crate) fn new_client(&self) -> anyhow::Result<KvClient> {
+        let mut options = self.client.clone();
+        if let Some(file) = &self.apiservers_file {
+            options.endpoints.extend(apiservers::read(file)?);
+        }
+
+        Ok(KvClient::new(options)?)
+    }
+
+    /// Returns the endpoints of the store that are given by IP address.
+    pub(crate) fn addresses(&self) -> BTreeSet<SocketAddr> {
+        let address_of = |url: &String| {
+            let authority = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
+            authority.trim_end_matches('/').parse().ok()
+        };
+
+        self.client
+            .endpoints
+            .iter()
+            .filter_map(address_of)
+            .collect()
+    }
+}
+
+impl StoreArgs {
+    fn tls_files(&self, state_dir: &Path) -> Option<TlsFiles> {
+        let ca = self.tls_ca.clone()?;
+
+        // With a token, an apiserver issues the certificate, and the agent stores it.
+        if self.token.is_some() {
+            return Some(TlsFiles {
+                ca,
+                certificate: state_dir.join("client.crt"),
+                key: state_dir.join("client.key"),
+                server_name: None,
+            });
+        }
+
+        Some(TlsFiles {
+            ca,
+            certificate: self.tls_cert.clone()?,
+            key: self.tls_key.clone()?,
+            server_name: None,
+        })
+    }
+}
