@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_api::admin::{GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths};
+use landbridge_api::admin::{GetStatusRequest, GetStatusResponse, NodeStatus};
 use landbridge_output::{Listing, Tone, escaped};
 
 use crate::terminal::cells::{in_cluster, list, millis};
@@ -62,80 +62,91 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
 }
 
 fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
-    let omitted = |count: fn(&OmittedPaths) -> u32| -> usize {
-        node.omitted_paths
-            .iter()
-            .map(|paths| count(paths) as usize)
-            .sum()
+    // The status uses the same words as `kubectl get nodes`.
+    let status = if node.reporting {
+        Tone::Good.paint("Ready")
+    } else {
+        Tone::Bad.paint("NotReady")
     };
-    let replying = omitted(|paths| paths.replying);
-    let reachable = node.paths.iter().filter(|path| path.reachable).count() + replying;
-    let all = node.paths.len() + replying + omitted(|paths| paths.silent);
-    let longest = node
+    let max_loss = match node.paths.iter().map(|path| path.loss_percent).max() {
+        None => "-".to_owned(),
+        Some(0) => "0 %".to_owned(),
+        Some(percent) => Tone::Bad.paint(format!("{percent} %")),
+    };
+    let wireguard = if node.wireguard.is_empty() {
+        "-".to_owned()
+    } else {
+        escaped(&node.wireguard)
+    };
+
+    vec![
+        escaped(&cluster.cluster),
+        escaped(&node.name),
+        status,
+        node.endpoints.to_string(),
+        reachable_nodes_cell(node),
+        millis(max_round_trip_micros(node)),
+        max_loss,
+        avoided_nodes_cell(node),
+        escaped(&node.address),
+        escaped(&node.pod_cidr),
+        escaped(&node.proxy),
+        wireguard,
+        drops_cell(node),
+    ]
+}
+
+/// Formats how many nodes answer this node's probes, including paths that the status only counts.
+fn reachable_nodes_cell(node: &NodeStatus) -> String {
+    let mut reachable_count = node.paths.iter().filter(|path| path.reachable).count();
+    let mut total_count = node.paths.len();
+    for paths in &node.omitted_paths {
+        reachable_count += paths.replying as usize;
+        total_count += paths.replying as usize + paths.silent as usize;
+    }
+
+    let text = format!("{reachable_count}/{total_count}");
+    if reachable_count < total_count {
+        Tone::Bad.paint(text)
+    } else {
+        text
+    }
+}
+
+fn max_round_trip_micros(node: &NodeStatus) -> u32 {
+    let listed_times = node.paths.iter().map(|path| path.round_trip_micros);
+    let omitted_times = node
         .omitted_paths
         .iter()
         .map(|paths| paths.longest_round_trip_micros);
-    let slowest = node
+    listed_times.chain(omitted_times).max().unwrap_or(0)
+}
+
+/// Lists the nodes that are unreachable or have a faulty path, each with the reason.
+fn avoided_nodes_cell(node: &NodeStatus) -> String {
+    let avoided_paths = node
         .paths
         .iter()
-        .map(|path| path.round_trip_micros)
-        .chain(longest)
-        .max()
-        .unwrap_or(0);
+        .filter(|path| !path.reachable || !path.fault.is_empty());
+    list(avoided_paths.map(|path| {
+        let reason = if path.reachable {
+            path.fault.as_str()
+        } else {
+            "unreachable"
+        };
+        escaped(&format!("{}/{} {reason}", path.cluster, path.node))
+    }))
+}
+
+/// Lists the number of dropped packets per reason.
+fn drops_cell(node: &NodeStatus) -> String {
     let mut drops: BTreeMap<&str, u64> = BTreeMap::new();
     for drop in &node.drops {
         *drops.entry(&drop.name).or_default() += drop.packets;
     }
-    let drops = drops
-        .into_iter()
-        .map(|(reason, packets)| format!("{packets} {}", escaped(reason)));
-    let avoided = node
-        .paths
-        .iter()
-        .filter(|path| !path.reachable || !path.fault.is_empty())
-        .map(|path| {
-            escaped(&format!(
-                "{}/{} {}",
-                path.cluster,
-                path.node,
-                if path.reachable {
-                    &path.fault
-                } else {
-                    "unreachable"
-                }
-            ))
-        });
-    let reachable_nodes = format!("{reachable}/{all}");
-    vec![
-        escaped(&cluster.cluster),
-        escaped(&node.name),
-        // As in `kubectl get nodes`.
-        if node.reporting {
-            Tone::Good.paint("Ready")
-        } else {
-            Tone::Bad.paint("NotReady")
-        },
-        node.endpoints.to_string(),
-        if reachable < all {
-            Tone::Bad.paint(reachable_nodes)
-        } else {
-            reachable_nodes
-        },
-        millis(slowest),
-        match node.paths.iter().map(|path| path.loss_percent).max() {
-            None => "-".to_owned(),
-            Some(0) => "0 %".to_owned(),
-            Some(percent) => Tone::Bad.paint(format!("{percent} %")),
-        },
-        list(avoided),
-        escaped(&node.address),
-        escaped(&node.pod_cidr),
-        escaped(&node.proxy),
-        if node.wireguard.is_empty() {
-            "-".to_owned()
-        } else {
-            escaped(&node.wireguard)
-        },
-        list(drops),
-    ]
+    list(
+        drops
+            .into_iter()
+            .map(|(reason, packets)| format!("{packets} {}", escaped(reason))),
+    )
 }

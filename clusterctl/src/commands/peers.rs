@@ -21,8 +21,8 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
-        let nothing = "no connected clusters found; use `clusterctl connect` to connect two";
-        self.reading.list(SUMMARY, nothing, listing)
+        let empty_message = "no connected clusters found; use `clusterctl connect` to connect two";
+        self.reading.list(SUMMARY, empty_message, listing)
     }
 }
 
@@ -61,41 +61,40 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
 
 fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
     let lag = match peer.revision - peer.mirrored_revision {
-        // Most writes to a store are not for its peers. A watch that works has all the others.
+        _ if peer.revision == 0 => "-".to_owned(),
+        // Most writes to a store are not shared with peers, so the revisions can differ even though
+        // a healthy watch has delivered every shared write.
         _ if peer.state == "synced" => "up to date".to_owned(),
         ..=0 if peer.state == "unreachable" => "unknown".to_owned(),
         ..=0 => "up to date".to_owned(),
         1 => "1 revision behind".to_owned(),
         behind => format!("{behind} revisions behind"),
     };
+    let last_seen = if peer.revision == 0 {
+        "never".to_owned()
+    } else {
+        ago(peer.heard_millis_ago)
+    };
+    let link = cluster.links.iter().find(|link| link.cluster == peer.name);
+    let encryption_state = match (peer.encryption.as_str(), link) {
+        ("prepared", _) => Tone::Bad.paint("switching"),
+        (mode, None) => escaped(mode),
+        (_, link) => encryption(link.into_iter()),
+    };
     let tone = if peer.state == "synced" {
         Tone::Good
     } else {
         Tone::Bad
     };
+
     vec![
         escaped(&cluster.cluster),
         escaped(&peer.name) + if peer.is_cilium { " (Cilium)" } else { "" },
         tone.paint(escaped(&peer.state)),
-        if peer.revision == 0 {
-            "-".to_owned()
-        } else {
-            lag
-        },
-        if peer.revision == 0 {
-            "never".to_owned()
-        } else {
-            ago(peer.heard_millis_ago)
-        },
+        lag,
+        last_seen,
         millis(peer.round_trip_micros),
-        match (
-            peer.encryption.as_str(),
-            cluster.links.iter().find(|link| link.cluster == peer.name),
-        ) {
-            ("prepared", _) => Tone::Bad.paint("switching"),
-            (mode, None) => escaped(mode),
-            (_, link) => encryption(link.into_iter()),
-        },
+        encryption_state,
         peer.nodes.to_string(),
         peer.addresses.to_string(),
         peer.services.to_string(),

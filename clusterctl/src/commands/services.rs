@@ -26,7 +26,7 @@ use crate::terminal::completion::services;
 use crate::terminal::reading::{Question, Reading};
 use crate::{PARTIAL, runtime};
 
-/// The time whose traffic the list shows.
+/// How much traffic history the service list covers.
 const TRAFFIC_PERIOD: Duration = Duration::from_mins(1);
 
 /// List and operate services that span clusters
@@ -154,37 +154,40 @@ impl Services {
             Some(ServicesCommand::Publish(publish)) => publish.run(),
             Some(ServicesCommand::Unpublish(unpublish)) => unpublish.run(),
             None if self.at_risk => at_risk::run(&self.reading, self.all),
-            None => {
-                let nothing = "no global services found; `--all` lists those of single clusters";
-                let status = GetStatusRequest {
-                    without_paths: true,
-                    without_services: false,
-                };
-                let question = Question {
-                    status,
-                    traffic: TRAFFIC_PERIOD,
-                };
-                let named = self.reading.take_services();
-                let is_wanted = |name: &str, is_global: bool| {
-                    let namespace = name.split_once('/').map(|(namespace, _)| namespace);
-                    let is_listed = if named.is_empty() {
-                        is_global || self.all
-                    } else {
-                        named.iter().any(|it| it == name)
-                    };
-                    is_listed
-                        && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
-                };
-                let nothing = if named.is_empty() {
-                    nothing
-                } else {
-                    "no cluster has such a service"
-                };
-                self.reading.list(question, nothing, |answers| {
-                    list::listing(answers, is_wanted)
-                })
-            }
+            None => self.print_list(),
         }
+    }
+
+    fn print_list(&mut self) -> anyhow::Result<ExitCode> {
+        let status = GetStatusRequest {
+            without_paths: true,
+            without_services: false,
+        };
+        let question = Question {
+            status,
+            traffic: TRAFFIC_PERIOD,
+        };
+
+        let requested_names = self.reading.take_services();
+        let is_selected = |name: &str, is_global: bool| {
+            let namespace = name.split_once('/').map(|(namespace, _)| namespace);
+            let is_listed = if requested_names.is_empty() {
+                is_global || self.all
+            } else {
+                requested_names
+                    .iter()
+                    .any(|requested_name| requested_name == name)
+            };
+            is_listed && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
+        };
+        let empty_message = if requested_names.is_empty() {
+            "no global services found; `--all` lists those of single clusters"
+        } else {
+            "no cluster has such a service"
+        };
+        self.reading.list(question, empty_message, |answers| {
+            list::listing(answers, is_selected)
+        })
     }
 }
 
@@ -195,13 +198,12 @@ impl Weight {
             .iter()
             .map(|weight| weight.cluster.clone())
             .collect();
-        if let Some(name) = names
-            .iter()
-            .enumerate()
-            .find_map(|(at, name)| names[..at].contains(name).then_some(name))
-        {
-            bail!("cluster {name} has two weights: name each cluster once");
+        for (index, name) in names.iter().enumerate() {
+            if names[..index].contains(name) {
+                bail!("cluster {name} has two weights: name each cluster once");
+            }
         }
+
         runtime()?.block_on(async {
             let mut mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
             let weights = self
@@ -215,8 +217,10 @@ impl Weight {
                 over_millis: millis(self.over),
                 dry_run: false,
             };
-            let (members, silent) = Self::check(&mesh.members, &mesh.unreachable, &request).await?;
-            mesh.unreachable.extend(silent);
+
+            let (members, unavailable_errors) =
+                Self::check(&mesh.members, &mesh.unreachable, &request).await?;
+            mesh.unreachable.extend(unavailable_errors);
             if self.dry_run {
                 let names = list(members.iter().map(|member| escaped(&member.name)));
                 print_line(format_args!(
@@ -225,52 +229,61 @@ impl Weight {
                 ))?;
                 return Ok(report_unchanged(&mesh));
             }
-            let (mut done, mut failed, mut replaced, mut complete) =
-                (vec![], vec![], HashMap::new(), 0);
+
+            let mut updated_clusters = Vec::new();
+            let mut errors = Vec::new();
+            let mut replaced = HashMap::new();
+            let mut complete_millis = 0;
             for (member, response) in members.iter().zip(set_weights(&members, &request).await) {
                 match response {
                     Ok(response) => {
-                        complete = complete.max(response.complete_millis);
+                        complete_millis = complete_millis.max(response.complete_millis);
                         replaced.extend(response.replaced);
-                        done.push(escaped(&member.name));
+                        updated_clusters.push(escaped(&member.name));
                     }
-                    Err(status) => failed.push(member.cluster.error(&status)),
+                    Err(status) => errors.push(member.cluster.error(&status)),
                 }
             }
-            mesh.unreachable.extend(failed);
-            if done.is_empty() {
+            mesh.unreachable.extend(errors);
+            if updated_clusters.is_empty() {
                 report_unchanged(&mesh);
                 return Ok(ExitCode::FAILURE);
             }
-            self.print(&done, &replaced, complete)?;
+
+            self.print(&updated_clusters, &replaced, complete_millis)?;
             if self.watch {
-                let complete = u64::try_from(complete).map_or(SystemTime::UNIX_EPOCH, |millis| {
-                    SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
-                });
-                measured::watch(&mesh, &self.service, &weights, complete).await?;
+                let ramp_end = u64::try_from(complete_millis)
+                    .map_or(SystemTime::UNIX_EPOCH, |millis| {
+                        SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
+                    });
+                measured::watch(&mesh, &self.service, &weights, ramp_end).await?;
             }
             Ok(report_unchanged(&mesh))
         })
     }
 
-    /// Asks all clusters before any of them changes. Returns those that have the service, and the errors of those
-    /// whose store does not respond: weights are needed most while a cluster is in trouble.
+    /// Does a dry run in all clusters. Returns the clusters that have the service, and the errors
+    /// of clusters whose store is unavailable. These errors are not fatal, because weights are
+    /// needed most while a cluster is in trouble.
     async fn check<'a>(
-        all: &'a [Member],
+        all_members: &'a [Member],
         unreachable: &[anyhow::Error],
         request: &SetWeightsRequest,
     ) -> anyhow::Result<(Vec<&'a Member>, Vec<anyhow::Error>)> {
-        let all: Vec<_> = all.iter().collect();
+        let all_members: Vec<_> = all_members.iter().collect();
         let responses = set_weights(
-            &all,
+            &all_members,
             &SetWeightsRequest {
                 dry_run: true,
                 ..request.clone()
             },
         )
         .await;
-        let (mut members, mut silent, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
-        for (member, response) in all.into_iter().zip(responses) {
+
+        let mut members = Vec::new();
+        let mut unavailable_errors = Vec::new();
+        let mut reasons = Vec::new();
+        for (member, response) in all_members.into_iter().zip(responses) {
             match response {
                 Ok(_) => members.push(member),
                 Err(status) if status.code() == Code::FailedPrecondition => {
@@ -280,69 +293,74 @@ impl Weight {
                     if [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled]
                         .contains(&status.code()) =>
                 {
-                    silent.push(member.cluster.error(&status));
+                    unavailable_errors.push(member.cluster.error(&status));
                 }
                 Err(status) => {
                     return Err(member.cluster.error(&status).context("nothing has changed"));
                 }
             }
         }
+
         if members.is_empty() {
             reasons.extend(
                 unreachable
                     .iter()
-                    .chain(&silent)
+                    .chain(&unavailable_errors)
                     .map(|error| format!("{error:#}")),
             );
             bail!("{}", reasons.join("\n"));
         }
-        Ok((members, silent))
+        Ok((members, unavailable_errors))
     }
 
+    /// Prints the new weights, and the command that restores the `replaced` weights.
     fn print(
         &self,
         clusters: &[String],
         replaced: &HashMap<String, u32>,
-        complete: i64,
+        complete_millis: i64,
     ) -> anyhow::Result<()> {
-        let (mark, service) = (Mark::Good, escaped(&self.service));
+        let mark = Mark::Good;
+        let service = escaped(&self.service);
         let clients = format!("clients in {}", clusters.join(", "));
         if self.reset {
             print_line(format_args!(
                 "{mark} {clients} use the weights of the Service {service} again"
             ))?;
         } else {
-            let within = time_until(complete)
-                .map(|left| format!(", within {}", humantime::format_duration(left)));
+            let within = time_until(complete_millis)
+                .map(|time_left| format!(", within {}", humantime::format_duration(time_left)))
+                .unwrap_or_default();
             let weights = self
                 .weights
                 .iter()
                 .map(|weight| (weight.cluster.clone(), weight.weight))
                 .collect();
-            let (shares, within) = (shares(&weights), within.unwrap_or_default());
+            let shares = shares(&weights);
             print_line(format_args!(
                 "{mark} {clients} distribute new connections to {service}: {shares}{within}"
             ))?;
         }
-        let undo: BTreeMap<_, _> = replaced.iter().collect();
-        let undo: Vec<_> = undo
+
+        let previous_weights: BTreeMap<_, _> = replaced.iter().collect();
+        let previous_weights: Vec<_> = previous_weights
             .into_iter()
             .map(|(cluster, weight)| format!("{}={weight}", escaped(cluster)))
             .collect();
-        match (undo.is_empty(), self.reset) {
+        match (previous_weights.is_empty(), self.reset) {
             (true, true) => Ok(()),
             (true, false) => print_line(format_args!(
                 "  Undo: clusterctl services weight {service} --reset"
             )),
             (false, _) => print_line(format_args!(
                 "  Undo: clusterctl services weight {service} {}",
-                undo.join(" ")
+                previous_weights.join(" ")
             )),
         }
     }
 }
 
-/// Calls these clusters at the same time.
+/// Sends the weights to all `members` concurrently, and returns the results in the same order.
 async fn set_weights(
     members: &[&Member],
     request: &SetWeightsRequest,
@@ -359,18 +377,19 @@ async fn set_weights(
     join_all(members.iter().map(call)).await
 }
 
-/// Names the clusters whose clients are unchanged.
+/// Reports the unreachable and unknown clusters, whose weights are unchanged. Returns the exit code.
 fn report_unchanged(mesh: &Mesh) -> ExitCode {
     for error in &mesh.unreachable {
         eprintln!("{} its clients are unchanged: {error:#}", Mark::Bad);
     }
+
     let is_member = |name: &&String| mesh.members.iter().any(|member| member.name == **name);
     let peers = mesh.members.iter().flat_map(|member| &member.peers);
-    let mut unknown: Vec<&String> = peers.filter(|peer| !is_member(peer)).collect();
-    unknown.sort_unstable();
-    unknown.dedup();
+    let mut unknown_peers: Vec<&String> = peers.filter(|peer| !is_member(peer)).collect();
+    unknown_peers.sort_unstable();
+    unknown_peers.dedup();
     if mesh.unreachable.is_empty() {
-        for name in &unknown {
+        for name in &unknown_peers {
             let name = escaped(name);
             eprintln!(
                 "{} clients in cluster {name} are unchanged, because clusterctl does not know it: run the command with \
@@ -379,7 +398,8 @@ fn report_unchanged(mesh: &Mesh) -> ExitCode {
             );
         }
     }
-    let is_complete = unknown.is_empty() && mesh.unreachable.is_empty();
+
+    let is_complete = unknown_peers.is_empty() && mesh.unreachable.is_empty();
     if is_complete {
         ExitCode::SUCCESS
     } else {
@@ -387,7 +407,7 @@ fn report_unchanged(mesh: &Mesh) -> ExitCode {
     }
 }
 
-/// Returns the shares of clusters as percentages, such as `a 90 %, b 10 %`. `-` if there is none.
+/// Formats per-cluster counts as percentages, such as `a 90 %, b 10 %`, or as `-` if empty.
 pub(crate) fn shares<T: Copy + Into<u64>>(counts: &BTreeMap<String, T>) -> String {
     let sum = counts
         .values()

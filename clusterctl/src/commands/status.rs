@@ -1,4 +1,4 @@
-//! `clusterctl status`: shows at one look whether all clusters work, and what to do if not.
+//! `clusterctl status`: shows at a glance whether all clusters are healthy, and what to do if not.
 
 mod edge;
 mod links;
@@ -52,12 +52,13 @@ Exit codes:
   4  with --wait: there are still problems
   5  some clusters did not respond";
 
-/// Lines for problems of one kind in one cluster. A node that is down causes one for each of the others.
+/// The maximum number of problems shown per check and cluster. When a node goes down, every other
+/// node reports a problem.
 const MAX_OF_A_KIND: usize = 3;
-/// Peers that a cluster's row names.
+/// The maximum number of peers that a cluster's row lists by name.
 const MAX_PEERS: usize = 3;
 
-/// The document for programs.
+/// The machine-readable output of `clusterctl status`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report<'a> {
@@ -82,17 +83,19 @@ impl StatusArgs {
                 .iter()
                 .any(|cluster| !cluster.problems.is_empty())
         };
-        if let Some(patience) = self.wait {
-            let answers = self.reading.wait_until(request, *patience, |answers| {
+
+        if let Some(timeout) = self.wait {
+            let answers = self.reading.wait_until(request, *timeout, |answers| {
                 answers.unreachable.is_empty() && !has_problems(answers)
             })?;
             print_paged(&render(&answers, format)?)?;
             return if answers.unreachable.is_empty() && !has_problems(&answers) {
                 Ok(ExitCode::SUCCESS)
             } else {
-                Err(anyhow::anyhow!("problems are left after {patience}").context(TimedOut))
+                Err(anyhow::anyhow!("problems are left after {timeout}").context(TimedOut))
             };
         }
+
         self.reading.run(request, |answers| {
             Ok(Shown {
                 text: render(answers, format)?,
@@ -124,6 +127,7 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
             .collect::<Vec<_>>()
             .join("\n"));
     }
+
     let mut sections = vec![cluster_table(clusters), links::pair_table(clusters)];
     if format == Format::Wide {
         sections.extend(details(answers)?);
@@ -157,11 +161,12 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
     ));
     sections.push(section(&edge::HEADER, &answers.clusters, edge::rows));
     sections.push(problems(answers));
+
     sections.retain(|section| !section.is_empty());
     Ok(sections.join("\n\n"))
 }
 
-/// The tables of the other commands.
+/// Renders the extra tables of `-o wide`: apiservers, nodes, peers, certificates and services.
 fn details(answers: &Answers) -> anyhow::Result<Vec<String>> {
     let replicas = section(
         &["CLUSTER", "APISERVER", "STATUS", "ROLES", "STORE"],
@@ -221,7 +226,7 @@ fn cluster_row(cluster: &GetStatusResponse, now: i64) -> [String; 8] {
         1 => Tone::Bad.paint("1 problem"),
         count => Tone::Bad.paint(format!("{count} problems")),
     };
-    let certificates = cluster
+    let first_expiry = cluster
         .certificates
         .iter()
         .map(|certificate| certificate.expires)
@@ -233,12 +238,12 @@ fn cluster_row(cluster: &GetStatusResponse, now: i64) -> [String; 8] {
         pods.to_string(),
         peer_cell(cluster),
         cluster.global_services.to_string(),
-        certificates.map_or_else(|| "-".to_owned(), |expires| time_left(now, expires)),
+        first_expiry.map_or_else(|| "-".to_owned(), |expires| time_left(now, expires)),
         escaped(&cluster.version),
     ]
 }
 
-/// The names of the peers, or a count if there are many. The table of pairs has their state.
+/// Lists the peers by name, or counts them if there are many. The link table shows their state.
 fn peer_cell(cluster: &GetStatusResponse) -> String {
     if cluster.peers.len() > MAX_PEERS {
         return format!("{} clusters", cluster.peers.len());
@@ -247,10 +252,14 @@ fn peer_cell(cluster: &GetStatusResponse) -> String {
 }
 
 fn replica_row(cluster: &GetStatusResponse, replica: &ReplicaStatus) -> [String; 5] {
-    let roles = [
-        (replica.leader, "store leader"),
-        (replica.publisher, "publisher"),
-    ];
+    let mut roles = Vec::new();
+    if replica.leader {
+        roles.push("store leader".to_owned());
+    }
+    if replica.publisher {
+        roles.push("publisher".to_owned());
+    }
+
     [
         escaped(&cluster.cluster),
         escaped(&replica.name),
@@ -259,17 +268,12 @@ fn replica_row(cluster: &GetStatusResponse, replica: &ReplicaStatus) -> [String;
         } else {
             Tone::Bad.paint("NotReady")
         },
-        list(
-            roles
-                .into_iter()
-                .filter(|(has_role, _)| *has_role)
-                .map(|(_, role)| role.to_owned()),
-        ),
+        list(roles.into_iter()),
         escaped(&replica.url),
     ]
 }
 
-/// Returns a line for each problem, with the next command, or the good news.
+/// Renders all problems and warnings with suggested commands, or says that none were found.
 fn problems(answers: &Answers) -> String {
     let mut lines: Vec<String> = answers.clusters.iter().flat_map(problems_of).collect();
     lines.extend(
@@ -278,6 +282,7 @@ fn problems(answers: &Answers) -> String {
             .iter()
             .map(|unreachable| format!("{} {}", Mark::Bad, unreachable.reason)),
     );
+
     let warnings = services_without_backends(answers).map(|service| {
         let command = Tone::Command.paint("clusterctl services");
         format!(
@@ -293,25 +298,27 @@ fn problems(answers: &Answers) -> String {
             shown.map(|warning| format!("{} cluster {name}: {}", Mark::Warning, escaped(warning))),
         );
     }
+
     if lines.is_empty() {
-        let checked = if warnings.is_empty() {
+        let scope = if warnings.is_empty() {
             ""
         } else {
             " in clusters, nodes and their connections"
         };
         lines.push(format!(
-            "{} no problems found{checked}{}",
+            "{} no problems found{scope}{}",
             Mark::Good,
             next_step(&answers.clusters)
         ));
     }
     lines.extend(warnings);
+
     let peers = answers.clusters.iter().flat_map(|cluster| &cluster.peers);
-    let with_cilium: BTreeSet<_> = peers
+    let cilium_peers: BTreeSet<_> = peers
         .filter(|peer| peer.is_cilium)
         .map(|peer| escaped(&peer.name))
         .collect();
-    lines.extend(with_cilium.iter().map(|name| {
+    lines.extend(cilium_peers.iter().map(|name| {
         format!(
             "  cluster {name} runs Cilium; only `cilium clustermesh status` shows its side of the connection"
         )
@@ -330,6 +337,7 @@ fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
     for (problem, code) in cluster.problems.iter().zip(codes) {
         by_code.entry(code).or_default().push(problem);
     }
+
     let name = escaped(&cluster.cluster);
     let mut lines = Vec::new();
     for (code, problems) in by_code {
@@ -337,9 +345,9 @@ fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
         lines.extend(
             shown.map(|problem| format!("{} cluster {name}: {}", Mark::Bad, escaped(problem))),
         );
-        if let Some(more @ 1..) = problems.len().checked_sub(MAX_OF_A_KIND) {
+        if let Some(omitted_count @ 1..) = problems.len().checked_sub(MAX_OF_A_KIND) {
             lines.push(format!(
-                "  and {more} more like this: clusterctl check {name}"
+                "  and {omitted_count} more like this: clusterctl check {name}"
             ));
         }
         if !code.is_empty() {
@@ -350,7 +358,7 @@ fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
     lines
 }
 
-/// What a user may want to do while all is well.
+/// Suggests `clusterctl connect` if there are several clusters and none of them has a peer.
 fn next_step(clusters: &[GetStatusResponse]) -> String {
     match clusters {
         [first, second, ..] if clusters.iter().all(|cluster| cluster.peers.is_empty()) => {

@@ -16,7 +16,7 @@ use crate::commands::services::shares;
 use crate::terminal::cells::{list, millis};
 use crate::terminal::reading::{Answers, Question, Reading, SUMMARY};
 
-/// The time that is measured.
+/// The period over which traffic is measured.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Show how much services are called, with errors and connect times
@@ -44,7 +44,7 @@ Examples:
   # Show rate, errors and duration of requests
   clusterctl top --requests";
 
-/// A service in the output for programs.
+/// A service's entry in the machine-readable output.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row<'a> {
@@ -62,12 +62,12 @@ impl Top {
             status: SUMMARY,
             traffic: PERIOD,
         };
-        let nothing = if self.requests {
+        let empty_message = if self.requests {
             "no request has passed a rule for HTTP or Kafka within the last 10 seconds; the rule `http: [{}]` allows and shows all"
         } else {
             "no service was called within the last 10 seconds"
         };
-        self.reading.list(question, nothing, |answers| {
+        self.reading.list(question, empty_message, |answers| {
             for cluster in &answers.without_traffic {
                 eprintln!(
                     "{} the traffic of cluster {} is unknown: it does not record flows, or responds slowly",
@@ -96,20 +96,21 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
         ],
         &["BAD TRIES", "DROP REASONS"],
     );
+
     let period =
         Duration::from_millis(answers.traffic.interval_millis.into()).max(Duration::from_secs(1));
     #[expect(clippy::cast_precision_loss, reason = "only a few digits are shown")]
     let rate = |count: u64| format!("{:.1}", count as f64 / period.as_secs_f64());
-    let (mut services, health) = (
-        by_service(&answers.traffic),
-        Health::by_service(&answers.clusters),
-    );
-    // Streams have no new connections.
+
+    let mut services = by_service(&answers.traffic);
+    let health = Health::by_service(&answers.clusters);
+    // Also list services that have only long-lived connections, and therefore no new ones.
     for service in health.keys() {
         services.entry(service.clone()).or_default();
     }
     let mut services: Vec<_> = services.into_iter().collect();
     services.sort_by_key(|(_, traffic)| Reverse(traffic.total()));
+
     for (service, traffic) in &services {
         let latency = traffic.latency();
         let health = &health.get(service).cloned().unwrap_or_default();
@@ -130,7 +131,7 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             millis(latency.p50_micros),
             millis(latency.p99_micros),
             shares(&traffic.connections),
-            health.bad_tries(),
+            health.failed_attempts(),
             list(
                 traffic
                     .drops

@@ -10,14 +10,14 @@ use super::list::mesh_services;
 use crate::terminal::cells::list;
 use crate::terminal::reading::{Answers, Reading, Shown};
 
-/// Prints the list. The exit code says whether there are any.
-pub(super) fn run(reading: &Reading, all: bool) -> anyhow::Result<ExitCode> {
+/// Prints the services at risk. The exit code reports a problem if the list is not empty.
+pub(super) fn run(reading: &Reading, include_local: bool) -> anyhow::Result<ExitCode> {
     let request = GetStatusRequest {
         without_paths: true,
         without_services: false,
     };
     reading.run(request, |answers| {
-        let services = at_risk(answers, all)?;
+        let services = at_risk(answers, include_local)?;
         let mut text = services.render(
             reading.output,
             &[("unreachable", json!(answers.unreachable))],
@@ -38,18 +38,21 @@ pub(super) fn run(reading: &Reading, all: bool) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Lists the services that one cluster or node can take down, and those that are down. Without `all`, only global ones.
-fn at_risk(answers: &Answers, all: bool) -> anyhow::Result<Listing> {
+/// Lists the services that are down or depend on a single cluster or node. Services that are not
+/// global are listed only with `include_local`.
+fn at_risk(answers: &Answers, include_local: bool) -> anyhow::Result<Listing> {
     let mut services = Listing::new(
         "ServiceList",
         &["SERVICE", "IS LOST WITH", "HEALTHY BACKENDS"],
         &[],
     );
+
     for ((namespace, name), service) in mesh_services(answers) {
         let healthy = service.healthy();
-        if !(service.global || all) || (healthy > 0 && service.depends_on.is_empty()) {
+        if !(service.global || include_local) || (healthy > 0 && service.depends_on.is_empty()) {
             continue;
         }
+
         let lost_with = if healthy == 0 {
             Tone::Bad.paint("it has no healthy backend now")
         } else {

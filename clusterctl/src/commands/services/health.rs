@@ -1,4 +1,4 @@
-//! What has become of the connections to a service, for the tables of `status`, `services` and `top`.
+//! Connection outcomes per service, for the tables of `status`, `services` and `top`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,30 +8,34 @@ use serde::Serialize;
 
 use crate::terminal::cells::list;
 
-/// The sum of what the clients of some clusters have seen in the last ten seconds.
+/// The connection outcomes of one service in the last ten seconds, summed over client clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Health {
-    /// By the cluster of the backend.
+    /// Accepted connections, by the cluster of the backend.
     pub(crate) accepted: BTreeMap<String, u64>,
     refused: u64,
     unanswered: u64,
     stalled: u64,
     failed: u64,
     server_errors: u64,
-    /// By the cluster of the backend.
+    /// Open connections, by the cluster of the backend.
     pub(crate) open: BTreeMap<String, u64>,
-    /// Addresses by cluster.
+    /// The addresses of ejected backends, by cluster.
     pub(crate) ejected: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Health {
     pub(crate) fn by_service(clusters: &[GetStatusResponse]) -> BTreeMap<String, Self> {
-        let mut all: BTreeMap<&String, Vec<&ServiceHealth>> = BTreeMap::new();
+        let mut views_by_service: BTreeMap<&String, Vec<&ServiceHealth>> = BTreeMap::new();
         for service in clusters.iter().flat_map(|cluster| &cluster.service_health) {
-            all.entry(&service.service).or_default().push(service);
+            views_by_service
+                .entry(&service.service)
+                .or_default()
+                .push(service);
         }
-        all.into_iter()
+        views_by_service
+            .into_iter()
             .map(|(name, views)| (name.clone(), Self::of(views)))
             .collect()
     }
@@ -39,14 +43,13 @@ impl Health {
     pub(crate) fn of<'a>(views: impl IntoIterator<Item = &'a ServiceHealth>) -> Self {
         let mut sum = Self::default();
         for view in views {
-            for (sums, counts) in [
-                (&mut sum.accepted, &view.accepted),
-                (&mut sum.open, &view.open),
-            ] {
-                for (cluster, count) in counts {
-                    *sums.entry(cluster.clone()).or_default() += count;
-                }
+            for (cluster, count) in &view.accepted {
+                *sum.accepted.entry(cluster.clone()).or_default() += count;
             }
+            for (cluster, count) in &view.open {
+                *sum.open.entry(cluster.clone()).or_default() += count;
+            }
+
             sum.refused += view.refused;
             sum.unanswered += view.unanswered;
             sum.stalled += view.stalled;
@@ -62,21 +65,21 @@ impl Health {
         sum
     }
 
-    /// The share of connections that have failed or stalled. Only zero is rounded to 0 %.
+    /// Formats the percentage of failed or stalled connections, rounded up so that 0 % means none.
     pub(crate) fn failed_share(&self) -> String {
         let accepted = self.accepted.values().sum::<u64>().max(self.stalled);
-        let bad = self.failed + self.stalled;
-        let all = self.failed + accepted;
+        let bad_count = self.failed + self.stalled;
+        let total_count = self.failed + accepted;
 
-        match bad {
-            _ if all == 0 => "-".to_owned(),
+        match bad_count {
+            _ if total_count == 0 => "-".to_owned(),
             0 => "0 %".to_owned(),
-            _ => Tone::Bad.paint(format!("{} %", (bad * 100).div_ceil(all))),
+            _ => Tone::Bad.paint(format!("{} %", (bad_count * 100).div_ceil(total_count))),
         }
     }
 
-    /// Such as `12 refused, 3 unanswered`.
-    pub(crate) fn bad_tries(&self) -> String {
+    /// Formats the failed attempts by kind, such as `12 refused, 3 unanswered`.
+    pub(crate) fn failed_attempts(&self) -> String {
         let kinds = [
             (self.refused, "refused"),
             (self.unanswered, "unanswered"),
@@ -91,7 +94,7 @@ impl Health {
         )
     }
 
-    /// Such as `2 in b`.
+    /// Formats the number of ejected backends per cluster, such as `2 in b`.
     pub(crate) fn ejected_cell(&self) -> String {
         list(self.ejected.iter().map(|(cluster, backends)| {
             Tone::Warning.paint(format!("{} in {}", backends.len(), escaped(cluster)))

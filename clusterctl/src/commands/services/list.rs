@@ -1,4 +1,4 @@
-//! The list of `clusterctl services`: one row for a service of all clusters.
+//! The table of `clusterctl services`. Each row combines a service's state in all clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +19,9 @@ pub(super) struct MeshService {
     namespace: String,
     name: String,
     pub(super) global: bool,
-    /// Clusters whose backends others may use.
+    /// The clusters that share their backends with other clusters.
     exported_by: BTreeSet<String>,
-    /// Clusters whose clients use backends of others.
+    /// The clusters whose clients use backends in other clusters.
     imported_by: BTreeSet<String>,
     pub(super) backends: BTreeMap<String, Backends>,
     /// Share of each cluster in thousandths, if `services weight` has set it.
@@ -29,12 +29,12 @@ pub(super) struct MeshService {
     /// New connections within the last minute, by the cluster of their backend.
     connections: BTreeMap<String, u64>,
     health: Health,
-    /// The orders of clusters that are in force. Clusters may have different ones.
+    /// The cluster preference orders in effect. Each client cluster may use a different order.
     orders: BTreeSet<Vec<String>>,
     cluster_addresses: BTreeSet<String>,
     external_addresses: BTreeSet<String>,
     node_ports: BTreeSet<u32>,
-    /// The clusters and nodes without which it has no healthy backend.
+    /// The single points of failure: clusters and nodes that hold all healthy backends.
     pub(super) depends_on: Vec<String>,
 }
 
@@ -43,20 +43,20 @@ pub(super) struct MeshService {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Backends {
     healthy: u32,
-    /// Those of `healthy` that are on drained nodes.
+    /// How many of the healthy backends run on drained nodes.
     on_drained_nodes: u32,
-    /// Unknown if the cluster does not respond.
+    /// The number of backends, healthy or not. `None` if their cluster did not respond.
     total: Option<u32>,
     /// Share of the usual new connections that a drain leaves, in thousandths.
     share: u32,
-    /// The node that has all healthy ones. Empty if there are several.
+    /// The node that runs all healthy backends. Empty if they run on several nodes.
     only_node: String,
 }
 
-/// The whole share of a cluster.
-const ALL: u32 = 1000;
+/// The share of a cluster that is not drained, in thousandths.
+const FULL_SHARE: u32 = 1000;
 
-/// Combines what all clusters say about their services.
+/// Merges the service status of all clusters, keyed by namespace and name.
 pub(super) fn mesh_services(answers: &Answers) -> BTreeMap<(String, String), MeshService> {
     let mut services: BTreeMap<(String, String), MeshService> = BTreeMap::new();
     for cluster in &answers.clusters {
@@ -70,6 +70,7 @@ pub(super) fn mesh_services(answers: &Answers) -> BTreeMap<(String, String), Mes
             combined.add(&cluster.cluster, service);
         }
     }
+
     for cluster in &answers.clusters {
         for drain in &cluster.drains {
             for service in services.values_mut() {
@@ -89,6 +90,7 @@ pub(super) fn mesh_services(answers: &Answers) -> BTreeMap<(String, String), Mes
             }
         }
     }
+
     for service in services.values_mut() {
         service.depends_on = service.dependencies();
     }
@@ -103,11 +105,13 @@ pub(crate) fn services_without_backends(answers: &Answers) -> impl Iterator<Item
 }
 
 impl MeshService {
+    /// Merges in the status that `cluster` reports for this service.
     fn add(&mut self, cluster: &str, service: &ServiceStatus) {
         self.global |= service.global;
         if service.shared {
             self.exported_by.insert(cluster.to_owned());
         }
+
         for (name, healthy) in &service.backends {
             let on_drained_nodes = service
                 .on_drained_nodes
@@ -121,24 +125,27 @@ impl MeshService {
                     healthy: *healthy,
                     on_drained_nodes,
                     total,
-                    share: ALL,
+                    share: FULL_SHARE,
                     only_node,
                 };
                 self.backends.insert(name.clone(), backends);
                 continue;
             }
+
             self.exported_by.insert(name.clone());
             self.imported_by.insert(cluster.to_owned());
-            // The cluster itself knows better, if it responds.
+            // A cluster's report of its own backends takes precedence over this remote view.
             self.backends.entry(name.clone()).or_insert(Backends {
                 healthy: *healthy,
                 on_drained_nodes,
-                share: ALL,
+                share: FULL_SHARE,
                 ..Backends::default()
             });
         }
-        self.orders
-            .extend((!service.order.is_empty()).then(|| service.order.clone()));
+
+        if !service.order.is_empty() {
+            self.orders.insert(service.order.clone());
+        }
         self.cluster_addresses
             .extend(service.cluster_addresses.iter().cloned());
         self.external_addresses
@@ -148,10 +155,10 @@ impl MeshService {
     }
 
     fn apply(&mut self, drain: &DrainStatus) {
-        let is_ours = drain.service.is_empty()
+        let covers_service = drain.service.is_empty()
             || drain.service == format!("{}/{}", self.namespace, self.name);
         if let Some(backends) = self.backends.get_mut(&drain.cluster)
-            && is_ours
+            && covers_service
             && drain.node.is_empty()
             && !drain.only_here
         {
@@ -164,14 +171,23 @@ impl MeshService {
         let mut healthy = self.backends.iter().filter(|(_, backends)| {
             backends.healthy > backends.on_drained_nodes && backends.share > 0
         });
-        let (Some((cluster, backends)), None) = (healthy.next(), healthy.next()) else {
+        let Some((cluster, backends)) = healthy.next() else {
             return Vec::new();
         };
-        // The clients of a service that is not global are in the same cluster.
-        let cluster_text = self.global.then(|| format!("cluster {cluster}"));
-        let node = &backends.only_node;
-        let node = (!node.is_empty()).then(|| format!("node {cluster}/{node}"));
-        cluster_text.into_iter().chain(node).collect()
+
+        if healthy.next().is_some() {
+            return Vec::new();
+        }
+
+        let mut dependencies = Vec::new();
+        // The cluster is no extra risk for a local service, whose clients would fail along with it.
+        if self.global {
+            dependencies.push(format!("cluster {cluster}"));
+        }
+        if !backends.only_node.is_empty() {
+            dependencies.push(format!("node {cluster}/{}", backends.only_node));
+        }
+        dependencies
     }
 
     pub(super) fn healthy(&self) -> u64 {
@@ -193,12 +209,14 @@ impl MeshService {
         });
         let orders = self.orders.iter().map(|order| escaped(&order.join(" > ")));
 
-        // The flows reach further back, but they do not show which backend has accepted a connection through a proxy.
+        // Flows cover a longer period, but are only a fallback, because they do not show which
+        // backend accepted a proxied connection.
         let traffic = if self.health.accepted.is_empty() {
             &self.connections
         } else {
             &self.health.accepted
         };
+
         vec![
             escaped(&format!("{}/{}", self.namespace, self.name)),
             names(&self.exported_by),
@@ -209,7 +227,7 @@ impl MeshService {
             self.health.failed_share(),
             self.health.open_cell(),
             list(orders),
-            self.health.bad_tries(),
+            self.health.failed_attempts(),
             list(
                 self.cluster_addresses
                     .iter()
@@ -238,18 +256,19 @@ impl Backends {
             _ => counts,
         };
         match self.share {
-            ALL if self.on_drained_nodes == 0 => counts,
-            ALL => format!("{counts} ({} drained)", self.on_drained_nodes),
+            FULL_SHARE if self.on_drained_nodes == 0 => counts,
+            FULL_SHARE => format!("{counts} ({} drained)", self.on_drained_nodes),
             0 => format!("{counts} drained"),
             share => format!("{counts} at {} %", share / 10),
         }
     }
 }
 
-/// Lists the services that are wanted, by `NAMESPACE/NAME` and whether they are global.
+/// Lists the services that pass `is_selected`, which receives each service's `NAMESPACE/NAME` and
+/// whether the service is global.
 pub(crate) fn listing(
     answers: &Answers,
-    is_wanted: impl Fn(&str, bool) -> bool,
+    is_selected: impl Fn(&str, bool) -> bool,
 ) -> anyhow::Result<Listing> {
     let mut services = Listing::new(
         "ServiceList",
@@ -271,13 +290,12 @@ pub(crate) fn listing(
             "NODE PORT",
         ],
     );
-    let (mut traffic, mut health) = (
-        by_service(&answers.traffic),
-        Health::by_service(&answers.clusters),
-    );
+
+    let mut traffic = by_service(&answers.traffic);
+    let mut health = Health::by_service(&answers.clusters);
     for ((namespace, name), mut service) in mesh_services(answers) {
         let name = format!("{namespace}/{name}");
-        if is_wanted(&name, service.global) {
+        if is_selected(&name, service.global) {
             service.health = health.remove(&name).unwrap_or_default();
             service.connections = traffic.remove(&name).unwrap_or_default().connections;
             services.push(escaped(&name), &service, service.cells())?;
@@ -376,9 +394,9 @@ mod tests {
             let services = mesh_services(&answers);
             services.values().next().unwrap().depends_on.join(", ")
         };
-        assert_eq!(depends_on(ALL, 1, "a1"), "");
+        assert_eq!(depends_on(FULL_SHARE, 1, "a1"), "");
         assert_eq!(depends_on(0, 1, "a1"), "cluster a, node a/a1");
-        assert_eq!(depends_on(ALL, 0, ""), "cluster a");
+        assert_eq!(depends_on(FULL_SHARE, 0, ""), "cluster a");
 
         let mut a = cluster("a", &[("a", 2), ("b", 1)], vec![]);
         a.services[0].on_drained_nodes.insert("b".to_owned(), 1);

@@ -16,20 +16,30 @@ use crate::client::admin::relay_metadata;
 use crate::client::mesh::Mesh;
 use crate::client::traffic::by_service;
 
-/// Intervals that are measured together: 10 seconds.
+/// The number of traffic intervals in the sliding window, which covers 10 seconds.
 const INTERVALS: usize = 5;
-/// Fewer connections say little about shares.
+/// The minimum number of connections for the measured shares to be meaningful.
 const MIN_CONNECTIONS: u64 = 50;
 /// Largest difference between a share and the weight, in percentage points.
 const TOLERANCE: u64 = 5;
 
-/// Length and connections of the last intervals, by cluster.
+/// A sliding window over the most recent traffic intervals.
 #[derive(Debug, Default)]
-struct Window(VecDeque<(Duration, BTreeMap<String, u64>)>);
+struct Window(VecDeque<Interval>);
+
+#[derive(Debug)]
+struct Interval {
+    length: Duration,
+    /// New connections, by the cluster of the backend.
+    connections: BTreeMap<String, u64>,
+}
 
 impl Window {
     fn add(&mut self, length: Duration, connections: BTreeMap<String, u64>) {
-        self.0.push_back((length, connections));
+        self.0.push_back(Interval {
+            length,
+            connections,
+        });
         if self.0.len() > INTERVALS {
             self.0.pop_front();
         }
@@ -37,7 +47,7 @@ impl Window {
 
     fn sum(&self) -> BTreeMap<String, u64> {
         let mut sum = BTreeMap::new();
-        for (cluster, connections) in self.0.iter().flat_map(|(_, connections)| connections) {
+        for (cluster, connections) in self.0.iter().flat_map(|interval| &interval.connections) {
             *sum.entry(cluster.clone()).or_default() += connections;
         }
         sum
@@ -46,18 +56,19 @@ impl Window {
     fn seconds(&self) -> u64 {
         self.0
             .iter()
-            .map(|(length, _)| *length)
+            .map(|interval| interval.length)
             .sum::<Duration>()
             .as_secs()
     }
 }
 
-/// Prints how connections are distributed, until the shares match the weights. `complete` is the end of the change.
+/// Prints how new connections are distributed, until the gradual change has ended at `ramp_end` and
+/// the measured shares match the weights.
 pub(super) async fn watch(
     mesh: &Mesh,
     service: &str,
     weights: &BTreeMap<String, u32>,
-    complete: SystemTime,
+    ramp_end: SystemTime,
 ) -> anyhow::Result<()> {
     let metadata = relay_metadata(mesh.members.len());
     let servers: Vec<_> = mesh
@@ -74,6 +85,7 @@ pub(super) async fn watch(
         request,
         metadata
     ));
+
     let mut window = Window::default();
     while let Some(response) = traffic.next().await {
         let response: WatchResponse = match response {
@@ -85,7 +97,9 @@ pub(super) async fn watch(
             Duration::from_millis(response.interval_millis.into()),
             measured.connections,
         );
-        let (sum, seconds) = (window.sum(), window.seconds());
+
+        let sum = window.sum();
+        let seconds = window.seconds();
         let total: u64 = sum.values().sum();
         if total == 0 {
             print_line(format_args!(
@@ -93,7 +107,8 @@ pub(super) async fn watch(
             ))?;
             continue;
         }
-        let is_done = SystemTime::now() >= complete && is_as_wanted(&sum, weights);
+
+        let is_done = SystemTime::now() >= ramp_end && matches_weights(&sum, weights);
         let mark = if is_done {
             Mark::Good.to_string()
         } else {
@@ -111,14 +126,15 @@ pub(super) async fn watch(
 }
 
 /// Whether the connections are distributed as the weights say.
-fn is_as_wanted(connections: &BTreeMap<String, u64>, weights: &BTreeMap<String, u32>) -> bool {
+fn matches_weights(connections: &BTreeMap<String, u64>, weights: &BTreeMap<String, u32>) -> bool {
     let total: u64 = connections.values().sum();
-    let all: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
+    let total_weight: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
     let is_close = |cluster: &String| {
-        let measured = connections.get(cluster).copied().unwrap_or_default() * 100 / total.max(1);
-        let wanted =
-            u64::from(weights.get(cluster).copied().unwrap_or_default()) * 100 / all.max(1);
-        measured.abs_diff(wanted) <= TOLERANCE
+        let measured_percent =
+            connections.get(cluster).copied().unwrap_or_default() * 100 / total.max(1);
+        let target_percent = u64::from(weights.get(cluster).copied().unwrap_or_default()) * 100
+            / total_weight.max(1);
+        measured_percent.abs_diff(target_percent) <= TOLERANCE
     };
     total >= MIN_CONNECTIONS && connections.keys().chain(weights.keys()).all(is_close)
 }
@@ -144,7 +160,7 @@ mod tests {
             (counts(&[("a", 80), ("b", 10), ("c", 10)]), false),
         ] {
             assert_eq!(
-                is_as_wanted(&connections, &weights),
+                matches_weights(&connections, &weights),
                 expected,
                 "{connections:?}"
             );

@@ -1,7 +1,7 @@
-//! `clusterctl services publish` and `unpublish`: make a service global, or end that.
+//! `clusterctl services publish` and `unpublish`: make a service global or local.
 //!
-//! On Kubernetes they annotate the Service with the rights of the user. Without Kubernetes, they change its manifest: the apiserver
-//! finds the place, and this program writes the file.
+//! On Kubernetes, the commands annotate the Service with the user's credentials. Otherwise they
+//! edit its manifest: the apiserver computes the change, and this program writes the file.
 
 use std::fs;
 use std::io::Write as _;
@@ -90,7 +90,7 @@ impl Unpublish {
     }
 }
 
-/// The annotation of one service.
+/// A service and the desired value of its global annotation.
 #[derive(Clone, Copy)]
 struct Annotated<'a> {
     namespace: &'a str,
@@ -98,9 +98,9 @@ struct Annotated<'a> {
     global: bool,
 }
 
-/// What has happened in a cluster.
+/// The result of annotating the service in one cluster.
 enum Outcome {
-    /// With the place of the annotation.
+    /// The service was annotated. Holds the manifest location or the equivalent `kubectl` command.
     Done(String),
     /// The cluster does not have the service.
     Missing,
@@ -119,55 +119,56 @@ impl Change {
             name,
             global,
         };
-        let (mut missing, mut failed) = (Vec::new(), 0);
+
+        let mut clusters_without_service = Vec::new();
+        let mut failed_count = 0;
         let contexts = self.contexts.find_all(&self.clusters)?;
-        let count = contexts.len();
+        let cluster_count = contexts.len();
         runtime()?.block_on(async {
             for context in contexts {
                 let cluster = escaped(&context.name);
                 match self.annotate(context, annotated).await {
                     Ok(Outcome::Done(place)) => {
-                        let state = if global {
+                        let state = if self.dry_run {
+                            "would be changed"
+                        } else if global {
                             "is global"
                         } else {
                             "is not global any more"
-                        };
-                        let state = if self.dry_run {
-                            "would be changed"
-                        } else {
-                            state
                         };
                         print_line(format_args!(
                             "{} {service} {state} in cluster {cluster}: {place}",
                             Mark::Good
                         ))?;
                     }
-                    Ok(Outcome::Missing) => missing.push(cluster),
+                    Ok(Outcome::Missing) => clusters_without_service.push(cluster),
                     Err(error) => {
-                        failed += 1;
+                        failed_count += 1;
                         eprintln!("{} cluster {cluster} is unchanged: {error:#}", Mark::Bad);
                     }
                 }
             }
             anyhow::Ok(())
         })?;
-        if missing.len() == count {
+
+        if clusters_without_service.len() == cluster_count {
             bail!(
                 "no service {service} in {}; create it first",
-                missing.join(", ")
+                clusters_without_service.join(", ")
             );
         }
-        if !missing.is_empty() && global {
-            let clusters = missing.join(", ");
+        if !clusters_without_service.is_empty() && global {
+            let clusters = clusters_without_service.join(", ");
             eprintln!(
                 "{} clients in {clusters} cannot use it, because they have no Service {service}",
                 Mark::Warning
             );
         }
-        if failed == count {
+        if failed_count == cluster_count {
             return Ok(ExitCode::FAILURE);
         }
-        if !self.dry_run && failed + missing.len() < count {
+
+        if !self.dry_run && failed_count + clusters_without_service.len() < cluster_count {
             let mut undo = format!(
                 "clusterctl services {} {service}",
                 if global { "unpublish" } else { "publish" }
@@ -177,7 +178,7 @@ impl Change {
             }
             print_line(format_args!("  Undo: {}", Tone::Command.paint(undo)))?;
         }
-        Ok(if failed > 0 {
+        Ok(if failed_count > 0 {
             ExitCode::from(PARTIAL)
         } else {
             ExitCode::SUCCESS
@@ -199,38 +200,50 @@ impl Change {
             }
             Access::Socket(_) | Access::Invalid(_) => {
                 let cluster = Cluster::open(context).await?;
-                let Annotated {
-                    namespace,
-                    name,
-                    global,
-                } = annotated;
-                let request = AnnotateRequest {
-                    kind: "Service".to_owned(),
-                    namespace: namespace.to_owned(),
-                    name: name.to_owned(),
-                    annotation: ANNOTATION.to_owned(),
-                    value: global.to_string(),
-                };
-                let mut manifests = ManifestsClient::new(cluster.channel.clone())
-                    .max_decoding_message_size(usize::MAX);
-                let found = match manifests.annotate(request).await {
-                    Err(status) if status.code() == Code::NotFound => return Ok(Outcome::Missing),
-                    found => found.map_err(|status| cluster.error(&status))?.into_inner(),
-                };
-                if !self.dry_run && found.before != found.after {
-                    check(&found, global)?;
-                    write(&found)?;
-                }
-                let AnnotateResponse { file, line, .. } = found;
-                Ok(Outcome::Done(escaped(&format!(
-                    "{ANNOTATION}: \"{global}\" in {file}:{line}"
-                ))))
+                annotate_manifest(&cluster, annotated, self.dry_run).await
             }
         }
     }
 }
 
-/// Annotates the object with the rights of the user.
+/// Asks the apiserver for the edited manifest, verifies the edit, and writes the file.
+async fn annotate_manifest(
+    cluster: &Cluster,
+    annotated: Annotated<'_>,
+    dry_run: bool,
+) -> anyhow::Result<Outcome> {
+    let Annotated {
+        namespace,
+        name,
+        global,
+    } = annotated;
+    let request = AnnotateRequest {
+        kind: "Service".to_owned(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        annotation: ANNOTATION.to_owned(),
+        value: global.to_string(),
+    };
+    let mut manifests =
+        ManifestsClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
+    let response = match manifests.annotate(request).await {
+        Err(status) if status.code() == Code::NotFound => return Ok(Outcome::Missing),
+        response => response
+            .map_err(|status| cluster.error(&status))?
+            .into_inner(),
+    };
+
+    if !dry_run && response.before != response.after {
+        check(&response, global)?;
+        write(&response)?;
+    }
+    let AnnotateResponse { file, line, .. } = response;
+    Ok(Outcome::Done(escaped(&format!(
+        "{ANNOTATION}: \"{global}\" in {file}:{line}"
+    ))))
+}
+
+/// Annotates the Service through the Kubernetes API, with the user's credentials.
 async fn annotate_object(
     client: kube::Client,
     context: &str,
@@ -260,23 +273,29 @@ async fn annotate_object(
     }
 }
 
-/// Checks that only the annotation changes. The apiserver may be on another machine, which must not write files of this one.
-fn check(found: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
-    let before: Vec<_> = found.before.split_inclusive('\n').collect();
-    let after: Vec<_> = found.after.split_inclusive('\n').collect();
-    let start = before
+/// Verifies that the edit changes only the annotation. The apiserver may run on another machine,
+/// and must not be able to write arbitrary content to local files.
+fn check(response: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
+    let old_lines: Vec<_> = response.before.split_inclusive('\n').collect();
+    let new_lines: Vec<_> = response.after.split_inclusive('\n').collect();
+
+    // Strip the unchanged lines at both ends to find what the edit removes and adds.
+    let common_prefix_len = old_lines
         .iter()
-        .zip(&after)
+        .zip(&new_lines)
         .take_while(|(old, new)| old == new)
         .count();
-    let (before, after) = (&before[start..], &after[start..]);
-    let end = before
+    let old_lines = &old_lines[common_prefix_len..];
+    let new_lines = &new_lines[common_prefix_len..];
+    let common_suffix_len = old_lines
         .iter()
         .rev()
-        .zip(after.iter().rev())
+        .zip(new_lines.iter().rev())
         .take_while(|(old, new)| old == new)
         .count();
-    let (removed, added) = (&before[..before.len() - end], &after[..after.len() - end]);
+    let removed = &old_lines[..old_lines.len() - common_suffix_len];
+    let added = &new_lines[..new_lines.len() - common_suffix_len];
+
     let annotation = format!("{ANNOTATION}:{global}");
     let is_expected = |line: &&str| {
         let content = line.replace(
@@ -285,14 +304,15 @@ fn check(found: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
         );
         content == annotation || content == "annotations:"
     };
-    let is_manifest = Path::new(&found.file)
+    let is_manifest = Path::new(&response.file)
         .extension()
         .is_some_and(|extension| extension == "yaml" || extension == "yml");
+
     if !is_manifest
         || !added.iter().all(is_expected)
         || !removed.iter().all(|line| line.contains(ANNOTATION))
     {
-        let file = escaped(&found.file);
+        let file = escaped(&response.file);
         bail!(
             "its apiserver changes more than the annotation in {file}; set {ANNOTATION} there yourself"
         );
@@ -300,15 +320,14 @@ fn check(found: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces a manifest at once, with its owner and permissions.
-fn write(
-    AnnotateResponse {
+/// Replaces a manifest atomically, preserving its owner and permissions.
+fn write(response: &AnnotateResponse) -> anyhow::Result<()> {
+    let AnnotateResponse {
         file,
         before,
         after,
         ..
-    }: &AnnotateResponse,
-) -> anyhow::Result<()> {
+    } = response;
     let path = fs::canonicalize(file).with_context(|| {
         format!(
             "cannot find {file} on this machine; set the annotation {ANNOTATION} there yourself"
@@ -318,33 +337,36 @@ fn write(
         .file_name()
         .and_then(|name| name.to_str())
         .context("a manifest has a name")?;
-    // The apiserver ignores files with such names.
-    let new = path.with_file_name(format!(".{name}.new"));
-    let replaced = replace(&path, &new, before, after);
+
+    // The temporary file has a name that the apiserver does not read as a manifest.
+    let temp_path = path.with_file_name(format!(".{name}.new"));
+    let replaced = replace(&path, &temp_path, before, after);
     if replaced.is_err() {
-        let _ = fs::remove_file(&new);
+        let _ = fs::remove_file(&temp_path);
     }
     replaced.with_context(|| format!("cannot change {file}"))
 }
 
-fn replace(path: &Path, new: &Path, before: &str, after: &str) -> anyhow::Result<()> {
-    if fs::read_to_string(path)? != before {
+fn replace(path: &Path, temp_path: &Path, old_text: &str, new_text: &str) -> anyhow::Result<()> {
+    if fs::read_to_string(path)? != old_text {
         bail!("it has changed at the same time; try again");
     }
+
     let metadata = fs::metadata(path)?;
-    // An earlier attempt may have left the file. Another owner of the directory may have put a link there, which must not be
-    // followed.
-    let _ = fs::remove_file(new);
-    let mut written = fs::OpenOptions::new()
+    // An earlier attempt may have left the temporary file behind, or the directory's owner may have
+    // planted a symbolic link there, which must not be followed.
+    let _ = fs::remove_file(temp_path);
+    let mut temp_file = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(new)?;
-    fchown(&written, Some(metadata.uid()), Some(metadata.gid()))?;
-    written.set_permissions(metadata.permissions())?;
-    written.write_all(after.as_bytes())?;
-    written.sync_all()?;
-    Ok(fs::rename(new, path)?)
+        .open(temp_path)?;
+
+    fchown(&temp_file, Some(metadata.uid()), Some(metadata.gid()))?;
+    temp_file.set_permissions(metadata.permissions())?;
+    temp_file.write_all(new_text.as_bytes())?;
+    temp_file.sync_all()?;
+    Ok(fs::rename(temp_path, path)?)
 }
 
 #[cfg(test)]
@@ -354,7 +376,9 @@ mod tests {
     #[test]
     fn only_the_annotation_may_change() {
         let is_allowed = |file: &str, before: &str, after: &str| {
-            let (file, before, after) = (file.to_owned(), before.to_owned(), after.to_owned());
+            let file = file.to_owned();
+            let before = before.to_owned();
+            let after = after.to_owned();
             check(
                 &AnnotateResponse {
                     file,

@@ -1,9 +1,12 @@
-//! The table about traffic with the outside. Nodes with the same state share a row.
+//! The status table for external traffic. Nodes with the same state share a row.
 
 use std::collections::BTreeMap;
 
 use landbridge_api::admin::{EdgeStatus, GetStatusResponse, UplinkStatus};
 use landbridge_output::escaped;
+
+/// The maximum number of nodes that a row lists by name.
+const MAX_NODE_NAMES: usize = 3;
 
 pub(super) const HEADER: [&str; 7] = [
     "CLUSTER",
@@ -16,31 +19,36 @@ pub(super) const HEADER: [&str; 7] = [
 ];
 
 pub(super) fn rows(cluster: &GetStatusResponse) -> Vec<[String; 7]> {
-    let all = [UplinkStatus {
+    let all_interfaces = [UplinkStatus {
         name: "all".to_owned(),
         ..UplinkStatus::default()
     }];
     let mut groups: BTreeMap<[String; 5], Vec<&str>> = BTreeMap::new();
-    for (node, edge) in cluster
-        .nodes
-        .iter()
-        .filter_map(|node| Some((&node.name, node.edge.as_ref()?)))
-    {
-        for uplink in if edge.uplinks.is_empty() {
-            &all[..]
+    for node in &cluster.nodes {
+        let Some(edge) = &node.edge else {
+            continue;
+        };
+        let uplinks = if edge.uplinks.is_empty() {
+            &all_interfaces[..]
         } else {
             &edge.uplinks
-        } {
-            groups.entry(cells(edge, uplink)).or_default().push(node);
+        };
+        for uplink in uplinks {
+            groups
+                .entry(cells(edge, uplink))
+                .or_default()
+                .push(&node.name);
         }
     }
-    let row = |([interface, hook, mode, limits, prefilter], nodes): ([String; 5], Vec<&str>)| {
-        let nodes = if nodes.len() > 3 {
+
+    let mut rows = Vec::new();
+    for ([interface, hook, mode, limits, prefilter], nodes) in groups {
+        let nodes = if nodes.len() > MAX_NODE_NAMES {
             format!("{} nodes", nodes.len())
         } else {
             nodes.join(",")
         };
-        [
+        let row = [
             cluster.cluster.clone(),
             nodes,
             interface,
@@ -48,29 +56,30 @@ pub(super) fn rows(cluster: &GetStatusResponse) -> Vec<[String; 7]> {
             mode,
             limits,
             prefilter,
-        ]
-        .map(|cell| escaped(&cell))
-    };
-    groups.into_iter().map(row).collect()
+        ];
+        rows.push(row.map(|cell| escaped(&cell)));
+    }
+    rows
 }
 
 fn cells(edge: &EdgeStatus, uplink: &UplinkStatus) -> [String; 5] {
-    let with = |what: &str, reason: &str| {
+    let with_reason = |mode: &str, reason: &str| {
         if reason.is_empty() {
-            what.to_owned()
+            mode.to_owned()
         } else {
-            format!("{what} ({reason})")
+            format!("{mode} ({reason})")
         }
     };
     let is_paced = uplink.has_pacing && edge.uplinks.iter().all(|uplink| uplink.has_pacing);
+
     [
         uplink.name.clone(),
-        with(
+        with_reason(
             if uplink.has_xdp { "XDP" } else { "tc" },
             &uplink.xdp_refusal,
         ),
         edge.forwarding_mode.clone(),
-        with(
+        with_reason(
             if is_paced { "pacing" } else { "token bucket" },
             &uplink.pacing_refusal,
         ),

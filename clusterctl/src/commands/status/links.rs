@@ -1,4 +1,4 @@
-//! One line for each pair of connected clusters: the path of pods, and that of records.
+//! The link table: the state of pod traffic and store replication for each pair of clusters.
 
 use std::collections::BTreeMap;
 
@@ -7,39 +7,29 @@ use landbridge_output::{Tone, escaped, table};
 
 use crate::terminal::cells::{encryption, millis};
 
-/// With more pairs, only those with a problem get a line, and only so many of them.
+/// The maximum number of rows. With more cluster pairs, only pairs that have a problem are listed.
 const MAX_ROWS: usize = 15;
 
-/// What both clusters of a pair say.
+/// The combined status that two connected clusters report about each other.
 #[derive(Default)]
 struct Pair<'a> {
     /// The paths of both directions together.
     link: LinkStatus,
     directions: Vec<&'a LinkStatus>,
-    /// Such as "a cannot read b".
+    /// Store replication problems, such as "a cannot read b".
     store_problems: Vec<String>,
 }
 
 impl<'a> Pair<'a> {
     fn add(&mut self, other: &'a LinkStatus) {
         self.directions.push(other);
+
         let link = &mut self.link;
-        let counts = [
-            &mut link.paths,
-            &mut link.unreachable,
-            &mut link.lossy,
-            &mut link.slow,
-            &mut link.unproven,
-        ];
-        for (sum, count) in counts.into_iter().zip([
-            other.paths,
-            other.unreachable,
-            other.lossy,
-            other.slow,
-            other.unproven,
-        ]) {
-            *sum = sum.saturating_add(count);
-        }
+        link.paths = link.paths.saturating_add(other.paths);
+        link.unreachable = link.unreachable.saturating_add(other.unreachable);
+        link.lossy = link.lossy.saturating_add(other.lossy);
+        link.slow = link.slow.saturating_add(other.slow);
+        link.unproven = link.unproven.saturating_add(other.unproven);
         link.loss_percent = link.loss_percent.max(other.loss_percent);
         link.round_trip_micros = link.round_trip_micros.max(other.round_trip_micros);
         link.mtu = [link.mtu, other.mtu]
@@ -66,48 +56,58 @@ impl<'a> Pair<'a> {
             (slow, "slow"),
             (unproven, "being tested"),
         ];
-        let clauses = kinds
-            .into_iter()
-            .filter(|(count, _)| *count > 0)
-            .map(|(count, kind)| {
-                if count == paths {
-                    kind.to_owned()
-                } else {
-                    format!("{count} of {paths} paths {kind}")
-                }
+
+        let mut clauses = Vec::new();
+        for (count, kind) in kinds {
+            if count == 0 {
+                continue;
+            }
+            clauses.push(if count == paths {
+                kind.to_owned()
+            } else {
+                format!("{count} of {paths} paths {kind}")
             });
-        clauses
-            .chain((mtu > 0).then(|| format!("MTU {mtu}")))
-            .reduce(|all, clause| format!("{all}, {clause}"))
+        }
+        if mtu > 0 {
+            clauses.push(format!("MTU {mtu}"));
+        }
+
+        if clauses.is_empty() {
+            None
+        } else {
+            Some(clauses.join(", "))
+        }
     }
 
-    fn row(&self, [one, other]: [&str; 2]) -> [String; 6] {
-        let good = if self.link.paths == 0 {
+    fn row(&self, cluster_names: [&str; 2]) -> [String; 6] {
+        let healthy_text = if self.link.paths == 0 {
             "unknown".to_owned()
         } else {
             Tone::Good.paint("ok")
         };
-        let stores = self.store_problems.join(", ");
+        let store_problems = self.store_problems.join(", ");
+
         [
-            escaped(&format!("{one} - {other}")),
-            self.bad_paths().map_or(good, |text| Tone::Bad.paint(text)),
+            escaped(&cluster_names.join(" - ")),
+            self.bad_paths()
+                .map_or(healthy_text, |text| Tone::Bad.paint(text)),
             millis(self.link.round_trip_micros),
             if self.link.round_trip_micros == 0 {
                 "-".to_owned()
             } else {
                 format!("{} %", self.link.loss_percent)
             },
-            if stores.is_empty() {
+            if store_problems.is_empty() {
                 Tone::Good.paint("synced")
             } else {
-                Tone::Bad.paint(escaped(&stores))
+                Tone::Bad.paint(escaped(&store_problems))
             },
             encryption(self.directions.iter().copied()),
         ]
     }
 }
 
-/// Returns the table; nothing without connected clusters.
+/// Renders the link table. Returns an empty string if no clusters are connected.
 pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
     let mut pairs: BTreeMap<[&str; 2], Pair<'_>> = BTreeMap::new();
     for cluster in clusters {
@@ -135,17 +135,20 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
             }
         }
     }
+
     let is_shown = |pair: &Pair<'_>| {
         pairs.len() <= MAX_ROWS || pair.bad_paths().is_some() || !pair.store_problems.is_empty()
     };
-    let shown: Vec<_> = pairs.iter().filter(|(_, pair)| is_shown(pair)).collect();
-    let rows: Vec<_> = shown
+    let shown_pairs: Vec<_> = pairs.iter().filter(|(_, pair)| is_shown(pair)).collect();
+    let rows: Vec<_> = shown_pairs
         .iter()
         .take(MAX_ROWS)
         .map(|(names, pair)| pair.row(**names))
         .collect();
-    let mut lines = Vec::from_iter((!rows.is_empty()).then(|| {
-        table(
+
+    let mut lines = Vec::new();
+    if !rows.is_empty() {
+        lines.push(table(
             &[
                 "CLUSTERS",
                 "PODS' PATH",
@@ -155,17 +158,19 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
                 "ENCRYPTION",
             ],
             &rows,
-        )
-    }));
-    lines.extend((shown.len() > rows.len()).then(|| {
-        format!(
+        ));
+    }
+    if shown_pairs.len() > rows.len() {
+        lines.push(format!(
             "{} more pairs of clusters have problems",
-            shown.len() - rows.len()
-        )
-    }));
-    lines.extend(
-        (pairs.len() > shown.len())
-            .then(|| format!("{} pairs of clusters are ok", pairs.len() - shown.len())),
-    );
+            shown_pairs.len() - rows.len()
+        ));
+    }
+    if pairs.len() > shown_pairs.len() {
+        lines.push(format!(
+            "{} pairs of clusters are ok",
+            pairs.len() - shown_pairs.len()
+        ));
+    }
     lines.join("\n")
 }

@@ -11,12 +11,13 @@ use crate::commands::drain::{Part, time_until, undo_of};
 use crate::commands::services::health::Health;
 use crate::commands::services::shares;
 
-/// The whole share of a cluster, in the unit of the admin API.
-const ALL: u32 = 1000;
-/// Rows that a table has for each cluster.
+/// The share of a cluster that is not drained, in thousandths.
+const FULL_SHARE: u32 = 1000;
+/// The maximum number of drains or degraded services listed per cluster.
 const MAX_ROWS: usize = 20;
 
-/// Returns the drains that a cluster has to report: its own, and those of clusters that are not in the status.
+/// Returns the rows for the drains that `cluster` reports. A peer's drain is skipped if that peer
+/// is in `clusters`, because the peer lists the drain itself.
 pub(super) fn drain_rows(
     clusters: &[GetStatusResponse],
     cluster: &GetStatusResponse,
@@ -25,6 +26,7 @@ pub(super) fn drain_rows(
     let mut drains = cluster.drains.iter().filter(|drain| {
         drain.only_here || drain.cluster == cluster.cluster || !is_reported(&drain.cluster)
     });
+
     let row = |drain: &DrainStatus| {
         let clients = if drain.only_here {
             format!("cluster {}", escaped(&cluster.cluster))
@@ -48,11 +50,12 @@ pub(super) fn drain_rows(
             undo_of(drain, &cluster.cluster),
         ]
     };
+
     let mut rows: Vec<_> = drains.by_ref().take(MAX_ROWS).map(row).collect();
-    if let more @ 1.. = drains.count() {
+    if let omitted_count @ 1.. = drains.count() {
         let command = format!("clusterctl status {} -o yaml", escaped(&cluster.cluster));
         rows.push([
-            format!("and {more} more"),
+            format!("and {omitted_count} more"),
             String::new(),
             String::new(),
             String::new(),
@@ -63,10 +66,11 @@ pub(super) fn drain_rows(
     rows
 }
 
+/// Describes the share of new connections that a drain target gets, now and after the ramp.
 fn connections(drain: &DrainStatus) -> String {
     let share = |share: u32| match share {
         0 => "none".to_owned(),
-        ALL => "all".to_owned(),
+        FULL_SHARE => "all".to_owned(),
         share => format!("{} %", share / 10),
     };
     match time_until(drain.complete_millis) {
@@ -77,22 +81,23 @@ fn connections(drain: &DrainStatus) -> String {
             Some(effect) if !effect.confirmed => Tone::Warning.paint("not confirmed"),
             _ => share(drain.target),
         },
-        Some(left) => {
+        Some(time_left) => {
             format!(
                 "{}, {} in {}",
                 share(drain.share),
                 share(drain.target),
-                humantime::format_duration(left)
+                humantime::format_duration(time_left)
             )
         }
     }
 }
 
-/// Such as `ann@laptop, 5m ago: upgrade`.
+/// Formats the author, age and reason of a drain, such as `ann@laptop, 5m ago: upgrade`.
 fn note(drain: &DrainStatus) -> String {
     if drain.since_millis == 0 {
         return "-".to_owned();
     }
+
     let seconds =
         u64::try_from(seconds_since_1970() - drain.since_millis / 1000).unwrap_or_default();
     let age = [(86_400, "d"), (3600, "h"), (60, "m")]
@@ -102,6 +107,7 @@ fn note(drain: &DrainStatus) -> String {
         || "just now".to_owned(),
         |(unit, name)| format!("{}{name} ago", seconds / unit),
     );
+
     let author = if drain.author.is_empty() {
         String::new()
     } else {
@@ -117,39 +123,34 @@ fn note(drain: &DrainStatus) -> String {
 
 /// Returns the services with errors or ejected backends, and where their connections went in the last seconds.
 pub(super) fn error_rows(cluster: &GetStatusResponse) -> Vec<[String; 6]> {
-    let suffering = cluster
+    let degraded_services = cluster
         .service_health
         .iter()
         .filter(|service| service.failing || !service.ejected.is_empty());
     let row = |service| {
         let health = Health::of([service]);
-        let [failed, tries, ejected, accepted] = [
-            health.failed_share(),
-            health.bad_tries(),
-            health.ejected_cell(),
-            shares(&health.accepted),
-        ];
         [
             escaped(&cluster.cluster),
             escaped(&service.service),
-            failed,
-            tries,
-            ejected,
-            accepted,
+            health.failed_share(),
+            health.failed_attempts(),
+            health.ejected_cell(),
+            shares(&health.accepted),
         ]
     };
-    suffering.take(MAX_ROWS).map(row).collect()
+    degraded_services.take(MAX_ROWS).map(row).collect()
 }
 
 pub(super) fn weight_rows(cluster: &GetStatusResponse) -> Vec<[String; 3]> {
     let row = |weights: &WeightStatus| {
-        let (now, target) = (
-            shares(&sorted(&weights.shares)),
-            shares(&sorted(&weights.targets)),
-        );
+        let current_shares = shares(&sorted(&weights.shares));
+        let target_shares = shares(&sorted(&weights.targets));
         let text = match time_until(weights.complete_millis) {
-            None => target,
-            Some(left) => format!("{now}; {target} in {}", humantime::format_duration(left)),
+            None => target_shares,
+            Some(time_left) => format!(
+                "{current_shares}; {target_shares} in {}",
+                humantime::format_duration(time_left)
+            ),
         };
         [escaped(&cluster.cluster), escaped(&weights.service), text]
     };
@@ -161,7 +162,7 @@ pub(super) fn failover_rows(cluster: &GetStatusResponse) -> Vec<[String; 4]> {
     let row = |failover: &FailoverStatus| {
         let FailoverStatus {
             service,
-            shares: found,
+            shares: cluster_shares,
             reason,
             nodes,
             all_nodes,
@@ -175,7 +176,7 @@ pub(super) fn failover_rows(cluster: &GetStatusResponse) -> Vec<[String; 4]> {
         [
             clients,
             escaped(service),
-            shares(&sorted(found)),
+            shares(&sorted(cluster_shares)),
             escaped(reason),
         ]
     };

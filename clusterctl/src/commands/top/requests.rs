@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::terminal::cells::millis;
 
-/// A workload in the output for programs.
+/// A workload's entry in the machine-readable output.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row<'a> {
@@ -46,11 +46,13 @@ pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
             .or_default()
             .add_edge(edge);
     }
-    let mut all: Vec<_> = totals
+
+    let mut workloads: Vec<_> = totals
         .into_iter()
         .map(|(key, totals)| (key, totals.finish()))
         .collect();
-    all.sort_by_key(|(_, requests)| Reverse(requests.count));
+    workloads.sort_by_key(|(_, requests)| Reverse(requests.count));
+
     let columns = &[
         "WORKLOAD",
         "PORT",
@@ -61,18 +63,11 @@ pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
         "P50",
         "P99",
     ];
-    let (mut rows, period_seconds) = (
-        Listing::new("RequestTrafficList", columns, &[]),
-        f64::from(traffic.interval_millis.max(1000)) / 1e3,
-    );
-    for ((workload, port, protocol), found) in &all {
-        let (requests, failed, denied, p50_micros, p99_micros) = (
-            found.count,
-            found.failed,
-            found.denied,
-            found.p50_micros,
-            found.p99_micros,
-        );
+    let mut rows = Listing::new("RequestTrafficList", columns, &[]);
+    let period_seconds = f64::from(traffic.interval_millis.max(1000)) / 1e3;
+
+    for ((workload, port, protocol), stats) in &workloads {
+        let requests = stats.count;
         let share = |part: u64| {
             format!(
                 "{:.1} %",
@@ -85,10 +80,10 @@ pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
             port.to_string(),
             escaped(protocol),
             rate,
-            share(failed),
-            share(denied),
-            millis(p50_micros),
-            millis(p99_micros),
+            share(stats.failed),
+            share(stats.denied),
+            millis(stats.p50_micros),
+            millis(stats.p99_micros),
         ];
         let row = Row {
             workload,
@@ -96,10 +91,10 @@ pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
             protocol,
             period_seconds,
             requests,
-            failed,
-            denied,
-            p50_micros,
-            p99_micros,
+            failed: stats.failed,
+            denied: stats.denied,
+            p50_micros: stats.p50_micros,
+            p99_micros: stats.p99_micros,
         };
         rows.push(escaped(workload), &row, cells)?;
     }
