@@ -31,7 +31,7 @@ use crate::terminal::reading::calls::Responses;
 #[command(after_help = INVITE_EXAMPLES)]
 pub(crate) struct Invite {
     #[command(flatten)]
-    own: OwnCluster,
+    own_cluster: OwnCluster,
     /// Time until the token expires, at most 7days
     #[arg(long, default_value = "15m", value_name = "DURATION")]
     expires: humantime::Duration,
@@ -64,7 +64,7 @@ pub(crate) struct Join {
     #[arg(value_name = "FILE")]
     token: PathBuf,
     #[command(flatten)]
-    own: OwnCluster,
+    own_cluster: OwnCluster,
     /// Longest time until all nodes are connected, at most 30m
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::commands::connect::parse_timeout)]
     timeout: humantime::Duration,
@@ -122,27 +122,32 @@ impl OwnCluster {
         if let Some(name) = &self.name {
             return self.contexts.find(name);
         }
-        let mut all = self.contexts.find_all(&[])?;
-        if all.len() > 1 {
-            let names: Vec<_> = all.iter().map(|context| context.name.as_str()).collect();
+
+        let mut clusters = self.contexts.find_all(&[])?;
+        if clusters.len() > 1 {
+            let names: Vec<_> = clusters
+                .iter()
+                .map(|context| context.name.as_str())
+                .collect();
             bail!(
                 "which one is your cluster? Use --cluster with one of: {}",
                 names.join(", ")
             );
         }
-        all.pop().context("no cluster is known")
+        clusters.pop().context("no cluster is known")
     }
 }
 
 impl Invite {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let context = self.own.find()?;
+        let context = self.own_cluster.find()?;
         let valid_seconds = self.expires.as_secs().clamp(1, u32::MAX.into());
         let request = CreateRequest {
             for_cluster: self.for_cluster.clone().unwrap_or_default(),
             valid_seconds: valid_seconds.try_into().unwrap_or(u32::MAX),
             node_cidrs: self.node_cidrs.iter().map(ToString::to_string).collect(),
         };
+
         runtime()?.block_on(async {
             let cluster = Cluster::open(context).await?;
             let created = InvitesClient::new(cluster.channel.clone())
@@ -152,13 +157,12 @@ impl Invite {
                 .map_err(|status| cluster.error(&status))?
                 .into_inner();
             print_line(&created.token)?;
-            let (name, id) = (
-                escaped(&cluster.context.name),
-                created.invite.map(|invite| invite.id),
-            );
-            let left = humantime::format_duration(Duration::from_secs(valid_seconds));
+
+            let name = escaped(&cluster.context.name);
+            let id = created.invite.map(|invite| invite.id);
+            let validity = humantime::format_duration(Duration::from_secs(valid_seconds));
             eprintln!(
-                "{} the token is valid for one cluster and {left}; pass it on like a password",
+                "{} the token is valid for one cluster and {validity}; pass it on like a password",
                 Mark::Good
             );
             eprintln!("  Use it: clusterctl join FILE --cluster THEIRS");
@@ -173,7 +177,7 @@ impl Invite {
 
 impl Join {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let context = self.own.find()?;
+        let context = self.own_cluster.find()?;
         let file = self.token.display();
         let token = if self.token.as_os_str() == "-" {
             let mut text = String::new();
@@ -182,6 +186,7 @@ impl Join {
             fs::read_to_string(&self.token)
         };
         let token = token.with_context(|| format!("cannot read the invite {file}"))?;
+
         let options = JoinOptions {
             timeout: *self.timeout,
             encryption: self.encryption,
@@ -196,11 +201,13 @@ impl Invites {
         if let Some(InvitesCommand::Revoke(revoke)) = &self.command {
             return revoke.run().map(|()| ExitCode::SUCCESS);
         }
+
         let responses = runtime()?.block_on(self.asking.call(async |cluster: &Cluster| {
             InvitesClient::new(cluster.channel.clone())
                 .list(ListRequest {})
                 .await
         }))?;
+
         let list = listing(&responses)?;
         let text = list.render(
             self.output,
@@ -209,6 +216,7 @@ impl Invites {
         if !text.is_empty() {
             print_line(text)?;
         }
+
         if self.output.is_excerpt() {
             responses.report_unreachable();
         } else if self.output.is_for_people() {
@@ -231,21 +239,24 @@ fn listing(responses: &Responses<ListResponse>) -> anyhow::Result<Listing> {
             } else {
                 &invite.for_cluster
             };
-            let left = minutes_left(invite.expires);
+            let remaining_time = minutes_left(invite.expires);
             invites.push(
                 name.clone(),
                 &in_cluster(cluster, invite),
-                vec![name, escaped(guest), left],
+                vec![name, escaped(guest), remaining_time],
             )?;
         }
     }
     Ok(invites)
 }
 
+/// Formats the time until `expires`, a Unix timestamp. Less than two hours is shown in minutes.
 fn minutes_left(expires: i64) -> String {
+    const TWO_HOURS: i64 = 7200;
+
     let now = seconds_since_1970();
     match expires.saturating_sub(now) {
-        left @ 1..7200 => format!("{} minutes", (left + 59) / 60),
+        seconds @ 1..TWO_HOURS => format!("{} minutes", (seconds + 59) / 60),
         _ => time_left(now, expires),
     }
 }
@@ -259,6 +270,7 @@ impl Revoke {
             )
         })?;
         let context = self.contexts.find(cluster)?;
+
         runtime()?.block_on(async {
             let cluster = Cluster::open(context).await?;
             let request = RevokeRequest { id: id.to_owned() };

@@ -32,7 +32,7 @@ use crate::client::admin::{Cluster, relay_metadata};
 use crate::client::contexts::Contexts;
 use crate::{PARTIAL, runtime};
 
-/// Number of flows without a flag that selects them.
+/// The number of recent flows to show if no selection flag is given.
 const DEFAULT_LAST: u64 = 20;
 
 /// Show the traffic of pods: forwarded and dropped packets, decisions of policies, and calls of services
@@ -114,49 +114,53 @@ impl Observe {
         if !self.field_mask.is_empty() && self.output != Format::Json {
             bail!("--field-mask removes fields that other formats need: add -o json");
         }
+
         runtime()?.block_on(async {
-            let (clusters, unreachable) = self.open().await?;
+            let (clusters, has_unreachable_clusters) = self.open().await?;
             let metadata = relay_metadata(clusters.len());
             let servers: Vec<_> = clusters.iter().map(Cluster::flow_server).collect();
             let flows = merged_flows(Arc::new(move || servers.clone()), self.request(), metadata);
             let mut flows = pin!(flows);
+
             let mut printer = Printer::new(self.output, self.print_node_name);
-            let mut failed = BTreeSet::new();
+            let mut failed_sources = BTreeSet::new();
             while let Some(response) = flows.next().await {
                 let response = response.map_err(|status| anyhow!("{}", reason(&status)))?;
                 if let Some(Failure { names, text }) = Failure::of(&response) {
                     eprintln!("{} {text}", Mark::Bad);
-                    failed.extend(names);
+                    failed_sources.extend(names);
                 }
                 print(&mut printer, &response)?;
             }
             printer.finish()?;
-            Ok(
-                if clusters
-                    .iter()
-                    .all(|cluster| failed.contains(&cluster.context.name))
-                {
-                    ExitCode::FAILURE
-                } else if unreachable || !failed.is_empty() {
-                    ExitCode::from(PARTIAL)
-                } else {
-                    ExitCode::SUCCESS
-                },
-            )
+
+            let all_clusters_failed = clusters
+                .iter()
+                .all(|cluster| failed_sources.contains(&cluster.context.name));
+            Ok(if all_clusters_failed {
+                ExitCode::FAILURE
+            } else if has_unreachable_clusters || !failed_sources.is_empty() {
+                ExitCode::from(PARTIAL)
+            } else {
+                ExitCode::SUCCESS
+            })
         })
     }
 
-    /// Connects to the clusters. Reports those that do not respond, and returns whether there are some.
+    /// Connects to the clusters and prints connection errors. Returns the reachable clusters, and
+    /// whether any cluster was unreachable.
     async fn open(&self) -> anyhow::Result<(Vec<Cluster>, bool)> {
         let contexts = self.contexts.find_all(&self.clusters)?;
         let mut opening: JoinSet<_> = contexts.into_iter().map(Cluster::open).collect();
-        let (mut clusters, mut errors) = (Vec::new(), Vec::new());
+        let mut clusters = Vec::new();
+        let mut errors = Vec::new();
         while let Some(opened) = opening.join_next().await {
             match opened.context("a connection panicked")? {
                 Ok(cluster) => clusters.push(cluster),
                 Err(error) => errors.push(format!("{error:#}")),
             }
         }
+
         if clusters.is_empty() {
             bail!("{}", errors.join("\n"));
         }
@@ -168,13 +172,14 @@ impl Observe {
 
     fn request(&self) -> GetFlowsRequest {
         let (whitelist, blacklist) = self.filters.encode();
-        let selects = self.all || self.follow || self.since.is_some() || self.until.is_some();
+        let has_selection = self.all || self.follow || self.since.is_some() || self.until.is_some();
         let number = self
             .first
             .or(self.last)
             .or_else(|| self.all.then_some(u64::MAX));
+
         GetFlowsRequest {
-            number: number.unwrap_or(if selects { 0 } else { DEFAULT_LAST }),
+            number: number.unwrap_or(if has_selection { 0 } else { DEFAULT_LAST }),
             first: self.first.is_some(),
             follow: self.follow,
             since: self.since.map(Into::into),
@@ -188,7 +193,7 @@ impl Observe {
     }
 }
 
-/// Returns the last drops of a cluster, as one JSON document on each line.
+/// Returns a cluster's most recent dropped flows as newline-delimited JSON.
 pub(crate) async fn last_drops(cluster: &Cluster, number: u64) -> anyhow::Result<String> {
     let dropped = FlowFilter {
         verdict: vec![Verdict::Dropped.into()],
@@ -205,7 +210,9 @@ pub(crate) async fn last_drops(cluster: &Cluster, number: u64) -> anyhow::Result
         request,
         relay_metadata(1)
     ));
-    let (json, mut lines) = (FlowJson::default(), Vec::new());
+
+    let json = FlowJson::default();
+    let mut lines = Vec::new();
     while let Some(response) = flows.next().await {
         let response = response.map_err(|status| anyhow!("{}", reason(&status)))?;
         if let Some(ResponseTypes::Flow(flow)) = &response.response_types {
@@ -215,7 +222,7 @@ pub(crate) async fn last_drops(cluster: &Cluster, number: u64) -> anyhow::Result
     Ok(lines.join("\n"))
 }
 
-/// Nodes or clusters that send no flows.
+/// A report that the flows of some nodes or clusters are unavailable.
 pub(crate) struct Failure {
     names: Vec<String>,
     /// The message for the user, escaped.
@@ -223,7 +230,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// `None` if the response reports no failure.
+    /// Extracts the failure that a response reports, if there is one.
     pub(crate) fn of(response: &GetFlowsResponse) -> Option<Self> {
         let Some(ResponseTypes::NodeStatus(event)) = &response.response_types else {
             return None;
@@ -266,6 +273,7 @@ fn parse_time(text: &str) -> Result<SystemTime, String> {
             .checked_sub(age)
             .ok_or_else(|| "this is before all dates".to_owned());
     }
+
     let time: Timestamp = text
         .parse()
         .map_err(|_| "use an age such as 5m, or a date such as 2026-12-01T08:00:00Z".to_owned())?;

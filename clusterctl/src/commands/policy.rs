@@ -75,7 +75,7 @@ Exit codes:
   3  mistakes found
   5  some clusters did not respond";
 
-/// Files that can have manifests.
+/// The extensions of the files in a folder that are read as manifests.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 impl Policy {
@@ -92,29 +92,18 @@ impl Lint {
         let request = LintRequest {
             files: read_all(&self.files)?,
         };
-        let lint = async |cluster: &Cluster| {
-            PoliciesClient::new(cluster.channel.clone())
-                .lint(request.clone())
-                .await
-        };
-        let needs_cluster = self.files.is_empty() || self.asking.names_clusters();
-        let responses = match (!self.offline).then(|| runtime()?.block_on(self.asking.call(lint))) {
-            Some(responses) if needs_cluster => responses?,
-            Some(Ok(responses)) if !responses.clusters.is_empty() => responses,
-            others => {
-                if let Some(Ok(responses)) = others {
-                    responses.report_unreachable();
-                }
-                Responses {
-                    clusters: vec![(String::new(), lint_files(&request.files))],
-                    unreachable: Vec::new(),
-                }
-            }
+        let responses = match self.lint_in_clusters(&request)? {
+            Some(responses) => responses,
+            None => Responses {
+                clusters: vec![(String::new(), lint_files(&request.files))],
+                unreachable: Vec::new(),
+            },
         };
         let has_findings = responses
             .clusters
             .iter()
             .any(|(_, response)| !response.findings.is_empty());
+
         let text = match self.output {
             Format::Table | Format::Wide => {
                 responses.report_unreachable();
@@ -130,9 +119,40 @@ impl Lint {
         }
         Ok(responses.exit_code(has_findings))
     }
+
+    /// Sends the request to the clusters. Returns `None` if the files should be linted offline:
+    /// with `--offline`, or if the user named no cluster and none responds.
+    fn lint_in_clusters(
+        &self,
+        request: &LintRequest,
+    ) -> anyhow::Result<Option<Responses<LintResponse>>> {
+        if self.offline {
+            return Ok(None);
+        }
+
+        let lint = async |cluster: &Cluster| {
+            PoliciesClient::new(cluster.channel.clone())
+                .lint(request.clone())
+                .await
+        };
+        let responses = runtime().and_then(|runtime| runtime.block_on(self.asking.call(lint)));
+        let needs_cluster = self.files.is_empty() || self.asking.names_clusters();
+        if needs_cluster {
+            return responses.map(Some);
+        }
+
+        let Ok(responses) = responses else {
+            return Ok(None);
+        };
+        if responses.clusters.is_empty() {
+            responses.report_unreachable();
+            return Ok(None);
+        }
+        Ok(Some(responses))
+    }
 }
 
-/// Reads all that the user has named.
+/// Reads the manifests in all files and folders given on the command line.
 fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<File>> {
     let mut files = Vec::new();
     paths.iter().try_for_each(|path| read(path, &mut files))?;
@@ -156,11 +176,13 @@ fn read(path: &Path, files: &mut Vec<File>) -> anyhow::Result<()> {
         });
         return Ok(());
     }
+
     if !path.is_dir() {
         let text = fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
         files.push(File { name, text });
         return Ok(());
     }
+
     let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let mut entries: Vec<PathBuf> = entries
         .with_context(|| format!("cannot read {name}"))?
@@ -171,7 +193,7 @@ fn read(path: &Path, files: &mut Vec<File>) -> anyhow::Result<()> {
     for entry in entries {
         let extension = entry.extension().and_then(|extension| extension.to_str());
         let is_manifest = extension.is_some_and(|extension| EXTENSIONS.contains(&extension));
-        // A link to a folder could lead back to this one.
+        // Symbolic links to folders are skipped, because they could form a cycle.
         if is_manifest || (entry.is_dir() && !entry.is_symlink()) {
             read(&entry, files)?;
         }
@@ -189,43 +211,19 @@ fn listing(responses: &Responses<LintResponse>) -> anyhow::Result<Listing> {
     Ok(findings)
 }
 
-fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
+fn text(responses: &Responses<LintResponse>, is_from_files: bool) -> String {
     let mut lines = Vec::new();
     for (cluster, response) in &responses.clusters {
         let cluster = escaped(cluster);
         for finding in &response.findings {
-            let Finding {
-                code,
-                policy,
-                message,
-                ..
-            } = finding;
-            let place = if finding.file.is_empty() {
-                cluster.clone()
-            } else {
-                place(finding)
-            };
-            let policy = if policy.is_empty() {
-                String::new()
-            } else {
-                format!(" {}", escaped(policy))
-            };
-            let field = if finding.file.is_empty() {
-                format!(" {}", escaped(&finding.field))
-            } else {
-                String::new()
-            };
-            lines.push(format!(
-                "{} {place}: {}{policy}{field}",
-                Mark::Warning,
-                escaped(code)
-            ));
-            lines.push(format!("  {}", escaped(message)));
+            lines.push(finding_heading(&cluster, finding));
+            lines.push(format!("  {}", escaped(&finding.message)));
         }
         if response.omitted > 0 {
             lines.push(format!("  and {} more", response.omitted));
         }
-        let place = match (cluster.as_str(), of_files) {
+
+        let place = match (cluster.as_str(), is_from_files) {
             ("", _) => "checked offline".to_owned(),
             (_, true) => format!("for cluster {cluster}"),
             (_, false) => format!("in cluster {cluster}"),
@@ -240,6 +238,7 @@ fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
             count => format!("{} {policies} {place}: {count} likely mistakes", Mark::Bad),
         });
     }
+
     let findings = responses
         .clusters
         .iter()
@@ -254,17 +253,36 @@ fn text(responses: &Responses<LintResponse>, of_files: bool) -> String {
     lines.join("\n")
 }
 
-/// Returns the place as editors read it, or the field if there is no file.
-fn place(
-    Finding {
+/// Formats the first line of a finding: its location, its code and the policy.
+fn finding_heading(cluster: &str, finding: &Finding) -> String {
+    let mark = Mark::Warning;
+    let code = escaped(&finding.code);
+    let policy = if finding.policy.is_empty() {
+        String::new()
+    } else {
+        format!(" {}", escaped(&finding.policy))
+    };
+
+    if finding.file.is_empty() {
+        format!(
+            "{mark} {cluster}: {code}{policy} {}",
+            escaped(&finding.field)
+        )
+    } else {
+        format!("{mark} {}: {code}{policy}", place(finding))
+    }
+}
+
+/// Returns a finding's location as `FILE:LINE:COLUMN`, or its policy and field if it has no file.
+fn place(finding: &Finding) -> String {
+    let Finding {
         policy,
         field,
         file,
         line,
         column,
         ..
-    }: &Finding,
-) -> String {
+    } = finding;
     escaped(&match (file.is_empty(), line) {
         (true, _) => format!("{policy}: {field}"),
         (false, 0) => file.clone(),

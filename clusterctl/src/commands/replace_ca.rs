@@ -13,7 +13,7 @@ use crate::runtime;
 use crate::terminal::cells::first_few;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Agents that run have the new CA after this time.
+/// How long `--force` waits. By then, every running agent has received the new CA.
 const FORCE_AFTER: Duration = Duration::from_mins(5);
 
 /// Replace the CA of a cluster, without an interruption
@@ -58,12 +58,15 @@ impl ReplaceCa {
                 Mark::Good,
                 escaped(&ca_fingerprint)
             ))?;
+
+            // Keep trying to finish the replacement until nothing uses the old CA any more.
             let mut request = FinishCaReplacementRequest {
                 ca_fingerprint,
                 force: false,
                 dry_run: self.keep_old,
             };
-            let (start, mut printed) = (Instant::now(), Vec::new());
+            let start = Instant::now();
+            let mut last_printed = Vec::new();
             loop {
                 let finished = cluster.api.finish_ca_replacement(request.clone()).await;
                 let waiting_for = finished
@@ -73,16 +76,18 @@ impl ReplaceCa {
                 if waiting_for.is_empty() {
                     break;
                 }
-                if waiting_for != printed {
+
+                if waiting_for != last_printed {
                     print_line(format_args!(
                         "  waiting for {}",
                         escaped(&first_few(&waiting_for))
                     ))?;
-                    printed = waiting_for;
+                    last_printed = waiting_for;
                 }
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 request.force = self.force && start.elapsed() >= FORCE_AFTER;
             }
+
             let result = if self.keep_old {
                 "all agents, apiservers and connected clusters use it; the old one stays valid"
             } else {

@@ -13,7 +13,7 @@
 mod redaction;
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -41,12 +41,14 @@ use crate::commands::observe::last_drops;
 use crate::terminal::reading::{Asking, SUMMARY};
 use crate::{PARTIAL, runtime};
 
-/// Last lines of each program's log.
+/// The number of log lines collected from each pod.
 const LOG_LINES: i64 = 2000;
-/// Last drops of each cluster.
+/// The number of recent dropped flows collected from each cluster.
 const DROPS: u64 = 500;
-/// Nodes of each cluster whose maps are included.
+/// The number of nodes per cluster whose BPF maps are collected.
 const NODES: usize = 3;
+/// Logs, flows and BPF maps may take this many times `--timeout` to download.
+const DOWNLOAD_TIMEOUT_FACTOR: u32 = 5;
 
 /// Collect logs and status for a bug report
 ///
@@ -75,6 +77,14 @@ Exit codes:
   1  failure
   5  some clusters did not respond, and are missing in the file";
 
+/// A text file in the report archive.
+#[derive(Clone)]
+struct ReportFile {
+    /// The path below the archive's top-level folder.
+    path: String,
+    text: String,
+}
+
 impl Report {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let now = seconds_since_1970();
@@ -83,8 +93,9 @@ impl Report {
             .output
             .clone()
             .unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
+
         let contexts = self.asking.contexts()?;
-        let (answers, logs) = runtime()?.block_on(async {
+        let (answers, cluster_files) = runtime()?.block_on(async {
             let logs = contexts
                 .iter()
                 .map(|context| logs_of(context, self.asking.timeout()));
@@ -98,39 +109,29 @@ impl Report {
         })?;
 
         let mut files = vec![
-            ("README.txt".to_owned(), self.readme()),
-            ("check.txt".to_owned(), strip_colors(&report_text(&answers))),
+            ReportFile {
+                path: "README.txt".to_owned(),
+                text: self.readme(),
+            },
+            ReportFile {
+                path: "check.txt".to_owned(),
+                text: strip_colors(&report_text(&answers)),
+            },
         ];
         for cluster in &answers.clusters {
             let status =
                 serde_json::to_string_pretty(cluster).context("cannot write a status as JSON")?;
-            files.push((format!("clusters/{}/status.json", cluster.cluster), status));
+            files.push(ReportFile {
+                path: format!("clusters/{}/status.json", cluster.cluster),
+                text: status,
+            });
         }
-        files.extend(logs);
+        files.extend(cluster_files);
 
-        let context = || format!("cannot write {}", path.display());
-        let file = File::create_new(&path).with_context(context)?;
-        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        let mut redaction = Redaction::default();
         let count = files.len();
-        for (file, text) in files {
-            let text = if self.with_addresses {
-                text
-            } else {
-                redaction.apply(&text)
-            };
-            let mut header = tar::Header::new_gnu();
-            header.set_size(text.len() as u64);
-            header.set_mode(0o644);
-            header.set_mtime(u64::try_from(now).unwrap_or_default());
-            archive
-                .append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
-                .with_context(context)?;
-        }
-        archive
-            .into_inner()
-            .and_then(GzEncoder::finish)
-            .with_context(context)?;
+        self.write_archive(&path, &name, now, files)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+
         print_line(format_args!(
             "{} wrote {count} files to {}",
             Mark::Good,
@@ -146,6 +147,40 @@ impl Report {
         } else {
             ExitCode::from(PARTIAL)
         })
+    }
+
+    /// Creates a `.tar.gz` archive with `files` in `folder`. IP addresses are redacted unless
+    /// `--with-addresses` is set.
+    fn write_archive(
+        &self,
+        path: &Path,
+        folder: &str,
+        mtime_seconds: i64,
+        files: Vec<ReportFile>,
+    ) -> std::io::Result<()> {
+        let archive_file = File::create_new(path)?;
+        let mut archive = tar::Builder::new(GzEncoder::new(archive_file, Compression::default()));
+        let mut redaction = Redaction::default();
+
+        for file in files {
+            let text = if self.with_addresses {
+                file.text
+            } else {
+                redaction.apply(&file.text)
+            };
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o644);
+            header.set_mtime(u64::try_from(mtime_seconds).unwrap_or_default());
+            archive.append_data(
+                &mut header,
+                format!("{folder}/{}", file.path),
+                text.as_bytes(),
+            )?;
+        }
+
+        archive.into_inner()?.finish()?;
+        Ok(())
     }
 
     fn readme(&self) -> String {
@@ -167,17 +202,25 @@ impl Report {
     }
 }
 
-/// Returns the last drops of a cluster, and the maps of some nodes. An error becomes the content of its file.
-async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
-    // The status reports a cluster that does not respond.
+/// Collects a cluster's recent drops and the BPF maps of a few nodes. If a query fails, its file
+/// contains the error message instead.
+async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<ReportFile> {
+    // The status query already reports unreachable clusters.
     let Ok(member) = Member::open_within(context.clone(), timeout).await else {
         return Vec::new();
     };
-    let (cluster, name, timeout) = (&member.cluster, &member.name, timeout.saturating_mul(5));
+
+    let cluster = &member.cluster;
+    let name = &member.name;
+    let timeout = timeout.saturating_mul(DOWNLOAD_TIMEOUT_FACTOR);
     let text =
         |outcome: anyhow::Result<String>| outcome.unwrap_or_else(|error| format!("{error:#}"));
     let drops = in_time(name, timeout, last_drops(cluster, DROPS)).await;
-    let mut files = vec![(format!("clusters/{name}/drops.json"), text(drops))];
+    let mut files = vec![ReportFile {
+        path: format!("clusters/{name}/drops.json"),
+        text: text(drops),
+    }];
+
     let status = async {
         cluster
             .api
@@ -197,19 +240,20 @@ async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<(String
             (Map::Ipcache, "ipcache"),
         ] {
             let entries = in_time(name, timeout, bpf::table(cluster, &node.name, map)).await;
-            files.push((
-                format!("clusters/{name}/maps/{}/{file}.txt", node.name),
-                strip_colors(&text(entries)),
-            ));
+            files.push(ReportFile {
+                path: format!("clusters/{name}/maps/{}/{file}.txt", node.name),
+                text: strip_colors(&text(entries)),
+            });
         }
     }
     files
 }
 
-/// Returns the logs of a cluster on Kubernetes. An error becomes a file.
+/// Collects the logs of the Landbridge pods in a Kubernetes cluster. Errors are stored as files.
 ///
-/// `timeout` applies to the list of pods. Logs get more time, each on its own: the node of one may be down.
-async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, String)> {
+/// `timeout` applies to listing the pods. Each log has its own, longer timeout, because the pod's
+/// node may be down.
+async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<ReportFile> {
     let Access::Kubernetes {
         kubeconfig,
         context: name,
@@ -217,26 +261,29 @@ async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, St
     else {
         return Vec::new();
     };
+
     let folder = format!("clusters/{}/logs", context.name);
-    let read = async {
+    let read_logs = async {
         let client = in_time(
             &context.name,
             timeout,
             client(kubeconfig.as_ref().clone(), name),
         )
         .await?;
-        let ours = ListParams::default().labels(
+        let landbridge_pods = ListParams::default().labels(
             "app.kubernetes.io/name in (landbridge-apiserver, landbridge-agent, landbridge-proxy)",
         );
         let pods = async {
             Api::<Pod>::all(client.clone())
-                .list(&ours)
+                .list(&landbridge_pods)
                 .await
                 .map_err(api_error)
         };
         let pods = in_time(&context.name, timeout, pods).await?;
-        let read = async |pod: &Pod| {
-            let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+
+        let read_log = async |pod: &Pod| {
+            let namespace = pod.namespace().unwrap_or_default();
+            let name = pod.name_any();
             let params = LogParams {
                 tail_lines: Some(LOG_LINES),
                 timestamps: true,
@@ -244,14 +291,19 @@ async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<(String, St
             };
             let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
             let log = async { pods.logs(&name, &params).await.map_err(api_error) };
-            let log = in_time(&context.name, timeout.saturating_mul(5), log).await;
-            (
-                format!("{folder}/{name}.log"),
-                log.unwrap_or_else(|error| format!("{error:#}")),
-            )
+            let log_timeout = timeout.saturating_mul(DOWNLOAD_TIMEOUT_FACTOR);
+            let log = in_time(&context.name, log_timeout, log).await;
+            ReportFile {
+                path: format!("{folder}/{name}.log"),
+                text: log.unwrap_or_else(|error| format!("{error:#}")),
+            }
         };
-        anyhow::Ok(join_all(pods.iter().map(read)).await)
+        anyhow::Ok(join_all(pods.iter().map(read_log)).await)
     };
-    read.await
-        .unwrap_or_else(|error| vec![(format!("{folder}/error.txt"), format!("{error:#}"))])
+    read_logs.await.unwrap_or_else(|error| {
+        vec![ReportFile {
+            path: format!("{folder}/error.txt"),
+            text: format!("{error:#}"),
+        }]
+    })
 }

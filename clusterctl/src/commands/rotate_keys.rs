@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use clap::Args;
-use landbridge_api::admin::{GetStatusRequest, NodeStatus, RotateKeysRequest};
+use landbridge_api::admin::{NodeStatus, RotateKeysRequest};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 
 use crate::client::admin::Cluster;
-use crate::client::contexts::Contexts;
+use crate::client::contexts::{ClusterContext, Contexts};
 use crate::terminal::cells::first_few;
 use crate::terminal::completion::clusters;
+use crate::terminal::reading::SUMMARY;
 use crate::{TimedOut, runtime};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,50 +50,70 @@ Examples:
 impl RotateKeys {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let context = self.contexts.find(&self.cluster)?;
-        runtime()?.block_on(async {
-            let (start, mut cluster) = (Instant::now(), Cluster::open(context).await?);
-            let started =
-                cluster.api.rotate_keys(RotateKeysRequest { nodes: self.node, force: self.force }).await;
-            let retired = started.map_err(|status| cluster.error(&status))?.into_inner().retired;
-            if self.force {
-                eprintln!(
-                    "{} nodes whose agent or store is down have no traffic with these until they are back",
-                    Mark::Warning
+        runtime()?.block_on(self.rotate(context))
+    }
+
+    /// Starts the rotation, and polls the status until every affected node has a new key.
+    async fn rotate(self, context: ClusterContext) -> anyhow::Result<()> {
+        let start = Instant::now();
+        let mut cluster = Cluster::open(context).await?;
+        let request = RotateKeysRequest {
+            nodes: self.node,
+            force: self.force,
+        };
+        let response = cluster.api.rotate_keys(request).await;
+        let retired_keys = response
+            .map_err(|status| cluster.error(&status))?
+            .into_inner()
+            .retired;
+        if self.force {
+            eprintln!(
+                "{} nodes whose agent or store is down have no traffic with these until they are back",
+                Mark::Warning
+            );
+        }
+
+        loop {
+            let status = cluster.api.get_status(SUMMARY).await;
+            let nodes = status
+                .map_err(|status| cluster.error(&status))?
+                .into_inner()
+                .nodes;
+
+            let mut rotated_count: usize = 0;
+            let mut waiting_nodes = Vec::new();
+            let mut down_nodes = Vec::new();
+            for node in &nodes {
+                match retired_keys.get(&node.name) {
+                    None => {}
+                    Some(retired_key) if *retired_key != node.public_key => rotated_count += 1,
+                    Some(_) if node.reporting => waiting_nodes.push(node),
+                    Some(_) => down_nodes.push(node),
+                }
+            }
+
+            if waiting_nodes.is_empty() && down_nodes.is_empty() {
+                let summary = if rotated_count == 1 {
+                    "1 node has a new key"
+                } else {
+                    &format!("{rotated_count} nodes have new keys")
+                };
+                return print_line(format_args!(
+                    "{} {summary}, after {:.1} s",
+                    Mark::Good,
+                    start.elapsed().as_secs_f64()
+                ));
+            }
+            if waiting_nodes.is_empty() || start.elapsed() >= *self.timeout {
+                let total_count = waiting_nodes.len() + down_nodes.len() + rotated_count;
+                let text = format!(
+                    "{rotated_count} of {total_count} nodes have new keys; {}",
+                    reasons(&waiting_nodes, &down_nodes)
                 );
+                return Err(anyhow!(escaped(&text)).context(TimedOut));
             }
-            loop {
-                let status = cluster
-                    .api
-                    .get_status(GetStatusRequest { without_paths: true, without_services: true })
-                    .await;
-                let nodes = status.map_err(|status| cluster.error(&status))?.into_inner().nodes;
-                let nodes = nodes
-                    .iter()
-                    .filter_map(|node| Some((node, *retired.get(&node.name)? != node.public_key)));
-                let (done, old): (Vec<_>, Vec<_>) = nodes.partition(|(_, is_new)| *is_new);
-                let (waiting, down): (Vec<_>, Vec<_>) =
-                    old.into_iter().map(|(node, _)| node).partition(|node| node.reporting);
-                if waiting.is_empty() && down.is_empty() {
-                    let nodes = if done.len() == 1 {
-                        "1 node has a new key"
-                    } else {
-                        &format!("{} nodes have new keys", done.len())
-                    };
-                    return print_line(format_args!(
-                        "{} {nodes}, after {:.1} s",
-                        Mark::Good,
-                        start.elapsed().as_secs_f64()
-                    ));
-                }
-                if waiting.is_empty() || start.elapsed() >= *self.timeout {
-                    let all = done.len() + waiting.len() + down.len();
-                    let text =
-                        format!("{} of {all} nodes have new keys; {}", done.len(), reasons(&waiting, &down));
-                    return Err(anyhow!(escaped(&text)).context(TimedOut));
-                }
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        })
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 }
 
@@ -106,19 +127,29 @@ fn reasons(waiting: &[&NodeStatus], down: &[&NodeStatus]) -> String {
                 .collect::<Vec<_>>(),
         )
     };
-    let others: BTreeSet<_> = waiting
+    let awaited_nodes: BTreeSet<_> = waiting
         .iter()
         .flat_map(|node| node.key_waits_for.clone())
         .collect();
-    let waits = (!waiting.is_empty()).then(|| match &Vec::from_iter(others)[..] {
-        [] => format!("{} will follow: see `clusterctl status`", names(waiting)),
-        others => format!(
+
+    let mut reasons = Vec::new();
+    if !awaited_nodes.is_empty() {
+        reasons.push(format!(
             "{} will follow when {} have learned the keys; check their agents and `clusterctl peers`",
             names(waiting),
-            first_few(others)
-        ),
-    });
-    let rest = (!down.is_empty())
-        .then(|| format!("{} will follow when their agents report again", names(down)));
-    waits.into_iter().chain(rest).collect::<Vec<_>>().join("; ")
+            first_few(&Vec::from_iter(awaited_nodes))
+        ));
+    } else if !waiting.is_empty() {
+        reasons.push(format!(
+            "{} will follow: see `clusterctl status`",
+            names(waiting)
+        ));
+    }
+    if !down.is_empty() {
+        reasons.push(format!(
+            "{} will follow when their agents report again",
+            names(down)
+        ));
+    }
+    reasons.join("; ")
 }

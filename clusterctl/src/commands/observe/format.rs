@@ -36,7 +36,7 @@ pub(super) struct Printer {
     format: Format,
     shows_node: bool,
     json: FlowJson,
-    /// For tables, which need all rows.
+    /// Rows buffered for table output, because column widths depend on all rows.
     rows: Vec<[String; 8]>,
 }
 
@@ -63,14 +63,16 @@ impl Printer {
             };
             return print_line(flow);
         }
+
         let Ok(flow) = Flow::decode(encoded) else {
             report_malformed(response);
             return Ok(());
         };
-        let (text, node) = (FlowText::new(&flow), response.node_name.as_str());
+        let text = FlowText::new(&flow);
         if self.format == Format::Compact {
             return print_line(escaped(&text.line(response, self.shows_node)));
         }
+
         let FlowText {
             source,
             destination,
@@ -89,13 +91,14 @@ impl Printer {
             verdict,
             &summary,
             &policy,
-            node,
+            response.node_name.as_str(),
         ]
         .map(escaped);
         if self.format == Format::Table {
             self.rows.push(row);
             return Ok(());
         }
+
         let fields = HEADER
             .into_iter()
             .zip(&row)
@@ -115,7 +118,7 @@ impl Printer {
     }
 }
 
-/// One bad flow does not hide the others.
+/// Reports a malformed flow without failing, so that the remaining flows are still shown.
 fn report_malformed(response: &GetFlowsResponse) {
     eprintln!(
         "{} node {} has sent a malformed flow",

@@ -63,6 +63,7 @@ impl Preview {
                 .await
         };
         let responses = runtime()?.block_on(self.asking.call(preview))?;
+
         let changes = listing(&responses)?;
         if self.output.is_for_people() {
             responses.report_unreachable();
@@ -74,7 +75,7 @@ impl Preview {
             }
             summary(&responses).into_iter().try_for_each(print_line)?;
         } else {
-            let rest = responses.clusters.iter().map(|(cluster, response)| {
+            let cluster_summaries = responses.clusters.iter().map(|(cluster, response)| {
                 json!(in_cluster(
                     cluster,
                     &PreviewResponse {
@@ -86,19 +87,23 @@ impl Preview {
             print_line(changes.render(
                 self.output,
                 &[
-                    ("clusters", rest.collect()),
+                    ("clusters", cluster_summaries.collect()),
                     ("unreachable", json!(responses.unreachable)),
                 ],
             )?)?;
         }
-        let all = || responses.clusters.iter().map(|(_, response)| response);
-        if all().any(|response| !response.missing_nodes.is_empty()) {
+
+        let all_responses = || responses.clusters.iter().map(|(_, response)| response);
+        if all_responses().any(|response| !response.missing_nodes.is_empty()) {
             return Ok(ExitCode::from(PARTIAL));
         }
-        let has_drops = all()
+        let has_drops = all_responses()
             .flat_map(|response| &response.changes)
             .any(|change| change.effect != "allowed");
-        Ok(responses.exit_code(has_drops || all().any(|response| response.is_incomplete)))
+        Ok(
+            responses
+                .exit_code(has_drops || all_responses().any(|response| response.is_incomplete)),
+        )
     }
 }
 
@@ -131,6 +136,7 @@ fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
             } else {
                 format!("{port} {request}")
             };
+
             let cells = [
                 effect,
                 client,
@@ -150,8 +156,10 @@ fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
     Ok(list)
 }
 
+/// Returns the warnings of all clusters, followed by one line of totals per cluster.
 fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
-    let (mut warnings, mut lines) = (BTreeSet::new(), Vec::new());
+    let mut warnings = BTreeSet::new();
+    let mut lines = Vec::new();
     for (cluster, response) in &responses.clusters {
         let count = |effect: &str| -> u64 {
             response
@@ -161,10 +169,11 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
                 .map(|change| change.connections)
                 .sum()
         };
-        let (cluster, [dropped, allowed, unknown]) = (
-            escaped(cluster),
-            ["dropped", "allowed", "unknown"].map(count),
-        );
+        let dropped = count("dropped");
+        let allowed = count("allowed");
+        let unknown = count("unknown");
+        let cluster = escaped(cluster);
+
         warnings.extend(response.warnings.iter().map(|warning| escaped(warning)));
         warnings.extend(
             response
@@ -172,28 +181,38 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
                 .iter()
                 .map(|node| format!("connections are missing of {cluster}/{}", escaped(node))),
         );
-        warnings.extend(
-            (response.omitted > 0)
-                .then(|| format!("cluster {cluster} has {} more rows", response.omitted)),
-        );
-        warnings.extend((unknown > 0).then(|| {
-            "unknown: allowed only if the server has a name in toFQDNs; nodes learn names once the client has rules.dns".to_owned()
-        }));
+        if response.omitted > 0 {
+            warnings.insert(format!(
+                "cluster {cluster} has {} more rows",
+                response.omitted
+            ));
+        }
+        if unknown > 0 {
+            let explanation = "unknown: allowed only if the server has a name in toFQDNs; nodes learn names once the client has rules.dns";
+            warnings.insert(explanation.to_owned());
+        }
+
         let period = format_duration(Duration::from_secs(response.period_millis.div_ceil(1000)));
         let unknown_text = if unknown > 0 {
             format!(", {unknown} unknown")
         } else {
             String::new()
         };
+        let mark = if dropped + unknown > 0 {
+            Mark::Bad
+        } else if response.is_incomplete {
+            Mark::Warning
+        } else {
+            Mark::Good
+        };
         lines.push(match response.connections {
             0 => format!("{} cluster {cluster}: no recent connections to check", Mark::Warning),
-            all => format!(
-                "{} cluster {cluster}: {dropped} newly dropped, {allowed} newly allowed{unknown_text}, of {all} connections in the last {period} or more",
-                match (dropped + unknown, response.is_incomplete) {
- (0, false) => Mark::Good, (0, true) => Mark::Warning, _ => Mark::Bad }
+            total => format!(
+                "{mark} cluster {cluster}: {dropped} newly dropped, {allowed} newly allowed{unknown_text}, of {total} connections in the last {period} or more"
             ),
         });
     }
+
     warnings
         .into_iter()
         .map(|warning| format!("{} {warning}", Mark::Warning))

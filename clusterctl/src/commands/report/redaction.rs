@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Replaces each address by the same word everywhere.
+/// Replaces each IP address with a placeholder such as `ipv4-1`, consistently across all texts.
 #[derive(Debug, Default)]
 pub(super) struct Redaction {
     words: BTreeMap<IpAddr, String>,
@@ -11,34 +11,40 @@ pub(super) struct Redaction {
 
 impl Redaction {
     pub(super) fn apply(&mut self, text: &str) -> String {
-        // Letters belong to a word, so that nothing is found inside of names like `cache::added`.
-        let is_part = |char: char| char.is_alphanumeric() || matches!(char, ':' | '.' | '_');
+        // All letters count as word characters, so that no IPv6 address is found inside a name such
+        // as `cache::added`.
+        let is_word_char = |char: char| char.is_alphanumeric() || matches!(char, ':' | '.' | '_');
+
         let mut redacted = String::with_capacity(text.len());
         let mut rest = text;
-        while let Some(start) = rest.find(is_part) {
-            let (before, from) = rest.split_at(start);
-            let end = from.find(|char| !is_part(char)).unwrap_or(from.len());
-            let (word, after) = from.split_at(end);
-            redacted.push_str(before);
+        while let Some(start) = rest.find(is_word_char) {
+            let (separator, word_onwards) = rest.split_at(start);
+            let end = word_onwards
+                .find(|char| !is_word_char(char))
+                .unwrap_or(word_onwards.len());
+            let (word, remainder) = word_onwards.split_at(end);
+            redacted.push_str(separator);
             match self.replace(word) {
                 Some(replaced) => redacted.push_str(&replaced),
                 None => redacted.push_str(word),
             }
-            rest = after;
+            rest = remainder;
         }
         redacted + rest
     }
 
-    /// Replaces the address in a word such as `10.1.2.3`, `10.1.2.3:80` or `peer:10.1.2.3`. A sentence may end after it.
+    /// Replaces the address in a word such as `10.1.2.3`, `10.1.2.3:80` or `peer:10.1.2.3`, keeping
+    /// trailing punctuation. Returns `None` if there is nothing to redact.
     fn replace(&mut self, word: &str) -> Option<String> {
         let trimmed = word.trim_end_matches('.');
-        // A prefix of IPv6 ends with two colons.
+        // Two trailing colons are part of an IPv6 prefix, not punctuation.
         let trimmed = if trimmed.ends_with("::") {
             trimmed
         } else {
             trimmed.trim_end_matches(':')
         };
-        let (before, address, after) = if let Ok(address) = trimmed.parse::<IpAddr>() {
+
+        let (prefix, address, suffix) = if let Ok(address) = trimmed.parse::<IpAddr>() {
             ("", address, "")
         } else {
             let (start, end) = trimmed.rsplit_once(':')?;
@@ -51,6 +57,7 @@ impl Redaction {
         if address.is_loopback() || address.is_unspecified() {
             return None;
         }
+
         let number = self.words.len() + 1;
         let version = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let replacement = self
@@ -58,7 +65,7 @@ impl Redaction {
             .entry(address)
             .or_insert_with(|| format!("{version}-{number}"));
         Some(format!(
-            "{before}{replacement}{after}{}",
+            "{prefix}{replacement}{suffix}{}",
             &word[trimmed.len()..]
         ))
     }
