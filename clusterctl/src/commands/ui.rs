@@ -66,17 +66,20 @@ impl Ui {
             !landbridge_map::FILES.is_empty(),
             "this clusterctl has no map: install Node.js 18 or later with npm, then build it again"
         );
+
         runtime()?.block_on(async {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
             let listener = TcpListener::bind(address).await;
             let listener =
                 listener.with_context(|| format!("--port: cannot listen at {address}"))?;
             let address = listener.local_addr().context("the page has no address")?;
+
             let access = Access::new()?;
             let link = format!("http://{address}/#token={}", access.token());
             let clusters = Clusters::new(contexts, self.asking.timeout());
             let server = Server::new(access, clusters.state(), self.asking.files().clone());
-            // Programs read the last word.
+
+            // Keep the link at the end of the line, because scripts read the last word.
             print_line(format_args!(
                 "Map, until Ctrl-C: {}",
                 Tone::Command.paint(&link)
@@ -84,6 +87,7 @@ impl Ui {
             if !self.no_browser {
                 open_browser(&link);
             }
+
             tokio::select! {
                 never = clusters.watch() => never,
                 ended = server.run(listener) => ended,
@@ -93,11 +97,12 @@ impl Ui {
     }
 }
 
-/// Opens the link in the browser of the desktop, if there is one. Root has none.
+/// Opens the link in the default browser. Does nothing when running as root.
 fn open_browser(link: &str) {
     if rustix::process::geteuid().is_root() {
         return;
     }
+
     let mut open = Command::new(if cfg!(target_os = "macos") {
         "open"
     } else {

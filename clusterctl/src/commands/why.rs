@@ -100,20 +100,20 @@ fn http_request(text: &str) -> Result<String, &'static str> {
 
 /// Returns the document that `clusterctl why FROM TO -o json` prints.
 pub(crate) async fn explain(from: String, to: String, contexts: Contexts) -> anyhow::Result<Value> {
-    let (protocol, pod, policy, output) = (None, false, false, Format::Json);
     let why = Why {
         from,
         to,
         http: None,
-        protocol,
-        pod,
-        policy,
-        output,
+        protocol: None,
+        pod: false,
+        policy: false,
+        output: Format::Json,
         contexts,
     };
+
     let (from, to) = why.targets()?;
     let answer = why
-        .ask(&from, &to, &mut Clusters::new(&why.contexts))
+        .trace(&from, &to, &mut Clusters::new(&why.contexts))
         .await?;
     serde_json::to_value(answer).context("cannot write the answer as JSON")
 }
@@ -123,9 +123,10 @@ impl Why {
         let (from, to) = self.targets()?;
         let (answer, clusters) = runtime()?.block_on(async {
             let mut clusters = Clusters::new(&self.contexts);
-            let answer = self.ask(&from, &to, &mut clusters).await?;
+            let answer = self.trace(&from, &to, &mut clusters).await?;
             anyhow::Ok((answer, clusters))
         })?;
+
         if self.policy {
             print::policy(&answer)?;
             return Ok(ExitCode::SUCCESS);
@@ -139,10 +140,8 @@ impl Why {
 
     fn targets(&self) -> anyhow::Result<(Target, Target)> {
         let is_cluster = |name: &str| self.contexts.find(name).is_ok();
-        let (from, to) = (
-            Target::parse(&self.from, is_cluster)?,
-            Target::parse(&self.to, is_cluster)?,
-        );
+        let from = Target::parse(&self.from, is_cluster)?;
+        let to = Target::parse(&self.to, is_cluster)?;
         if from.port.is_some() {
             bail!(
                 "{}: the client has no port, because each connection uses another one",
@@ -152,7 +151,8 @@ impl Why {
         Ok((from, to))
     }
 
-    async fn ask(
+    /// Traces a connection through the client's node, any routes, and the receiving nodes.
+    async fn trace(
         &self,
         from: &Target,
         to: &Target,
@@ -179,7 +179,9 @@ impl Why {
                     ..DepartRequest::default()
                 },
             ),
-            Name::Address(address) => return self.ask_for_outsider(*address, to, clusters).await,
+            Name::Address(address) => {
+                return self.trace_external_client(*address, to, clusters).await;
+            }
             Name::Host(_) => {
                 bail!(
                     "{}: the client is a pod, CLUSTER/NAMESPACE/POD, a node, CLUSTER/NODE, or an address",
@@ -187,6 +189,7 @@ impl Why {
                 )
             }
         };
+
         let client = clusters.open(&context).await?;
         let protocol = self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp);
         let mut answer = Answer::new(&self.from, &self.to, protocol);
@@ -194,6 +197,7 @@ impl Why {
         let Some(destination) = destination else {
             return Ok(answer);
         };
+
         let port = match (protocol, to.port) {
             (Protocol::Icmp, _) => ECHO_REQUEST,
             (_, Some(port)) => port.into(),
@@ -209,63 +213,83 @@ impl Why {
             http,
             ..request
         };
-        let (node, next_hops) = depart(clusters, &client, request.clone(), &mut answer).await?;
+
+        let Departure { node, next_hops } =
+            depart(clusters, &client, request.clone(), &mut answer).await?;
         if next_hops.iter().any(|hop| hop.gateway.is_empty()) {
-            // The routes decide, and not the backends of the service.
-            (answer.steps, answer.ways) = Default::default();
+            // Routes choose the destination here, so the service's own backends are irrelevant.
+            answer.steps.clear();
+            answer.ways.clear();
         }
-        for NextHop {
-            step,
-            gateway,
-            service,
-            port,
-            http,
-        } in next_hops
-        {
-            let mut hop = Answer::new(
-                if gateway.is_empty() {
-                    &self.from
-                } else {
-                    &gateway
-                },
-                &service,
-                protocol,
-            );
-            hop.steps.extend(step.map(|step| NodeStep {
-                node: format!("{client}/{node}"),
-                step,
-            }));
-            if !service.is_empty() {
-                let pod = if gateway.is_empty() {
-                    request.pod.clone()
-                } else {
-                    gateway
-                };
-                let destination = Some(Destination {
-                    kind: Some(Kind::Service(service)),
-                    ..Destination::default()
-                });
-                let request = DepartRequest {
-                    node: node.clone(),
-                    pod,
-                    destination,
-                    port,
-                    http,
-                    ..request.clone()
-                };
-                depart(clusters, &client, request, &mut hop).await?;
-            }
-            hop.follow_arrivals(clusters).await;
+
+        let hop_request = DepartRequest { node, ..request };
+        for next_hop in next_hops {
+            let mut hop = self
+                .trace_hop(next_hop, &hop_request, protocol, &client, clusters)
+                .await?;
             answer.unknown.append(&mut hop.unknown);
             answer.next_hops.push(hop);
         }
+
         answer.follow_arrivals(clusters).await;
         answer.add_policy_problems(clusters).await;
         Ok(answer)
     }
 
-    /// Asks a node of the server's cluster whether a prefilter drops a client outside of the mesh.
-    async fn ask_for_outsider(
+    /// Traces the path from a Gateway, or from the client itself, to one backend of a route.
+    /// `request` describes the original connection and names the client's node.
+    async fn trace_hop(
+        &self,
+        next_hop: NextHop,
+        request: &DepartRequest,
+        protocol: Protocol,
+        client_cluster: &str,
+        clusters: &mut Clusters<'_>,
+    ) -> anyhow::Result<Answer> {
+        let NextHop {
+            step,
+            gateway,
+            service,
+            port,
+            http,
+        } = next_hop;
+        let source = if gateway.is_empty() {
+            &self.from
+        } else {
+            &gateway
+        };
+        let mut hop = Answer::new(source, &service, protocol);
+        if let Some(step) = step {
+            let node = format!("{client_cluster}/{}", request.node);
+            hop.steps.push(NodeStep { node, step });
+        }
+
+        if !service.is_empty() {
+            let pod = if gateway.is_empty() {
+                request.pod.clone()
+            } else {
+                gateway
+            };
+            let destination = Some(Destination {
+                kind: Some(Kind::Service(service)),
+                ..Destination::default()
+            });
+            let request = DepartRequest {
+                pod,
+                destination,
+                port,
+                http,
+                ..request.clone()
+            };
+            depart(clusters, client_cluster, request, &mut hop).await?;
+        }
+
+        hop.follow_arrivals(clusters).await;
+        Ok(hop)
+    }
+
+    /// Asks a node in the server's cluster whether a prefilter drops an external client's packets.
+    async fn trace_external_client(
         &self,
         client: IpAddr,
         to: &Target,
@@ -285,6 +309,7 @@ impl Why {
                 )
             }
         };
+
         let name = clusters.open(&context).await?;
         let cluster = &clusters
             .member(&name)
@@ -298,6 +323,7 @@ impl Why {
             .map_err(|status| cluster.error(&status))?
             .into_inner();
         let node = status.nodes.into_iter().find(|node| node.reporting);
+
         let request = DepartRequest {
             node: node
                 .with_context(|| format!("no node of cluster {name} reports"))?
@@ -316,6 +342,7 @@ impl Why {
             .await
             .map_err(|status| cluster.error(&status))?
             .into_inner();
+
         let mut answer = Answer::new(
             &self.from,
             &self.to,
@@ -339,7 +366,8 @@ impl Why {
         Ok(answer)
     }
 
-    /// Finds out what the server is. `None` if it does not exist, or cannot answer.
+    /// Resolves the server to a pod, service, node or IP address. If the server does not exist or
+    /// is not running, records the obstacle in `answer` and returns `None`.
     async fn destination(
         &self,
         client: &str,
@@ -347,15 +375,18 @@ impl Why {
         clusters: &mut Clusters<'_>,
         answer: &mut Answer,
     ) -> anyhow::Result<Option<Destination>> {
-        let of = |cluster: &str, kind| {
+        let destination_in = |cluster: &str, kind| {
             Some(Destination {
                 cluster: cluster.to_owned(),
                 kind: Some(kind),
                 host: String::new(),
             })
         };
+
         let (context, name) = match &to.name {
-            Name::Address(address) => return Ok(of("", Kind::Address(address.to_string()))),
+            Name::Address(address) => {
+                return Ok(destination_in("", Kind::Address(address.to_string())));
+            }
             Name::Host(host) => {
                 let kind = Some(Kind::Address(resolve(host, &mut answer.notes).await?));
                 return Ok(Some(Destination {
@@ -369,10 +400,11 @@ impl Why {
                     .open(cluster)
                     .await
                     .unwrap_or_else(|_| cluster.clone());
-                return Ok(of(&cluster, Kind::Node(node.clone())));
+                return Ok(destination_in(&cluster, Kind::Node(node.clone())));
             }
             Name::Object { cluster, name } => (cluster, name),
         };
+
         let owner = match context {
             None => Ok(client.to_owned()),
             Some(context) => clusters.open(context).await,
@@ -381,36 +413,37 @@ impl Why {
             Ok(owner) => owner,
             Err(error) => {
                 answer.unknown.push(format!("{error:#}"));
-                // The client's cluster has copies of the records.
+                // The server's cluster is unreachable, but the client's cluster mirrors its records.
                 let is_service = !self.pod && find(clusters, client, name).await?.is_service;
                 let kind = if is_service {
                     Kind::Service(name.clone())
                 } else {
                     Kind::Pod(name.clone())
                 };
-                return Ok(of(context.as_deref().unwrap_or_default(), kind));
+                return Ok(destination_in(context.as_deref().unwrap_or_default(), kind));
             }
         };
-        let found = find(clusters, &owner, name).await?;
+
         let FindResponse {
             pod,
             is_service,
             service_ports,
             is_node: _,
-        } = found;
+        } = find(clusters, &owner, name).await?;
         // If a service and a pod have the same name, the port decides.
-        let is_of_service = to
+        let is_service_port = to
             .port
             .is_none_or(|port| service_ports.contains(&port.into()));
-        if is_service && !self.pod && (is_of_service || pod.is_none()) {
+        if is_service && !self.pod && (is_service_port || pod.is_none()) {
             if pod.is_some() {
                 answer.notes.push(format!(
                     "{name} is a service and a pod: use --pod for the pod"
                 ));
             }
-            let only_there = if owner == client { "" } else { &owner };
-            return Ok(of(only_there, Kind::Service(name.clone())));
+            let backend_cluster = if owner == client { "" } else { &owner };
+            return Ok(destination_in(backend_cluster, Kind::Service(name.clone())));
         }
+
         let Some(pod) = pod else {
             let text = format!(
                 "cluster {owner} has no pod{} {name}",
@@ -440,10 +473,11 @@ impl Why {
                 pod.problem
             ));
         }
+
         if pod.host_network {
-            return Ok(of(&owner, Kind::Node(pod.node)));
+            return Ok(destination_in(&owner, Kind::Node(pod.node)));
         }
-        Ok(of(&owner, Kind::Pod(name.clone())))
+        Ok(destination_in(&owner, Kind::Pod(name.clone())))
     }
 }
 
@@ -451,30 +485,35 @@ impl Why {
 const ECHO_REQUEST: u32 = 8;
 const SOURCE_ADVICE: &str = "check the name of the client, and that it runs";
 
-/// Adds what the node of the client does to `answer`. Returns that node, and where routes send the traffic.
+/// Where a connection leaves from, and where routes send it next.
+#[derive(Default)]
+struct Departure {
+    /// The name of the client's node.
+    node: String,
+    next_hops: Vec<NextHop>,
+}
+
+/// Traces the connection on the client's node and adds the steps to `answer`. If the client is not
+/// found or its node is unavailable, records that in `answer` and returns an empty departure.
 async fn depart(
     clusters: &Clusters<'_>,
     client: &str,
     request: DepartRequest,
     answer: &mut Answer,
-) -> anyhow::Result<(String, Vec<NextHop>)> {
+) -> anyhow::Result<Departure> {
     let member = clusters
         .member(client)
         .context("the cluster of the client is open")?;
-    match member
-        .cluster
-        .trace()
-        .depart(request)
-        .await
-        .map(tonic::Response::into_inner)
-    {
+    let response = member.cluster.trace().depart(request).await;
+
+    match response.map(tonic::Response::into_inner) {
         Ok(mut response) => {
-            let routed = (
-                response.node.clone(),
-                std::mem::take(&mut response.next_hops),
-            );
+            let departure = Departure {
+                node: response.node.clone(),
+                next_hops: std::mem::take(&mut response.next_hops),
+            };
             answer.add_departure(response, client);
-            return Ok(routed);
+            return Ok(departure);
         }
         Err(status) => match status.code() {
             Code::NotFound | Code::FailedPrecondition => {
@@ -491,40 +530,41 @@ async fn depart(
             _ => return Err(member.cluster.error(&status)),
         },
     }
-    Ok(Default::default())
+    Ok(Departure::default())
 }
 
 async fn find(clusters: &Clusters<'_>, cluster: &str, name: &str) -> anyhow::Result<FindResponse> {
     let member = clusters
         .member(cluster)
         .with_context(|| format!("cluster {cluster} does not respond"))?;
-    let found = member
+    let response = member
         .cluster
         .trace()
         .find(FindRequest {
             name: name.to_owned(),
         })
         .await;
-    Ok(found
+    Ok(response
         .map_err(|status| member.cluster.error(&status))?
         .into_inner())
 }
 
-/// Resolves a name outside of the mesh on this machine.
+/// Resolves an external host name with this machine's resolver.
 async fn resolve(host: &str, notes: &mut Vec<String>) -> anyhow::Result<String> {
-    /// For documentation (RFC 5737).
-    const ANY_OUTSIDE: &str = "192.0.2.1";
-    let found = lookup_host((host, 0)).await;
-    if found.is_err() && host.contains('.') {
-        notes.push(format!("this machine cannot resolve {host}, so {ANY_OUTSIDE} stands for its address, unless the pod knows one"));
-        return Ok(ANY_OUTSIDE.to_owned());
+    /// An address reserved for documentation (RFC 5737) that stands in for an unresolvable host.
+    const PLACEHOLDER_IP: &str = "192.0.2.1";
+    let lookup = lookup_host((host, 0)).await;
+    if lookup.is_err() && host.contains('.') {
+        notes.push(format!("this machine cannot resolve {host}, so {PLACEHOLDER_IP} stands for its address, unless the pod knows one"));
+        return Ok(PLACEHOLDER_IP.to_owned());
     }
-    let found = found.with_context(|| {
+    let lookup = lookup.with_context(|| {
         format!(
             "cannot resolve {host}; write a service as NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME"
         )
     })?;
-    let mut addresses: Vec<_> = found.map(|address| address.ip()).collect();
+
+    let mut addresses: Vec<_> = lookup.map(|address| address.ip()).collect();
     addresses.sort_unstable();
     let address = addresses
         .first()

@@ -1,9 +1,10 @@
-//! Decides who may read the data of the page.
+//! Access control for the web UI.
 //!
-//! - On Linux, other users of this machine cannot connect, see [`client_user`](super::client_user).
-//! - Other web sites cannot send the token: it is in a header that only the page itself sets, and no other origin can read
-//!   where the page keeps it.
-//! - A name of another site that resolves to this machine ("DNS rebinding") is refused by its `Host` header.
+//! - On Linux, other local users are refused; see [`client_user`](super::client_user).
+//! - Other websites cannot send the token. Only the page itself sets the token header, and no other
+//!   origin can read the page's storage.
+//! - DNS rebinding, in which another site's name resolves to this machine, is blocked by checking
+//!   the `Host` header.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -12,7 +13,7 @@ use std::io::Read as _;
 use anyhow::Context as _;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
 
-/// Bytes of the token: 256 bits.
+/// The length of the access token in bytes (256 bits).
 const TOKEN_LEN: usize = 32;
 
 pub(super) struct Access {
@@ -22,7 +23,7 @@ pub(super) struct Access {
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// It is meant for another host, or comes from another site.
+    /// The request is addressed to another host, or comes from another origin.
     Site,
     Token,
 }
@@ -33,6 +34,7 @@ impl Access {
         let mut bytes = [0; TOKEN_LEN];
         let read = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));
         read.context("cannot read random numbers from /dev/urandom")?;
+
         let mut token = String::with_capacity(2 * TOKEN_LEN);
         for byte in bytes {
             write!(token, "{byte:02x}").context("cannot write the token")?;
@@ -44,14 +46,15 @@ impl Access {
         &self.token
     }
 
-    /// Checks that a request is meant for this server. It is enough for the files of the page, which are no secret.
+    /// Checks the `Host` and `Origin` headers. This suffices for static files, which are public.
     pub(super) fn check_site(headers: &HeaderMap) -> Result<(), Refusal> {
         let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let host = text(HOST).ok_or(Refusal::Site)?;
-        // With a forwarded port, the port is another one.
+        // The port is not checked, because port forwarding may change it.
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-        let is_own = text(ORIGIN).is_none_or(|origin| origin.strip_prefix("http://") == Some(host));
-        if ["127.0.0.1", "localhost"].contains(&name) && is_own {
+        let is_same_origin =
+            text(ORIGIN).is_none_or(|origin| origin.strip_prefix("http://") == Some(host));
+        if ["127.0.0.1", "localhost"].contains(&name) && is_same_origin {
             Ok(())
         } else {
             Err(Refusal::Site)
@@ -61,16 +64,17 @@ impl Access {
     /// Checks that a request may read data.
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         Self::check_site(headers)?;
-        let given = headers
+
+        let presented_token = headers
             .get(AUTHORIZATION)
             .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-        let given = given.unwrap_or_default();
-        // Compares all bytes, so that the time does not tell how many are right.
-        let difference = given
+        let presented_token = presented_token.unwrap_or_default();
+        // Compare in constant time, so that timing does not reveal how many bytes are correct.
+        let difference = presented_token
             .iter()
             .zip(self.token.as_bytes())
-            .fold(0, |all, (a, b)| all | (a ^ b));
-        if given.len() == self.token.len() && difference == 0 {
+            .fold(0, |bits, (a, b)| bits | (a ^ b));
+        if presented_token.len() == self.token.len() && difference == 0 {
             Ok(())
         } else {
             Err(Refusal::Token)
@@ -92,7 +96,8 @@ mod tests {
     fn only_the_own_page_may_read_data() {
         let access = Access::new().unwrap();
         let token = format!("Bearer {}", access.token());
-        let (host, own) = ((HOST, "127.0.0.1:8800"), (AUTHORIZATION, token.as_str()));
+        let host = (HOST, "127.0.0.1:8800");
+        let own = (AUTHORIZATION, token.as_str());
         let check = |all: &[(HeaderName, &str)]| access.check(&headers(all));
         assert_eq!(check(&[host.clone(), own.clone()]), Ok(()));
         assert_eq!(

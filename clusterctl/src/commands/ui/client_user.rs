@@ -1,16 +1,18 @@
 //! Finds the user who has opened a connection on this machine.
 //!
-//! Any user can connect to a port of 127.0.0.1, and can see the link among the arguments of a browser. Linux lists the owner
-//! of each socket. On other systems, the token alone protects the data.
+//! Any local user can connect to 127.0.0.1, and can read the link with its token from the browser's
+//! command line. Linux reports the owner of each socket, so other users can be refused. On other
+//! systems, only the token protects the data.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::{env, fs};
 
-/// Whether the client of a connection is this user, the one who called sudo, or root.
+/// Whether the client socket belongs to the current user, the user who ran sudo, or root.
 pub(super) fn is_allowed(client: SocketAddr, server: SocketAddr) -> bool {
     if !cfg!(target_os = "linux") {
         return true;
     }
+
     let owner = ["tcp", "tcp6"].into_iter().find_map(|table| {
         let table = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
         owner(&table, client, server)
@@ -20,15 +22,17 @@ pub(super) fn is_allowed(client: SocketAddr, server: SocketAddr) -> bool {
     owner.is_some() && allowed.contains(&owner)
 }
 
-/// Returns the owner of the client's socket in a table of Linux (`proc_net_tcp(5)`).
+/// Looks up the UID of the client socket in a kernel socket table (`proc_net_tcp(5)`).
 fn owner(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    let (client, server) = (column(client)?, column(server)?);
+    let client = column(client)?;
+    let server = column(server)?;
+
     table.lines().skip(1).find_map(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
         let [_, local, remote, _, _, _, _, user, ..] = columns[..] else {
             return None;
         };
-        // In the table for IPv6, more digits are in front of an IPv4 address.
+        // Compare suffixes, because the IPv6 table lists IPv4 addresses with a prefix.
         if local.ends_with(&client) && remote.ends_with(&server) {
             user.parse().ok()
         } else {
@@ -37,7 +41,8 @@ fn owner(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     })
 }
 
-/// Such as `0100007F:1F90`: the address in the byte order of this machine.
+/// Formats an IPv4 socket address as the socket table does, with the IP in native byte order, such
+/// as `0100007F:1F90`.
 fn column(address: SocketAddr) -> Option<String> {
     let SocketAddr::V4(address) = address else {
         return None;

@@ -20,7 +20,7 @@ use crate::client::admin::{Cluster, relay_metadata};
 use crate::client::contexts::ClusterContext;
 use crate::terminal::reading::Unreachable;
 
-/// Time between two looks at the status.
+/// The interval between status queries.
 const INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST: GetStatusRequest = GetStatusRequest {
     without_paths: true,
@@ -33,25 +33,25 @@ pub(super) struct Clusters {
     state: watch::Sender<State>,
 }
 
-/// A cluster, as far as it is known.
+/// The connection state of one configured cluster.
 #[derive(Default)]
 struct Member {
     cluster: Option<Cluster>,
-    /// The name that the cluster calls itself. Its context may have another one.
+    /// The cluster's name in the mesh, which may differ from its context name.
     own_name: Option<String>,
 }
 
-/// What pages need. Cheap to clone.
+/// The latest state of all clusters, shared with the HTTP handlers. It is cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct State {
     /// The flow relays.
     pub(super) servers: Arc<Vec<FlowServer>>,
-    /// A line for the page. Empty until all clusters were asked.
+    /// The status as one line of JSON. Empty until the first round of queries has finished.
     pub(super) status: Arc<str>,
 }
 
 impl State {
-    /// For calls of all flow relays.
+    /// Returns the request metadata for querying all flow relays.
     pub(super) fn metadata(&self) -> MetadataMap {
         relay_metadata(self.servers.len())
     }
@@ -77,22 +77,24 @@ impl Clusters {
         self.state.subscribe()
     }
 
-    /// Asks all clusters again and again, until the future is dropped.
+    /// Polls all clusters and publishes their state until the future is dropped.
     pub(super) async fn watch<T>(&self) -> T {
         let mut members: Vec<Member> = self.contexts.iter().map(|_| Member::default()).collect();
         loop {
-            let asked = self
+            let queries = self
                 .contexts
                 .iter()
                 .zip(&mut members)
                 .map(|(context, member)| self.ask(context, member));
-            let (mut clusters, mut unreachable) = (Vec::new(), Vec::new());
-            for answer in join_all(asked).await {
+            let mut clusters = Vec::new();
+            let mut unreachable = Vec::new();
+            for answer in join_all(queries).await {
                 match answer {
                     Ok(cluster) => clusters.push(cluster),
                     Err(error) => unreachable.push(error),
                 }
             }
+
             let servers = self
                 .contexts
                 .iter()
@@ -105,6 +107,7 @@ impl Clusters {
             let status: Arc<str> = json!({ "status": Status { clusters, unreachable } })
                 .to_string()
                 .into();
+
             self.state.send_if_modified(|state| {
                 let is_new = state.status != status;
                 *state = State { servers, status };
@@ -114,13 +117,13 @@ impl Clusters {
         }
     }
 
-    /// Returns the state of a cluster. Opens the connection again if it has failed.
+    /// Queries a cluster's state, reconnecting if the previous query failed.
     async fn ask(
         &self,
         context: &ClusterContext,
         member: &mut Member,
     ) -> Result<ClusterState, Unreachable> {
-        let asked = async {
+        let query = async {
             let cluster = match member.cluster.take() {
                 Some(cluster) => cluster,
                 None => Cluster::open(context.clone()).await?,
@@ -131,16 +134,17 @@ impl Clusters {
                 .into_inner();
             anyhow::Ok((cluster, status))
         };
-        let late = || {
+
+        let timeout_error = || {
             anyhow!(
                 "cluster {} did not respond within {:?}; check its apiserver",
                 context.name,
                 self.timeout
             )
         };
-        match timeout(self.timeout, asked)
+        match timeout(self.timeout, query)
             .await
-            .unwrap_or_else(|_| Err(late()))
+            .unwrap_or_else(|_| Err(timeout_error()))
         {
             Ok((cluster, status)) => {
                 *member = Member {

@@ -1,13 +1,13 @@
-//! Selects the flows of cards of the map. Pure.
+//! Builds flow filters for the cards on the map, such as pods, services and nodes.
 
 use anyhow::{Context as _, bail};
 use landbridge_api::hubble::flow::{EventTypeFilter, FlowFilter, Verdict, Workload};
 use landbridge_api::hubble::observer::GetFlowsRequest;
 use prost::Message as _;
 
-/// Flows in a response.
-const NUMBER: u64 = 60;
-/// Cilium's number of this type of events.
+/// The maximum number of flows in a response.
+const MAX_FLOWS: u64 = 60;
+/// Cilium's event type number for policy verdicts.
 const POLICY_VERDICT: i32 = 5;
 
 /// The conditions for one side of a flow.
@@ -23,21 +23,22 @@ struct Side {
     nodes: Vec<String>,
 }
 
-/// Returns the request for the last flows between two cards, or with one.
+/// Builds the request for the most recent flows between two cards, or to and from a single card.
 ///
-/// `query` has `from` and `to`, or `with`: IDs of cards, such as `pod:CLUSTER/NAMESPACE/NAME`.
+/// The URL query has either the parameters `from` and `to`, or the parameter `with`. Their values
+/// are card IDs such as `pod:CLUSTER/NAMESPACE/NAME`.
 pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
-    let value = |wanted: &str| {
+    let value = |parameter: &str| {
         let mut pairs = form_urlencoded::parse(query.as_bytes());
         pairs
-            .find(|(name, _)| name == wanted)
+            .find(|(name, _)| name == parameter)
             .map(|(_, value)| side(&value))
             .transpose()
     };
     let whitelist = match value("with")? {
-        Some(with) => vec![
-            filter(with.clone(), Side::default()),
-            filter(Side::default(), with),
+        Some(card) => vec![
+            filter(card.clone(), Side::default()),
+            filter(Side::default(), card),
         ],
         None => vec![filter(
             value("from")?.unwrap_or_default(),
@@ -45,12 +46,14 @@ pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
         )],
     };
     let whitelist = whitelist.iter().map(FlowFilter::encode_to_vec).collect();
-    // Replies are left out, so that more connections fit. A filter for "no reply" would lose drops with an unknown direction.
+
+    // Exclude replies so that more connections fit into the response. Selecting non-replies instead
+    // would lose drops whose direction is unknown.
     let replies = FlowFilter {
         reply: vec![true],
         ..FlowFilter::default()
     };
-    // A policy's drop has two events.
+    // A packet that a policy drops causes two events, so exclude the policy verdict event.
     let verdicts = FlowFilter {
         verdict: vec![Verdict::Dropped.into()],
         event_type: vec![EventTypeFilter {
@@ -60,8 +63,9 @@ pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
         ..FlowFilter::default()
     };
     let blacklist = vec![replies.encode_to_vec(), verdicts.encode_to_vec()];
+
     Ok(GetFlowsRequest {
-        number: NUMBER,
+        number: MAX_FLOWS,
         whitelist,
         blacklist,
         ..GetFlowsRequest::default()
@@ -101,6 +105,7 @@ fn side(id: &str) -> anyhow::Result<Side> {
         clusters,
         ..Side::default()
     };
+
     Ok(match kind {
         "namespace" => Side {
             pods: vec![format!("{name}/")],
@@ -124,7 +129,8 @@ fn side(id: &str) -> anyhow::Result<Side> {
                 ..side
             }
         }
-        // The address of a service has no cluster in flows. Only the nodes of its cluster know it.
+        // Flows record no cluster for a service IP. Only the nodes of the service's cluster know
+        // that IP, so filter by the reporting node instead.
         "service" => Side {
             services: vec![name.to_owned()],
             nodes: vec![format!("{cluster}/")],
@@ -195,8 +201,8 @@ mod tests {
         let [found] = &filters("to=service%3Aa%2Fshop%2Fmail")[..] else {
             panic!()
         };
-        let (destination_service, node_name) =
-            (vec!["shop/mail".to_owned()], vec!["a/".to_owned()]);
+        let destination_service = vec!["shop/mail".to_owned()];
+        let node_name = vec!["a/".to_owned()];
         assert_eq!(
             *found,
             FlowFilter {

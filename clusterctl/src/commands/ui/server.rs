@@ -41,21 +41,21 @@ use crate::client::contexts::Contexts;
 use crate::commands::observe::Failure;
 use crate::commands::why;
 
-/// Everything comes from this server, and scripts only from files.
+/// The content security policy: all resources must come from this server, with no inline scripts.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-/// Of all responses.
+/// Security headers that are added to every response.
 const HEADERS: [(HeaderName, &str); 4] = [
     (CONTENT_SECURITY_POLICY, POLICY),
     (X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (REFERRER_POLICY, "no-referrer"),
     (CACHE_CONTROL, "no-store"),
 ];
-/// The first response about traffic covers this time, so that the page does not start empty.
+/// How much history the first traffic update covers, so that the page does not start empty.
 const HISTORY_MILLIS: u32 = 30_000;
-/// Time for another user of this machine to read the refusal.
+/// How long a connection from another local user stays open to deliver the 403 response.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Connections at the same time. A page needs a few, and further ones wait.
+/// The maximum number of concurrent connections. A page needs only a few. Further clients wait.
 const MAX_CONNECTIONS: usize = 100;
 
 type Lines = Pin<Box<dyn Stream<Item = String> + Send>>;
@@ -96,6 +96,7 @@ impl Server {
             "this page belongs to another user of this machine",
         );
         let refusal = Router::new().fallback(refusal);
+
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
@@ -112,25 +113,30 @@ impl Server {
     }
 
     fn router(self) -> Router {
-        type This = extract::State<Server>;
-        let check_token = async |server: This, request: Request| {
+        type ServerState = extract::State<Server>;
+        let check_token = async |server: ServerState, request: Request| {
             server.0.0.access.check(request.headers()).map(|()| request)
         };
         let check_site =
             async |request: Request| Access::check_site(request.headers()).map(|()| request);
-        let flows =
-            async |server: This, RawQuery(query)| match server.flows(&query.unwrap_or_default()) {
-                Ok(flows) => lines(flows),
-                Err(error) => (StatusCode::BAD_REQUEST, format!("{error:#}")).into_response(),
-            };
+        let flows = async |server: ServerState, RawQuery(query)| match server
+            .flows(&query.unwrap_or_default())
+        {
+            Ok(flows) => lines(flows),
+            Err(error) => (StatusCode::BAD_REQUEST, format!("{error:#}")).into_response(),
+        };
+
         Router::new()
-            .route("/events", get(async |server: This| lines(server.events())))
+            .route(
+                "/events",
+                get(async |server: ServerState| lines(server.events())),
+            )
             .route("/flows", get(flows))
             .route(
                 "/why",
-                get(async |server: This, Query(question)| lines(server.why(question))),
+                get(async |server: ServerState, Query(question)| lines(server.why(question))),
             )
-            // It applies to the routes above.
+            // The token check applies only to the routes above, not to the static files below.
             .route_layer(map_request_with_state(self.clone(), check_token))
             .route("/", get(async || file("index.html")))
             .route("/{name}", get(async |Path(name): Path<String>| file(&name)))
@@ -139,9 +145,10 @@ impl Server {
             .with_state(self)
     }
 
-    /// Status and traffic, as they change.
+    /// Streams status and traffic updates as lines of JSON.
     fn events(&self) -> Lines {
-        let (state, servers) = (self.0.state.clone(), self.0.state.clone());
+        let state = self.0.state.clone();
+        let servers = self.0.state.clone();
         let metadata = state.borrow().metadata();
         let request = WatchRequest {
             history_millis: HISTORY_MILLIS,
@@ -154,7 +161,7 @@ impl Server {
         );
         let traffic = traffic.map(|response| match response {
             Ok(mut traffic) => {
-                // The page shows percentiles, which are much shorter.
+                // Drop the latency histograms, because the page shows only the percentiles.
                 traffic
                     .edges
                     .iter_mut()
@@ -163,6 +170,8 @@ impl Server {
             }
             Err(status) => error_line(&reason(&status)),
         });
+
+        // Send the current status immediately, and then each change.
         let status = stream::unfold((state, true), |(mut state, is_first)| async move {
             if !is_first {
                 state.changed().await.ok()?;
@@ -174,12 +183,14 @@ impl Server {
         Box::pin(stream::select(status, traffic))
     }
 
-    /// The last flows of two cards, the oldest first.
+    /// Streams the most recent flows of the map cards that `query` selects, oldest first.
     fn flows(&self, query: &str) -> anyhow::Result<Lines> {
         let state = self.0.state.borrow().clone();
-        let (request, metadata, servers) =
-            (flows::request(query)?, state.metadata(), state.servers);
+        let request = flows::request(query)?;
+        let metadata = state.metadata();
+        let servers = state.servers;
         let flows = merged_flows(Arc::new(move || servers.to_vec()), request, metadata);
+
         let server = self.clone();
         Ok(Box::pin(flows.filter_map(move |response| {
             ready(match response {
@@ -189,7 +200,7 @@ impl Server {
         })))
     }
 
-    /// Returns the line for a flow, or for nodes that send none. `None` for other responses.
+    /// Encodes a flow or a node failure as a line of JSON. Returns `None` for other responses.
     fn flow(&self, response: &GetFlowsResponse) -> Option<String> {
         let Some(ResponseTypes::Flow(flow)) = &response.response_types else {
             return Failure::of(response).map(|failure| error_line(&failure.text));
@@ -222,7 +233,7 @@ impl IntoResponse for Refusal {
 async fn serve(stream: TcpStream, router: Router, limit: Duration) {
     let connection = http1::Builder::new()
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    // A browser that closes its connection needs no answer.
+    // Errors are ignored, because a browser may close its connection at any time.
     let _ = timeout(limit, connection).await;
 }
 
@@ -239,6 +250,7 @@ fn file(name: &str) -> Response {
     let Some((_, content)) = landbridge_map::FILES.iter().find(|(file, _)| *file == name) else {
         return (StatusCode::NOT_FOUND, "there is no such page").into_response();
     };
+
     let media_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",

@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use crate::terminal::reading::Unreachable;
 
-/// Only fields that the page shows. The others change all the time, and each change is sent.
+/// The mesh status, reduced to the fields that the page shows. The other fields change constantly,
+/// and every change would be sent to the browser.
 #[derive(Serialize)]
 pub(super) struct Status {
     pub(super) clusters: Vec<ClusterState>,

@@ -1,4 +1,4 @@
-//! The answer of all nodes together.
+//! The result of a connection trace, combined from all nodes on the path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -24,38 +24,38 @@ pub(super) struct Answer {
     pub(super) from: String,
     pub(super) to: String,
     pub(super) protocol: String,
-    /// `None` if a part of the answer is missing, and the others found no obstacle.
+    /// Whether the connection is allowed. `None` if the trace found no obstacle but is incomplete.
     pub(super) allowed: Option<bool>,
-    /// The steps until there is an address to send packets to.
+    /// The steps that happen before a destination address is chosen.
     pub(super) steps: Vec<NodeStep>,
-    /// One for each backend of a service, otherwise one.
+    /// One path per backend of a service, or a single path for any other destination.
     pub(super) ways: Vec<WayAnswer>,
     /// Number of further backends, which were not examined.
     pub(super) omitted: u32,
-    /// The way to each backend of a route: from a Gateway, or from the client.
+    /// The traces to the backends of a route, starting from a Gateway or from the client.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) next_hops: Vec<Self>,
     /// Why parts of the answer are missing.
     pub(super) unknown: Vec<String>,
-    /// What may be interesting besides.
+    /// Additional information for the user that does not affect the verdict.
     pub(super) notes: Vec<String>,
 }
 
 /// A step with the node that it happens on.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct NodeStep {
-    /// CLUSTER/NODE, or only the cluster.
+    /// Where the step happens: `CLUSTER/NODE`, or only the cluster name.
     pub(super) node: String,
     #[serde(flatten)]
     pub(super) step: Step,
 }
 
-/// The way to one receiver.
+/// The traced path to one receiver.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct WayAnswer {
     pub(super) receiver: String,
-    /// CLUSTER/NODE; empty outside of the mesh.
+    /// The receiver's node as `CLUSTER/NODE`. Empty for an external destination.
     pub(super) node: String,
     pub(super) address: String,
     pub(super) port: u32,
@@ -66,7 +66,7 @@ pub(super) struct WayAnswer {
     cluster: String,
     #[serde(skip)]
     node_name: String,
-    /// What arrives at the receiver's node.
+    /// The packet as it would arrive at the receiver's node.
     #[serde(skip)]
     packet: Option<Packet>,
 }
@@ -136,30 +136,32 @@ impl Answer {
         );
     }
 
-    /// Asks the nodes of all receivers at the same time.
+    /// Continues the trace on all receiving nodes concurrently, then computes the verdict.
     pub(super) async fn follow_arrivals(&mut self, clusters: &mut Clusters<'_>) {
         let mut calls = JoinSet::new();
-        for (number, way) in self.ways.iter_mut().enumerate() {
+        for (index, way) in self.ways.iter_mut().enumerate() {
             let Some(packet) = way.packet.take() else {
                 continue;
             };
             match clusters.find(&way.cluster).await {
                 Ok(member) => {
-                    let (mut trace, cluster) = (member.cluster.trace(), member.cluster.clone());
+                    let mut trace = member.cluster.trace();
+                    let cluster = member.cluster.clone();
                     let request = ArriveRequest {
                         node: way.node_name.clone(),
                         packet: Some(packet),
                     };
                     calls.spawn(async move {
                         let response = trace.arrive(request).await;
-                        (number, response.map_err(|status| cluster.error(&status)))
+                        (index, response.map_err(|status| cluster.error(&status)))
                     });
                 }
-                Err(error) => way.miss(&mut self.unknown, &error),
+                Err(error) => way.mark_unknown(&mut self.unknown, &error),
             }
         }
-        while let Some(Ok((number, response))) = calls.join_next().await {
-            let way = &mut self.ways[number];
+
+        while let Some(Ok((index, response))) = calls.join_next().await {
+            let way = &mut self.ways[index];
             match response {
                 Ok(response) => {
                     let response = response.into_inner();
@@ -172,14 +174,15 @@ impl Answer {
                         ));
                     }
                 }
-                Err(error) => way.miss(&mut self.unknown, &error),
+                Err(error) => way.mark_unknown(&mut self.unknown, &error),
             }
         }
+
         self.conclude();
     }
 
-    /// Adds what the clusters report about the policies that deny the connection: a part that cannot be evaluated allows
-    /// nothing.
+    /// Adds notes for the problems that clusters report with the denying policies. They may explain
+    /// the denial, because a policy rule that cannot be evaluated allows nothing.
     pub(super) async fn add_policy_problems(&mut self, clusters: &Clusters<'_>) {
         let policies = self.obstacles().flat_map(|(step, obstacle)| {
             let cluster = step.node.split('/').next().unwrap_or_default();
@@ -190,13 +193,14 @@ impl Answer {
         });
         let mut by_cluster: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (cluster, policy) in policies {
-            // The number of the rule is not part of the name.
+            // Strip the rule number that follows the policy name.
             let name = policy.split(" (").next().unwrap_or_default();
             by_cluster
                 .entry(cluster)
                 .or_default()
                 .insert(format!("{name}: "));
         }
+
         for (cluster, names) in by_cluster {
             let Some(member) = clusters.member(&cluster) else {
                 continue;
@@ -216,6 +220,7 @@ impl Answer {
                 way.allowed = Some(false);
             }
         }
+
         let is_blocked = self.steps.iter().any(NodeStep::is_obstacle)
             || self.ways.iter().any(|way| way.allowed == Some(false))
             || self.next_hops.iter().any(|hop| hop.allowed == Some(false));
@@ -228,12 +233,12 @@ impl Answer {
         };
     }
 
-    /// This hop, and the next ones.
+    /// Iterates over this trace and the traces of its next hops.
     pub(super) fn hops(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.next_hops)
     }
 
-    /// The obstacles with their steps, in the order of the connection.
+    /// Iterates over the obstacles and their steps, in the order that a connection meets them.
     pub(super) fn obstacles(&self) -> impl Iterator<Item = (&NodeStep, &Obstacle)> {
         let steps = self.hops().flat_map(|hop| {
             hop.steps
@@ -275,15 +280,17 @@ impl WayAnswer {
         answer
     }
 
-    /// Adds the steps of the receiver's node. Each node only knows whether its own side has mTLS.
+    /// Adds the steps of the receiver's node. An mTLS mismatch is detected here, because each node
+    /// knows only whether its own side uses mTLS.
     fn add_arrival(&mut self, steps: Vec<Step>) {
         self.steps.extend(NodeStep::all(&self.node, steps));
-        let sides = self
+
+        let mtls_sides = self
             .steps
             .iter()
             .filter(|step| step.step.name == "mtls")
             .count();
-        if sides == 1 && !self.steps.iter().any(NodeStep::is_obstacle) {
+        if mtls_sides == 1 && !self.steps.iter().any(NodeStep::is_obstacle) {
             let advice = "call the pod or its service, not a port of another node; after a change of the rule, wait for both nodes";
             self.steps.push(NodeStep::failed(
                 &self.node,
@@ -301,8 +308,8 @@ impl WayAnswer {
         }));
     }
 
-    /// Notes that the receiver's part is missing.
-    fn miss(&mut self, unknown: &mut Vec<String>, error: &anyhow::Error) {
+    /// Records that the receiving side could not be traced, and why.
+    fn mark_unknown(&mut self, unknown: &mut Vec<String>, error: &anyhow::Error) {
         self.allowed = None;
         let reason = format!("{error:#}");
         if !unknown.contains(&reason) {
@@ -337,7 +344,8 @@ mod tests {
             way.add_arrival(steps(receiver));
             way.steps.iter().any(NodeStep::is_obstacle)
         };
-        let (plain, secure) = (&["route"][..], &["route", "mtls"][..]);
+        let plain = &["route"][..];
+        let secure = &["route", "mtls"][..];
         assert!(!is_blocked(plain, plain) && !is_blocked(secure, secure));
         assert!(is_blocked(plain, secure) && is_blocked(secure, plain));
     }

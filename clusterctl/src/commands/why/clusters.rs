@@ -1,4 +1,4 @@
-//! The clusters that take part in an answer. They are opened when they are needed.
+//! Connections to the clusters on a traced path, opened on demand.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use crate::client::mesh::{Member, Mesh};
 
 pub(super) struct Clusters<'a> {
     contexts: &'a Contexts,
-    /// By the name that they call themselves.
+    /// The open connections, keyed by the cluster's name in the mesh.
     members: BTreeMap<String, Member>,
-    /// Whether all clusters of the configuration were tried.
-    has_all: bool,
+    /// Whether a connection to every configured cluster has been attempted.
+    has_tried_all: bool,
 }
 
 impl<'a> Clusters<'a> {
@@ -21,17 +21,21 @@ impl<'a> Clusters<'a> {
         Self {
             contexts,
             members: BTreeMap::new(),
-            has_all: false,
+            has_tried_all: false,
         }
     }
 
-    /// Returns the context for a name without a cluster, if there is only one.
+    /// Returns the only known context, for a `name` that omits its cluster. Fails if ambiguous.
     pub(super) fn only(&self, name: &str) -> anyhow::Result<String> {
-        let all = self.contexts.find_all(&[])?;
-        if let [only] = &all[..] {
-            return Ok(only.name.clone());
+        let contexts = self.contexts.find_all(&[])?;
+        if let [context] = &contexts[..] {
+            return Ok(context.name.clone());
         }
-        let names: Vec<_> = all.iter().map(|context| context.name.as_str()).collect();
+
+        let names: Vec<_> = contexts
+            .iter()
+            .map(|context| context.name.as_str())
+            .collect();
         bail!(
             "name the cluster of {name}: {}/{name} ({})",
             names[0],
@@ -39,27 +43,28 @@ impl<'a> Clusters<'a> {
         )
     }
 
-    /// Opens the cluster of a context. Returns the name that it calls itself.
+    /// Connects to the cluster of a context, and returns the cluster's name in the mesh.
     pub(super) async fn open(&mut self, context: &str) -> anyhow::Result<String> {
-        let known = self
+        let open_member = self
             .members
             .iter()
             .find(|(_, member)| member.cluster.context.name == context);
-        if let Some((name, _)) = known {
+        if let Some((name, _)) = open_member {
             return Ok(name.clone());
         }
+
         let member = Member::open(self.contexts.find(context)?).await?;
         let name = member.name.clone();
         self.members.insert(name.clone(), member);
         Ok(name)
     }
 
-    /// Returns an open cluster by its own name.
+    /// Returns the open connection to the cluster with this mesh name.
     pub(super) fn member(&self, name: &str) -> Option<&Member> {
         self.members.get(name)
     }
 
-    /// Finds a cluster by its own name, and opens it.
+    /// Finds a cluster by its mesh name, connecting to it if necessary.
     pub(super) async fn find(&mut self, name: &str) -> anyhow::Result<&Member> {
         if self
             .members
@@ -70,19 +75,22 @@ impl<'a> Clusters<'a> {
                 "cluster {name} runs Cilium, so its policies are not known here: see `hubble observe` there"
             );
         }
-        if !self.members.contains_key(name) && self.open(name).await.is_err() && !self.has_all {
-            // Its context has another name.
-            self.has_all = true;
+
+        if !self.members.contains_key(name) && self.open(name).await.is_err() && !self.has_tried_all
+        {
+            // The cluster's context may have a different name, so try all configured clusters.
+            self.has_tried_all = true;
             for member in Mesh::open(self.contexts, &[], CALL_TIMEOUT).await.members {
                 self.members.entry(member.name.clone()).or_insert(member);
             }
         }
+
         self.members.get(name).with_context(|| {
             format!("cluster {name} does not respond, or is not in the configuration of clusterctl")
         })
     }
 
-    /// Returns how a manifest from standard input gets into a cluster.
+    /// Returns the shell pipe or redirection that applies a printed manifest to the cluster.
     pub(super) fn apply_command(&self, name: &str) -> String {
         match self
             .members

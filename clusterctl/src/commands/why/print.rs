@@ -1,4 +1,4 @@
-//! Prints answers for people.
+//! Prints a connection trace in human-readable form.
 
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
         print_line("")?;
         print_table(["NODE", "STEP", "RESULT"], rows)?;
     }
+
     print_line("")?;
     if let Some((step, obstacle)) = answer.obstacles().next() {
         if let Some(NearestRule {
@@ -33,25 +34,25 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
         }
         print_detail("fix", &fix(answer, step, obstacle, clusters))?;
     }
+
     for drops in answer
         .hops()
         .flat_map(|hop| &hop.ways)
         .flat_map(|way| &way.drops)
     {
-        let (packets, last) = (
-            drops.drops.packets,
-            Duration::from_millis(drops.drops.last_millis_ago),
-        );
+        let packets = drops.drops.packets;
+        let last_drop_age = Duration::from_millis(drops.drops.last_millis_ago);
         let period = Duration::from_millis(drops.drops.period_millis);
         let text = format!(
             "{packets} such packets at {} in {}, the last one {} s ago: {}",
             drops.node,
             humantime::format_duration(period),
-            last.as_secs(),
+            last_drop_age.as_secs(),
             escaped(&drops.drops.reason)
         );
         print_detail("dropped", &text)?;
     }
+
     for reason in &answer.unknown {
         print_detail("unknown", reason)?;
     }
@@ -91,7 +92,9 @@ pub(super) fn policy(answer: &Answer) -> anyhow::Result<()> {
             ),
         }
     };
-    // Users apply it with their own permissions, and the node may be in other hands. So it has to be of this kind.
+
+    // Users apply this manifest with their own permissions, and the node that sent it may be
+    // compromised. Parsing guarantees that it is nothing but a `NetworkPolicy`.
     let policy: NetworkPolicy =
         serde_json::from_str(policy).context("the node sent no valid NetworkPolicy")?;
     let manifest = serde_saphyr::to_string(&policy).context("cannot print the policy")?;
@@ -111,6 +114,7 @@ fn title(answer: &Answer) -> String {
         ..
     } = answer;
     let blocked = ways.iter().filter(|way| way.allowed == Some(false)).count();
+
     let (mark, text) = match answer.allowed {
         Some(true) => (
             Mark::Good,
@@ -121,11 +125,11 @@ fn title(answer: &Answer) -> String {
             format!("no obstacle between {from} and {to} ({protocol}), but a part is unknown"),
         ),
         Some(false) if (1..ways.len()).contains(&blocked) => {
-            let all = ways.len();
+            let total = ways.len();
             (
                 Mark::Bad,
                 format!(
-                    "{from} cannot connect to {blocked} of {all} backends of {to} ({protocol})"
+                    "{from} cannot connect to {blocked} of {total} backends of {to} ({protocol})"
                 ),
             )
         }
@@ -137,17 +141,17 @@ fn title(answer: &Answer) -> String {
     format!("{mark} {}", escaped(&text))
 }
 
-/// All steps of a single way. Of several ways, only their result and obstacles.
+/// Returns the table rows: every step for a single path, or a summary of each of several paths.
 fn rows(answer: &Answer) -> impl Iterator<Item = [String; 3]> {
     let ways = answer.ways.iter();
-    let of_ways = ways.flat_map(move |way| {
+    let path_rows = ways.flat_map(move |way| {
         if answer.ways.len() == 1 {
             steps(&way.steps)
         } else {
             summary(way)
         }
     });
-    steps(&answer.steps).into_iter().chain(of_ways)
+    steps(&answer.steps).into_iter().chain(path_rows)
 }
 
 fn steps(steps: &[NodeStep]) -> Vec<[String; 3]> {
@@ -179,6 +183,7 @@ fn summary(way: &WayAnswer) -> Vec<[String; 3]> {
     if !obstacles.is_empty() {
         return obstacles;
     }
+
     let result = match way.allowed {
         Some(_) => format!("{} {}", Mark::Good, escaped(&receiver)),
         None => format!("? {}", escaped(&receiver)),
@@ -186,11 +191,12 @@ fn summary(way: &WayAnswer) -> Vec<[String; 3]> {
     vec![[escaped(&way.node), "backend".to_owned(), result]]
 }
 
-/// How to repair the first obstacle.
+/// Returns advice for an obstacle, or the command that generates and applies an allowing policy.
 fn fix(answer: &Answer, step: &NodeStep, obstacle: &Obstacle, clusters: &Clusters<'_>) -> String {
     if obstacle.policy.is_empty() {
         return obstacle.advice.clone();
     }
+
     let cluster = step
         .node
         .split_once('/')

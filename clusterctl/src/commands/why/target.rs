@@ -17,9 +17,9 @@ pub(crate) struct Target {
 pub(crate) enum Name {
     /// A pod or service.
     Object {
-        /// Its context. `None` for the default.
+        /// The context of the object's cluster, or `None` for the default cluster.
         cluster: Option<String>,
-        /// NAMESPACE/NAME
+        /// The object's name, as `NAMESPACE/NAME`.
         name: String,
     },
     Node {
@@ -27,7 +27,7 @@ pub(crate) enum Name {
         node: String,
     },
     Address(IpAddr),
-    /// A name for DNS.
+    /// An external DNS name.
     Host(String),
 }
 
@@ -53,9 +53,14 @@ impl Protocol {
 }
 
 impl Target {
-    /// `is_cluster` returns whether there is a context with a name.
+    /// Parses a client or server argument. `is_cluster` reports whether a name is a known context,
+    /// which distinguishes `CLUSTER/NODE` from `NAMESPACE/NAME`.
     pub(crate) fn parse(text: &str, is_cluster: impl Fn(&str) -> bool) -> anyhow::Result<Self> {
-        let (text, port, protocol) = split_port(text)?;
+        let TargetParts {
+            name: text,
+            port,
+            protocol,
+        } = split_port(text)?;
         let name = match text.rsplit_once('/') {
             None => text
                 .trim_matches(['[', ']'])
@@ -76,6 +81,7 @@ impl Target {
                 },
             },
         };
+
         let parts = match &name {
             Name::Object { name, .. } => name.split('/').collect(),
             Name::Node { cluster, node } => vec![cluster.as_str(), node],
@@ -95,7 +101,7 @@ impl Target {
     }
 }
 
-/// The names that pods use for services are those of the service; all others are names outside.
+/// Maps a DNS name such as `cart.shop.svc` to its service. Any other name is an external host.
 fn host(text: &str) -> Name {
     let labels: Vec<&str> = text.split('.').collect();
     match labels[..] {
@@ -111,34 +117,57 @@ fn host(text: &str) -> Name {
     }
 }
 
+/// A target whose name has not been parsed yet.
+struct TargetParts<'a> {
+    name: &'a str,
+    port: Option<u16>,
+    protocol: Option<Protocol>,
+}
+
 /// Splits off `:PORT`, `:PORT/PROTOCOL` or `:PROTOCOL`.
-fn split_port(text: &str) -> anyhow::Result<(&str, Option<u16>, Option<Protocol>)> {
-    let whole = (text, None, None);
+fn split_port(text: &str) -> anyhow::Result<TargetParts<'_>> {
+    let without_suffix = TargetParts {
+        name: text,
+        port: None,
+        protocol: None,
+    };
     if text.parse::<IpAddr>().is_ok() {
-        return Ok(whole);
+        return Ok(without_suffix);
     }
     let Some((name, suffix)) = text.rsplit_once(':') else {
-        return Ok(whole);
+        return Ok(without_suffix);
     };
+
     let protocol = |text: &str| Protocol::from_str(text, true).ok();
     if let Some(protocol) = protocol(suffix) {
-        return Ok((name, None, Some(protocol)));
+        return Ok(TargetParts {
+            name,
+            port: None,
+            protocol: Some(protocol),
+        });
     }
     if !suffix.starts_with(|char: char| char.is_ascii_digit()) {
-        return Ok(whole);
+        return Ok(without_suffix);
     }
-    let (port, with) = suffix
+
+    let (port, protocol_name) = suffix
         .split_once('/')
-        .map_or((suffix, None), |(port, with)| (port, Some(with)));
+        .map_or((suffix, None), |(port, protocol_name)| {
+            (port, Some(protocol_name))
+        });
     let unknown =
         || format!("{text:?}: use a protocol as in {port}/udp; there are tcp, udp, sctp and icmp");
-    let protocol = with
-        .map(|with| protocol(with).with_context(unknown))
+    let protocol = protocol_name
+        .map(|protocol_name| protocol(protocol_name).with_context(unknown))
         .transpose()?;
     let port = port.parse().ok().filter(|port| *port > 0);
     let port = port
         .with_context(|| format!("{text:?} has an invalid port: use a number from 1 to 65535"))?;
-    Ok((name, Some(port), protocol))
+    Ok(TargetParts {
+        name,
+        port: Some(port),
+        protocol,
+    })
 }
 
 #[cfg(test)]
