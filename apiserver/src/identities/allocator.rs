@@ -1,7 +1,7 @@
 //! Allocates a numeric identity for each set of labels.
 //!
-//! `objects/control_plane/allocator.rs` is separate: it assigns all items in one step, while an identity is
-//! allocated by creating its record.
+//! This allocator is separate from `objects/control_plane/allocator.rs`, which assigns all items in
+//! one step. An identity, in contrast, is allocated by creating its record in the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -12,8 +12,8 @@ use landbridge_kvstore_schema::{ClusterId, Labels, NumericIdentity};
 use crate::objects::budgets::Resource;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 
-/// An unused identity is released after this time. Until then, packets, connections and peers may still use
-/// it.
+/// How long an identity stays allocated after its last pod is gone. Packets, connections and peer
+/// clusters may still use the identity during this time.
 pub const RELEASE_AFTER: Duration = Duration::from_mins(10);
 
 /// The first identity of a cluster that is not reserved (Cilium `identity.MinimalAllocationIdentity`).
@@ -24,7 +24,8 @@ const FIRST_WITHIN_CLUSTER: u32 = 256;
 pub struct IdentityAllocator {
     cluster: ClusterId,
     range: RangeInclusive<u32>,
-    /// How many numbers the allocation has passed. At the end of the range, it starts again from the first number.
+    /// The position at which the search for a free number starts. The cursor only grows; modulo the
+    /// length of `range`, it is an offset into the range.
     cursor: u64,
     by_number: BTreeMap<NumericIdentity, Labels>,
     by_labels: BTreeMap<Labels, LabelSet>,
@@ -38,7 +39,8 @@ pub struct IdentityAllocator {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct LabelSet {
-    /// Several if another program wrote to the store. The lowest one is used.
+    /// The identities of this label set. There are several only if another program wrote to the
+    /// store, and then the lowest number is used.
     numbers: BTreeSet<NumericIdentity>,
     users: usize,
 }
@@ -56,11 +58,11 @@ pub struct Exhausted {
 
 impl IdentityAllocator {
     pub fn new(cluster: ClusterId) -> Self {
-        let all = cluster.identities();
-        let first = all.start().0 + FIRST_WITHIN_CLUSTER;
+        let identities = cluster.identities();
+        let first = identities.start().0 + FIRST_WITHIN_CLUSTER;
         Self {
             cluster,
-            range: first..=all.end().0,
+            range: first..=identities.end().0,
             cursor: 0,
             by_number: BTreeMap::new(),
             by_labels: BTreeMap::new(),
@@ -75,7 +77,7 @@ impl IdentityAllocator {
         self.advance_cursor(number);
         self.remove(number);
         self.by_number.insert(number, labels.clone());
-        self.count(&labels, 1);
+        self.adjust_namespace_count(&labels, 1);
         self.update(labels, |set| {
             set.numbers.insert(number);
         });
@@ -96,7 +98,7 @@ impl IdentityAllocator {
         }
     }
 
-    /// Returns the position of the allocation. Save it before the record of a released identity is deleted.
+    /// Returns the allocation cursor. Save it before deleting the record of a released identity.
     pub const fn cursor(&self) -> u64 {
         self.cursor
     }
@@ -132,18 +134,22 @@ impl IdentityAllocator {
         });
     }
 
+    /// Applies `change` to the entry for `labels`, and keeps `unused` and `missing` consistent with it.
     fn update(&mut self, labels: Labels, change: impl FnOnce(&mut LabelSet)) {
         let set = self.by_labels.entry(labels.clone()).or_default();
         change(set);
-        let used = set.numbers.first().filter(|_| set.users > 0);
+        let is_used = set.users > 0;
+        let has_number = !set.numbers.is_empty();
+
+        let used_number = if is_used { set.numbers.first() } else { None };
         for number in &set.numbers {
-            if used == Some(number) {
+            if used_number == Some(number) {
                 self.unused.remove(number);
             } else {
                 self.unused.entry(*number).or_insert(None);
             }
         }
-        let (is_used, has_number) = (set.users > 0, !set.numbers.is_empty());
+
         if !is_used && !has_number {
             self.by_labels.remove(&labels);
         }
@@ -181,13 +187,14 @@ impl IdentityAllocator {
         if let Some(position) = self.next_free_position() {
             return Ok(self.number_at(position));
         }
+
         Err(Exhausted {
             cluster: self.cluster,
             numbers: self.range.end() - self.range.start() + 1,
         })
     }
 
-    /// Returns the labels of pods that have no identity yet, as far as the budgets of their namespaces allow one.
+    /// Returns the label sets that need an identity and whose namespace has budget left for it.
     pub fn missing(&self) -> impl Iterator<Item = &Labels> {
         self.missing
             .iter()
@@ -202,7 +209,7 @@ impl IdentityAllocator {
         count.is_none_or(|count| *count < Resource::Identities.limit())
     }
 
-    fn count(&mut self, labels: &Labels, change: isize) {
+    fn adjust_namespace_count(&mut self, labels: &Labels, change: isize) {
         let Some(namespace) = labels.get(NAMESPACE_LABEL) else {
             return;
         };
@@ -224,10 +231,11 @@ impl IdentityAllocator {
             match now.duration_since(*since.get_or_insert(now)) {
                 Ok(unused) if unused >= RELEASE_AFTER => released.push(*number),
                 Ok(_) => {}
-                // The clock was set back. Start again.
+                // The clock was set back, so restart the waiting period.
                 Err(_) => *since = Some(now),
             }
         }
+
         for number in &released {
             self.remove(*number);
         }
@@ -239,7 +247,7 @@ impl IdentityAllocator {
         let Some(labels) = self.by_number.remove(&number) else {
             return;
         };
-        self.count(&labels, -1);
+        self.adjust_namespace_count(&labels, -1);
         self.update(labels, |set| {
             set.numbers.remove(&number);
         });

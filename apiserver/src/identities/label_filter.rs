@@ -1,15 +1,15 @@
 //! Decides which labels define the identity of a pod, in the same way as Cilium.
 //!
-//! Without its unimportant labels, all pods of a workload share one identity. A pattern is a regular
-//! expression that matches the start of a label's key. `!` before it excludes labels (Cilium, "Limiting
-//! Identity-Relevant Labels").
+//! Ignoring irrelevant labels lets all pods of a workload share one identity. A pattern is a
+//! regular expression that matches the start of a label key. A pattern with the prefix `!` excludes
+//! the labels that it matches (Cilium, "Limiting Identity-Relevant Labels").
 
 use regex::{Regex, RegexSet, RegexSetBuilder};
 
 /// Source of labels that come from Kubernetes.
 pub(super) const SOURCE: &str = "k8s";
-/// Source of labels that pods do not have, such as `reserved:host`. Patterns for them are accepted, because
-/// Cilium's setting often has them.
+/// Source of labels that pods never have, such as `reserved:host`. Patterns with this source are
+/// accepted because Cilium's `labels` setting often contains them.
 const RESERVED: &str = "reserved";
 
 /// Patterns that always apply.
@@ -39,7 +39,7 @@ const DEFAULT: [&str; 20] = [
     "!etcd_node",
 ];
 
-/// The default patterns of Cilium 1.20, and those of the cluster.
+/// Selects identity-relevant labels with Cilium 1.20's default patterns and the configured patterns.
 #[derive(Clone, Debug)]
 pub struct LabelFilter {
     patterns: Vec<Pattern>,
@@ -58,7 +58,7 @@ struct Pattern {
 
 impl PartialEq for LabelFilter {
     fn eq(&self, other: &Self) -> bool {
-        (&self.patterns, self.is_inclusive) == (&other.patterns, other.is_inclusive)
+        self.patterns == other.patterns && self.is_inclusive == other.is_inclusive
     }
 }
 
@@ -66,7 +66,7 @@ impl Eq for LabelFilter {}
 
 impl PartialEq for Pattern {
     fn eq(&self, other: &Self) -> bool {
-        (self.excludes, self.key.as_str()) == (other.excludes, other.key.as_str())
+        self.excludes == other.excludes && self.key.as_str() == other.key.as_str()
     }
 }
 
@@ -84,16 +84,19 @@ impl Default for LabelFilter {
 }
 
 impl LabelFilter {
-    /// Adds patterns to the default ones, in the syntax of Cilium's setting `labels`: `["app",
-    /// "k8s:!job-name"]`.
+    /// Creates a filter from the default patterns plus `patterns`, which use the syntax of Cilium's
+    /// `labels` setting: `["app", "k8s:!job-name"]`.
     ///
-    /// If one of them does not start with `!`, labels that match no pattern are excluded.
+    /// If any of `patterns` does not start with `!`, labels that match no pattern are excluded.
     ///
     /// # Errors
-    /// [`InvalidPattern`] for the first invalid one.
+    /// [`InvalidPattern`] for the first invalid pattern.
     pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self, InvalidPattern> {
-        let default = DEFAULT.into_iter().map(Pattern::parse);
-        let (mut all, mut is_inclusive) = (default.collect::<Result<Vec<_>, _>>()?, false);
+        let mut all_patterns = DEFAULT
+            .into_iter()
+            .map(Pattern::parse)
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut is_inclusive = false;
         for text in patterns.into_iter().filter(|text| !text.is_empty()) {
             let (source, key) = text.split_once(':').unwrap_or((SOURCE, text));
             if !matches!(source, SOURCE | RESERVED) {
@@ -104,14 +107,16 @@ impl LabelFilter {
                     reason,
                 });
             }
+
             let pattern = Pattern::parse(key)?;
             is_inclusive |= !pattern.excludes;
             if source == SOURCE {
-                all.push(pattern);
+                all_patterns.push(pattern);
             }
         }
-        let keys = || all.iter().map(|pattern| pattern.key.as_str());
-        // Each pattern is within the size limit.
+
+        let keys = || all_patterns.iter().map(|pattern| pattern.key.as_str());
+        // The set needs no size limit because each pattern has already passed the default limit.
         let set = RegexSetBuilder::new(keys())
             .size_limit(usize::MAX)
             .build()
@@ -119,8 +124,9 @@ impl LabelFilter {
                 pattern: keys().skip(DEFAULT.len()).collect::<Vec<_>>().join(" "),
                 reason: error.to_string(),
             })?;
+
         Ok(Self {
-            patterns: all,
+            patterns: all_patterns,
             set,
             is_inclusive,
         })
@@ -131,23 +137,22 @@ impl LabelFilter {
     /// If patterns contradict each other, the longest match that includes the label must be longer than the
     /// shortest match that excludes it.
     pub fn is_relevant(&self, key: &str) -> bool {
-        let (mut included, mut excluded) = (0, 0);
-        for pattern in self
-            .set
-            .matches(key)
-            .into_iter()
-            .map(|index| &self.patterns[index])
-        {
-            let Some(found) = pattern.key.find(key) else {
+        // Both are match lengths in bytes, and stay 0 if nothing matches.
+        let mut longest_inclusion = 0;
+        let mut shortest_exclusion = 0;
+        for index in self.set.matches(key) {
+            let pattern = &self.patterns[index];
+            let Some(key_match) = pattern.key.find(key) else {
                 continue;
             };
             if !pattern.excludes {
-                included = included.max(found.end());
-            } else if excluded == 0 || found.end() < excluded {
-                excluded = found.end();
+                longest_inclusion = longest_inclusion.max(key_match.end());
+            } else if shortest_exclusion == 0 || key_match.end() < shortest_exclusion {
+                shortest_exclusion = key_match.end();
             }
         }
-        included > excluded || (excluded == 0 && !self.is_inclusive)
+
+        longest_inclusion > shortest_exclusion || (shortest_exclusion == 0 && !self.is_inclusive)
     }
 }
 
@@ -163,9 +168,10 @@ impl Pattern {
         if key.is_empty() {
             return Err(invalid("it has no key".to_owned()));
         }
-        // Parse it alone first, so that `a)(b` is an error.
+
+        // Parse the pattern on its own first: `a)(b` would be valid inside the anchored group.
         let parsed = Regex::new(key).and_then(|_| Regex::new(&format!("^(?:{key})")));
-        // The last line has the reason, the others show the position.
+        // The last line of a regex error gives the reason. The other lines show the position.
         let reason = |error: regex::Error| {
             error
                 .to_string()

@@ -23,12 +23,14 @@ pub fn identity_labels(
     filter: &LabelFilter,
 ) -> Result<Labels, InvalidLabel> {
     let labels = all_labels(pod, namespace_labels).filter(|(key, _)| filter.is_relevant(key));
-    // Policies and peers need these.
+
+    // Policies and peer clusters need the namespace and cluster labels, so they bypass the filter.
     let origin = [
         (NAMESPACE_LABEL, pod.name.namespace.as_str()),
         (CLUSTER_LABEL, cluster.as_str()),
     ];
     let origin = origin.map(|(key, value)| (Cow::from(key), value));
+
     let labels: Vec<_> = labels.chain(origin).collect();
     labels
         .iter()
@@ -53,18 +55,20 @@ fn all_labels<'a>(
     pod: &'a Pod,
     namespace_labels: &'a BTreeMap<String, String>,
 ) -> impl Iterator<Item = (Cow<'a, str>, &'a str)> {
-    let own = pod
+    let pod_labels = pod
         .labels
         .iter()
         .map(|(key, value)| (Cow::from(key), value));
-    let own = own.filter(|(key, _)| !RESERVED.iter().any(|prefix| key.starts_with(prefix)));
-    let of_namespace = namespace_labels.iter();
-    let of_namespace = of_namespace.map(|(key, value)| {
+    let pod_labels =
+        pod_labels.filter(|(key, _)| !RESERVED.iter().any(|prefix| key.starts_with(prefix)));
+
+    let prefixed_labels = namespace_labels.iter().map(|(key, value)| {
         (
             [NAMESPACE_LABELS_PREFIX, key].concat().into(),
             value.as_str(),
         )
     });
+
     let account = (SERVICE_ACCOUNT_LABEL.into(), &*pod.service_account);
-    own.chain(of_namespace).chain([account])
+    pod_labels.chain(prefixed_labels).chain([account])
 }
