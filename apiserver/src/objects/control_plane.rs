@@ -1,4 +1,4 @@
-//! Does what a Kubernetes control plane does, for clusters without one.
+//! Stands in for the Kubernetes control plane in standalone clusters.
 //!
 //! ```text
 //! declared objects ──────────┐              ┌─► objects with cluster IPs, node ports, pod CIDRs and slices
@@ -32,71 +32,76 @@ use crate::objects::addresses::{ClusterCidrs, Ipam, overlap};
 pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
 pub use released::{Released, ReleasedAllocations};
 
-/// Values that were chosen here. Values that an object requests itself are not included.
+/// Automatically allocated values. Values that an object explicitly requests are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allocations {
     pub cluster_ips: BTreeMap<NamespacedName, Ipv4Addr>,
     pub cluster_ips6: BTreeMap<NamespacedName, Ipv6Addr>,
     pub load_balancer_ips: LoadBalancerIps,
-    /// By service and number of the service port.
+    /// Node ports, keyed by service name and service port number.
     pub node_ports: BTreeMap<(NamespacedName, NonZeroU16), NonZeroU16>,
     pub pod_cidrs: BTreeMap<ObjectName, IpPrefix>,
     pub released: ReleasedAllocations,
 }
 
-/// Assigns a pod CIDR of each family to the nodes that have none. Returns these, and why other nodes get none.
+/// Assigns a pod CIDR of each family to the nodes that have no pod CIDR. Returns the new CIDRs by
+/// node, and messages that explain failed assignments.
 ///
-/// For clusters with a control plane that does not assign pod CIDRs, or assigns those of another CNI.
+/// This is for clusters whose control plane assigns no pod CIDRs, or assigns them for another CNI.
 pub fn assign_pod_cidrs(
     objects: &Objects,
     cidrs: &ClusterCidrs,
 ) -> (BTreeMap<ObjectName, Vec<IpPrefix>>, Vec<String>) {
-    let mut former = objects
-        .nodes
-        .values()
-        .flat_map(|node| &node.ignored_cidrs)
-        .filter(|_| cidrs.ipam == Ipam::Migration);
-    if let Some(former) = former.find(|former| cidrs.pods.iter().any(|pods| overlap(pods, former)))
+    let mut former_cidrs = objects.nodes.values().flat_map(|node| &node.ignored_cidrs);
+    if cidrs.ipam == Ipam::Migration
+        && let Some(former) =
+            former_cidrs.find(|former| cidrs.pods.iter().any(|pods| overlap(pods, former)))
     {
         let problem = format!(
             "no node gets a pod CIDR, because the former CNI uses {former}; set a second range in --pod-cidr"
         );
         return (BTreeMap::new(), vec![problem]);
     }
+
     let assign = |pods: &[IpPrefix], problems: &mut _| {
         pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, problems)
     };
-    let (mut problems, ipv6): (_, Vec<_>) = (
-        Vec::new(),
-        cidrs
-            .pods
-            .iter()
-            .copied()
-            .filter(|pods| pods.network().is_ipv6())
-            .collect(),
-    );
-    let (first, second) = (
-        assign(&cidrs.pods, &mut problems),
-        assign(&ipv6, &mut Vec::new()),
-    );
-    let both = first.into_iter().map(|(node, cidr)| {
-        let second = second.get(&node).copied().filter(|second| *second != cidr);
-        (node, [cidr].into_iter().chain(second).collect())
-    });
-    (both.collect(), problems)
+    let ipv6_ranges: Vec<_> = cidrs
+        .pods
+        .iter()
+        .copied()
+        .filter(|pods| pods.network().is_ipv6())
+        .collect();
+    let mut problems = Vec::new();
+    let primary_cidrs = assign(&cidrs.pods, &mut problems);
+    let ipv6_cidrs = assign(&ipv6_ranges, &mut Vec::new());
+
+    let mut cidrs_by_node = BTreeMap::new();
+    for (node, primary_cidr) in primary_cidrs {
+        let mut node_cidrs = vec![primary_cidr];
+        // In an IPv6-only cluster, both passes assign the same CIDR.
+        if let Some(&ipv6_cidr) = ipv6_cidrs.get(&node)
+            && ipv6_cidr != primary_cidr
+        {
+            node_cidrs.push(ipv6_cidr);
+        }
+        cidrs_by_node.insert(node, node_cidrs);
+    }
+    (cidrs_by_node, problems)
 }
 
 /// The result of [`complete`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completed {
     pub objects: Objects,
-    /// Must be in the store before `objects` are published.
+    /// The allocations, which must be written to the store before `objects` are published.
     pub allocations: Allocations,
     /// Values that could not be assigned, one sentence each.
     pub problems: Vec<String>,
 }
 
-/// Completes the declared objects. Earlier allocations stay as far as possible.
+/// Adds cluster IPs, load balancer IPs, node ports, pod CIDRs and endpoint slices to the declared
+/// objects. Earlier allocations are kept where possible.
 pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs) -> Completed {
     let mut objects = declared.clone();
     let mut released = earlier.released.clone();
@@ -141,11 +146,9 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &cidrs.load_balancers,
     );
     update_all(&mut objects.services, |name, service| {
-        assigned
-            .ips
-            .get(name)
-            .into_iter()
-            .for_each(|ips| service.set_load_balancer_ips(ips));
+        if let Some(ips) = assigned.ips.get(name) {
+            service.set_load_balancer_ips(ips);
+        }
     });
     problems.extend(assigned.problems.into_values());
     let load_balancer_ips = assigned.ips;
@@ -158,7 +161,8 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &mut problems,
     );
     let pod_cidrs = pod_cidrs::assign(&mut objects, &earlier.pod_cidrs, &cidrs.pods, &mut problems);
-    for slice in endpoint_slices::of_services(&objects) {
+
+    for slice in endpoint_slices::generate(&objects) {
         objects
             .endpoint_slices
             .insert(slice.name.clone(), Arc::new(slice));

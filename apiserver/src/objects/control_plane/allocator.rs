@@ -1,4 +1,4 @@
-//! Assigns ports, addresses and CIDRs, so that no two owners get the same.
+//! Assigns ports, addresses and CIDRs so that no two owners get the same item.
 //!
 //! ```text
 //! 1. keep     owners keep what they were assigned earlier
@@ -6,7 +6,7 @@
 //! 3. assign   all others get the next free item
 //! ```
 //!
-//! Call the steps in this order: an owner never loses an assigned item to another one that asks for it later.
+//! Call the steps in this order, so that an owner never loses its item to a later request.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -58,8 +58,16 @@ impl<A: Family> Item for Prefix<A> {
 /// Assigned items with their owners. No two of them overlap.
 #[derive(Debug)]
 pub(super) struct Allocator<T, Owner> {
-    /// By the first number of the span, with the last one.
-    assigned: BTreeMap<u128, (u128, T, Owner)>,
+    /// The assignments, keyed by the first number that their item covers.
+    assigned: BTreeMap<u128, Assignment<T, Owner>>,
+}
+
+#[derive(Debug)]
+struct Assignment<T, Owner> {
+    /// The last number that the item covers.
+    last: u128,
+    item: T,
+    owner: Owner,
 }
 
 impl<T: Item, Owner: Clone> Allocator<T, Owner> {
@@ -72,15 +80,16 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
     /// Returns the lowest assigned item that overlaps `item`, and its owner.
     pub(super) fn conflict(&self, item: T) -> Option<(T, &Owner)> {
         let (first, last) = item.span();
-        // Assigned items do not overlap. So at most one of those that start before `item` reaches into it.
-        let before = self
+
+        // Assigned items do not overlap, so only the nearest preceding item can extend into `item`.
+        let preceding_conflict = self
             .assigned
             .range(..first)
             .next_back()
-            .filter(|(_, (end, ..))| *end >= first);
-        let (_, (_, conflicting, owner)) =
-            before.or_else(|| self.assigned.range(first..=last).next())?;
-        Some((*conflicting, owner))
+            .filter(|(_, assignment)| assignment.last >= first);
+        let (_, assignment) =
+            preceding_conflict.or_else(|| self.assigned.range(first..=last).next())?;
+        Some((assignment.item, &assignment.owner))
     }
 
     /// Assigns `item` to `owner`. Returns the conflicting item and its owner if it is not free.
@@ -88,8 +97,14 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         if let Some((conflicting, other)) = self.conflict(item) {
             return Err((conflicting, other.clone()));
         }
+
         let (first, last) = item.span();
-        self.assigned.insert(first, (last, item, owner.clone()));
+        let assignment = Assignment {
+            last,
+            item,
+            owner: owner.clone(),
+        };
+        self.assigned.insert(first, assignment);
         Ok(())
     }
 
@@ -102,10 +117,13 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         owner: impl Fn(&Key) -> &Owner,
         may_keep: impl Fn(&Key, T) -> bool,
     ) -> BTreeMap<Key, T> {
-        let kept = earlier.iter().filter(|(key, item)| {
-            may_keep(key, **item) && self.reserve(**item, owner(key)).is_ok()
-        });
-        kept.map(|(key, item)| (key.clone(), *item)).collect()
+        let mut kept_items = BTreeMap::new();
+        for (key, &item) in earlier {
+            if may_keep(key, item) && self.reserve(item, owner(key)).is_ok() {
+                kept_items.insert(key.clone(), item);
+            }
+        }
+        kept_items
     }
 
     /// Step 3: assigns the next free item of `pool`. `None` if the pool is exhausted.

@@ -9,7 +9,7 @@ use super::allocator::{Allocator, Item};
 use super::released::Released;
 use crate::objects::{ClusterIps, Objects, RequestedAddress, Service, update_all};
 
-/// Assigns a cluster IP to each service that needs one. Returns those that were chosen here.
+/// Assigns a cluster IP to each service that needs one. Returns the automatically allocated IPs.
 ///
 /// `field` returns the address of this family in a service.
 pub(super) fn assign<A: Family + Item>(
@@ -33,24 +33,25 @@ pub(super) fn assign<A: Family + Item>(
     };
 
     let mut allocator = Allocator::new();
-    let mut chosen = allocator.keep(
+    let mut allocated_ips = allocator.keep(
         earlier,
         |name| name,
         |name, address| {
-            // A service that is missing from incomplete objects may still exist.
+            // If the objects are incomplete, a missing service may still exist.
             let may_exist = !objects.is_complete
                 || (!objects.has_all_imports && name.exported_name().is_some());
             requests.get(name).map_or(may_exist, needs_any)
                 && cidr.is_some_and(|cidr| cidr.contains(address))
         },
     );
-    let mut requested = BTreeMap::new();
+
+    let mut requested_ips = BTreeMap::new();
     for (name, request) in &requests {
         let RequestedAddress::Given(address) = *request else {
             continue;
         };
         match reserve(&mut allocator, name, address, cidr) {
-            Ok(()) => drop(requested.insert(name, address)),
+            Ok(()) => drop(requested_ips.insert(name, address)),
             Err(reason) => {
                 problems.push(format!(
                     "service {name} requests clusterIP {address}, {reason}"
@@ -58,14 +59,15 @@ pub(super) fn assign<A: Family + Item>(
             }
         }
     }
-    released.add(earlier.values(), chosen.values());
+
+    released.add(earlier.values(), allocated_ips.values());
     let mut pool = released.last_in(cidr.into_iter().flat_map(usable_addresses));
     for (name, request) in &requests {
-        if !needs_any(request) || chosen.contains_key(name) {
+        if !needs_any(request) || allocated_ips.contains_key(name) {
             continue;
         }
         if let Some(address) = allocator.assign(&mut pool, name) {
-            chosen.insert(name.clone(), address);
+            allocated_ips.insert(name.clone(), address);
         } else {
             let family = A::NAME;
             problems.push(match cidr {
@@ -83,7 +85,7 @@ pub(super) fn assign<A: Family + Item>(
 
     update_all(&mut objects.services, |name, service| {
         let address = field(&mut service.cluster_ips);
-        let assigned = requested.get(name).or_else(|| chosen.get(name));
+        let assigned = requested_ips.get(name).or_else(|| allocated_ips.get(name));
         *address = match (*address, assigned) {
             (_, Some(assigned)) => RequestedAddress::Given(*assigned),
             (RequestedAddress::Given(_), None) => RequestedAddress::Any,
@@ -91,7 +93,7 @@ pub(super) fn assign<A: Family + Item>(
             (request, None) => request,
         };
     });
-    chosen
+    allocated_ips
 }
 
 /// Reserves the address that a service requests, or returns why it is not available.
@@ -113,6 +115,7 @@ fn reserve<A: Family + Item>(
              clusterIP"
         ));
     }
+
     let reserved = allocator.reserve(address, service);
     reserved.map_err(|(_, owner)| {
         format!("which service {owner} has; use another one, or omit clusterIP")
@@ -127,6 +130,7 @@ fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
     let first = cidr.network().number();
     let size = cidr.last_host().saturating_add(1);
     let static_size = (size / 16).clamp(16, 256).min(size);
+
     let address = move |host: u128| A::from_number(first.checked_add(host)?);
     let hosts = (static_size..size).chain(0..static_size);
     hosts
@@ -134,8 +138,8 @@ fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
         .filter(move |address| is_usable(cidr, *address))
 }
 
-/// Excludes the network address, and the broadcast address of IPv4. A CIDR of one or two addresses has
-/// neither.
+/// Whether `address` is in `cidr` and is neither its network address nor its IPv4 broadcast address.
+/// In a CIDR of one or two addresses, every address is usable.
 fn is_usable<A: Family>(cidr: Prefix<A>, address: A) -> bool {
     let last = cidr.last_host();
     let host = address.number() & last;

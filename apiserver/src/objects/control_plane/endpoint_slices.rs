@@ -1,5 +1,5 @@
 //! Creates endpoint slices, as Kubernetes' controllers do: for services that select pods, and for services
-//! whose endpoints are declared in the older API.
+//! whose endpoints are declared in an `Endpoints` object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,51 +17,58 @@ type SlicePorts = BTreeMap<String, (Protocol, NonZeroU16)>;
 /// Maximum number of slices per service.
 const MAX_SLICES: u32 = 10_000;
 
-/// Returns the slices of all services that need some. Their names differ from those of declared slices.
-pub(super) fn of_services(objects: &Objects) -> Vec<EndpointSlice> {
+/// Generates slices for the services that need them, with names that no declared slice uses.
+pub(super) fn generate(objects: &Objects) -> Vec<EndpointSlice> {
     let pods = PodsByLabel::new(objects);
-    let with_slices: BTreeSet<_> = objects
+    let services_with_slices: BTreeSet<_> = objects
         .endpoint_slices
         .values()
         .map(|slice| slice.service_name())
         .collect();
-    let services = objects.services.values();
-    let services = services.filter(|service| service.cluster_ips != ClusterIps::EXTERNAL_NAME);
-    let slices = services.flat_map(|service| {
+
+    let mut slices = Vec::new();
+    for service in objects.services.values() {
+        if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
+            continue;
+        }
+
         let subsets = if !service.selector.is_empty() {
-            selected(objects, service, &pods)
-        } else if with_slices.contains(&service.name) {
+            selected_subsets(objects, service, &pods)
+        } else if services_with_slices.contains(&service.name) {
             Vec::new()
         } else {
             objects
                 .endpoints
                 .get(&service.name)
-                .map(|found| found.subsets.clone())
+                .map(|endpoints| endpoints.subsets.clone())
                 .unwrap_or_default()
         };
-        let slice = |(name, EndpointSubset { ports, endpoints })| EndpointSlice {
-            name,
-            service: service.name.name.clone(),
-            is_headless: service.cluster_ips.is_headless(),
-            ports,
-            endpoints: endpoints.into(),
-        };
-        free_names(objects, &service.name)
-            .zip(subsets)
-            .map(slice)
-            .collect::<Vec<_>>()
-    });
-    slices.collect()
+
+        for (name, subset) in free_names(objects, &service.name).zip(subsets) {
+            slices.push(EndpointSlice {
+                name,
+                service: service.name.name.clone(),
+                is_headless: service.cluster_ips.is_headless(),
+                ports: subset.ports,
+                endpoints: subset.endpoints.into(),
+            });
+        }
+    }
+    slices
 }
 
 /// Returns the pods of a service, with one subset for each set of port numbers. Pods can use different
 /// numbers for a port name.
-fn selected(objects: &Objects, service: &Service, pods: &PodsByLabel<'_>) -> Vec<EndpointSubset> {
+fn selected_subsets(
+    objects: &Objects,
+    service: &Service,
+    pods: &PodsByLabel<'_>,
+) -> Vec<EndpointSubset> {
     let mut by_ports: BTreeMap<SlicePorts, Vec<Endpoint>> = BTreeMap::new();
     let has_address = |pod: &&Pod| addresses(service, pod).next().is_some() && !pod.readiness.ended;
     for pod in pods.selected_by(service).into_iter().filter(has_address) {
         by_ports
-            .entry(resolve(service, pod))
+            .entry(resolve_ports(service, pod))
             .or_default()
             .push(endpoint(objects, service, pod));
     }
@@ -89,16 +96,18 @@ impl<'a> PodsByLabel<'a> {
 
     /// Returns the pods with all labels of the service's selector.
     fn selected_by(&self, service: &Service) -> Vec<&'a Pod> {
-        let mut fewest: Option<&[&'a Pod]> = None;
+        // Start from the label with the fewest pods, to check as few pods as possible.
+        let mut candidates: Option<&[&'a Pod]> = None;
         for (key, value) in &service.selector {
             let pods = self
                 .0
                 .get(&(&service.name.namespace, key.as_str(), value.as_str()));
             let pods = pods.map(Vec::as_slice).unwrap_or_default();
-            if fewest.is_none_or(|fewest| pods.len() < fewest.len()) {
-                fewest = Some(pods);
+            if candidates.is_none_or(|candidates| pods.len() < candidates.len()) {
+                candidates = Some(pods);
             }
         }
+
         let has_label = |pod: &Pod, key: &str, value: &str| pod.labels.get(key) == Some(value);
         let is_selected = |pod: &&Pod| {
             service
@@ -106,7 +115,7 @@ impl<'a> PodsByLabel<'a> {
                 .iter()
                 .all(|(key, value)| has_label(pod, key, value))
         };
-        fewest
+        candidates
             .unwrap_or_default()
             .iter()
             .copied()
@@ -124,7 +133,7 @@ fn addresses(service: &Service, pod: &Pod) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Resolves the service's ports for this pod. Omits named ports that the pod does not have.
-fn resolve(service: &Service, pod: &Pod) -> SlicePorts {
+fn resolve_ports(service: &Service, pod: &Pod) -> SlicePorts {
     let number = |name: &str, protocol: Protocol| {
         let port = pod
             .named_ports
@@ -132,6 +141,7 @@ fn resolve(service: &Service, pod: &Pod) -> SlicePorts {
             .find(|port| port.name == name && port.protocol == protocol);
         port.map(|port| port.port)
     };
+
     let ports = service.ports.iter().filter_map(|port| {
         let target = match &port.target {
             TargetPort::Number(number) => Some(*number),
@@ -151,12 +161,17 @@ fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
         .filter(|hostname| hostname.0 == service.name.name.as_str());
     let zone = node.and_then(|node| node.zone());
     let hints = |prefers_node: bool| {
-        let nodes = pod.node.iter().filter(|_| prefers_node).cloned().collect();
+        let nodes = if prefers_node {
+            pod.node.iter().cloned().collect()
+        } else {
+            Vec::new()
+        };
         Box::new(TopologyHints {
             nodes,
             zones: zone.iter().map(ToString::to_string).collect(),
         })
     };
+
     Endpoint {
         addresses: addresses(service, pod).collect(),
         ready: service.publish_not_ready || (readiness.ready && !readiness.terminating),

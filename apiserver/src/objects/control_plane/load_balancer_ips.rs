@@ -1,8 +1,9 @@
 //! Assigns addresses of the pool to services of type `LoadBalancer`: one for each address family of the service.
 //!
 //! - A service keeps its addresses for as long as it asks for them.
-//! - No two services share an address, and none gets that of a node or one that another load balancer has assigned.
-//! - `externalIPs` reserve nothing: any tenant can write them.
+//! - No two services share an address. A service never gets a node IP or an address that another
+//!   load balancer has assigned.
+//! - Addresses in `externalIPs` are not reserved, because any tenant can set that field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +22,7 @@ pub type LoadBalancerIps = BTreeMap<NamespacedName, BTreeSet<IpAddr>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AssignedIps {
     pub ips: LoadBalancerIps,
-    /// Why a service has no address, or one less than it needs.
+    /// For each service that lacks an address it needs, a message that explains why.
     pub problems: BTreeMap<NamespacedName, String>,
 }
 
@@ -56,7 +57,7 @@ impl Client<'_> {
     }
 }
 
-/// Assigns addresses to all services that `pool` serves. `earlier` are those that they had.
+/// Assigns addresses to all services that `pool` serves. `earlier` holds their previous addresses.
 pub fn assign(
     objects: &Objects,
     earlier: &LoadBalancerIps,
@@ -67,25 +68,44 @@ pub fn assign(
     if pool.ranges.is_empty() {
         return assigned;
     }
-    let clients: BTreeMap<&NamespacedName, Client<'_>> = objects
-        .services
-        .iter()
-        .filter_map(|(name, service)| {
-            let load_balancer = service
-                .load_balancer
-                .as_deref()
-                .filter(|found| pool.serves(found))?;
-            Some((
-                name,
-                Client {
-                    service,
-                    load_balancer,
-                },
-            ))
-        })
-        .collect();
-    let mut allocator: Allocator<IpAddr, String> = Allocator::new();
-    let mut reserve = |address: IpAddr, owner: &String| allocator.reserve(address, owner);
+
+    let mut clients: BTreeMap<&NamespacedName, Client<'_>> = BTreeMap::new();
+    for (name, service) in &objects.services {
+        if let Some(load_balancer) = service.load_balancer.as_deref()
+            && pool.serves(load_balancer)
+        {
+            let client = Client {
+                service,
+                load_balancer,
+            };
+            clients.insert(name, client);
+        }
+    }
+
+    // Each step can only take addresses that the preceding steps have left free.
+    let mut allocator = Allocator::new();
+    reserve_node_ips(objects, pool, &mut allocator);
+    keep_earlier(
+        objects,
+        earlier,
+        &clients,
+        pool,
+        &mut allocator,
+        &mut assigned,
+    );
+    reserve_foreign_ips(objects, pool, &mut allocator);
+    released.add(earlier.values().flatten(), assigned.ips.values().flatten());
+    assign_requested(&clients, pool, &mut allocator, &mut assigned);
+    assign_free(&clients, pool, released, &mut allocator, &mut assigned);
+    assigned
+}
+
+/// Reserves the node IPs that lie within the pool.
+fn reserve_node_ips(
+    objects: &Objects,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+) {
     for node in objects.nodes.values() {
         let owner = format!("node {}", node.name);
         for address in node
@@ -94,13 +114,24 @@ pub fn assign(
             .filter(|address| pool.contains(address.ip))
         {
             // Two nodes with the same address are reported elsewhere.
-            reserve(address.ip, &owner).ok();
+            allocator.reserve(address.ip, &owner).ok();
         }
     }
+}
+
+/// Gives services their previous addresses again, if they still want them.
+fn keep_earlier(
+    objects: &Objects,
+    earlier: &LoadBalancerIps,
+    clients: &BTreeMap<&NamespacedName, Client<'_>>,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+    assigned: &mut AssignedIps,
+) {
     for (name, addresses) in earlier {
         let may_keep = |address: &IpAddr| match clients.get(name) {
             Some(client) => client.may_keep(*address),
-            // A service that is missing from incomplete objects may still exist.
+            // If the objects are incomplete, a missing service may still exist.
             None => !objects.is_complete && !objects.services.contains_key(name),
         };
         let owner = owner(name);
@@ -108,7 +139,7 @@ pub fn assign(
             .iter()
             .filter(|address| pool.contains(**address) && may_keep(address))
         {
-            if reserve(*address, &owner).is_ok() {
+            if allocator.reserve(*address, &owner).is_ok() {
                 assigned
                     .ips
                     .entry(name.clone())
@@ -117,30 +148,33 @@ pub fn assign(
             }
         }
     }
+}
+
+/// Reserves the addresses within the pool that other load balancers have assigned.
+fn reserve_foreign_ips(
+    objects: &Objects,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+) {
     for (name, service) in &objects.services {
-        // Addresses that the pool has assigned are among the external ones of a service, too.
-        let own = service.load_balancer.as_ref().map(|found| &found.assigned);
-        let others = service
-            .external
-            .addresses
-            .iter()
-            .filter(|address| !own.is_some_and(|own| own.contains(address)));
-        for address in others
-            .filter(|address| pool.contains(**address) && !service.external_ips.contains(address))
-        {
-            reserve(*address, &owner(name)).ok();
+        for address in &service.external.addresses {
+            // The external addresses of a service also include the addresses from this pool.
+            let is_from_pool = service
+                .load_balancer
+                .as_ref()
+                .is_some_and(|load_balancer| load_balancer.assigned.contains(address));
+            if !is_from_pool && pool.contains(*address) && !service.external_ips.contains(address) {
+                allocator.reserve(*address, &owner(name)).ok();
+            }
         }
     }
-    released.add(earlier.values().flatten(), assigned.ips.values().flatten());
-    assign_requested(&clients, pool, &mut allocator, &mut assigned);
-    assign_free(&clients, pool, released, &mut allocator, &mut assigned);
-    assigned
 }
 
 fn owner(service: &NamespacedName) -> String {
     format!("service {service}")
 }
 
+/// Assigns the addresses that services explicitly request.
 fn assign_requested(
     clients: &BTreeMap<&NamespacedName, Client<'_>>,
     pool: &LoadBalancerPool,
@@ -149,10 +183,11 @@ fn assign_requested(
 ) {
     for (name, client) in clients {
         for address in &client.load_balancer.requested {
-            let own = assigned.ips.entry((*name).clone()).or_default();
-            if own.contains(address) || !client.has_family(address.is_ipv4()) {
+            let service_ips = assigned.ips.entry((*name).clone()).or_default();
+            if service_ips.contains(address) || !client.has_family(address.is_ipv4()) {
                 continue;
             }
+
             let problem = if !pool.contains(*address) {
                 format!(
                     "which is not in the pool {pool}; use one of these addresses, or omit the request"
@@ -160,7 +195,7 @@ fn assign_requested(
             } else if let Err((_, other)) = allocator.reserve(*address, &owner(name)) {
                 format!("which {other} has; use another one, or omit the request")
             } else {
-                own.insert(*address);
+                service_ips.insert(*address);
                 continue;
             };
             let problem =
@@ -171,6 +206,7 @@ fn assign_requested(
     assigned.ips.retain(|_, addresses| !addresses.is_empty());
 }
 
+/// Assigns a free address for each family in which a service neither has nor requests an address.
 fn assign_free(
     clients: &BTreeMap<&NamespacedName, Client<'_>>,
     pool: &LoadBalancerPool,
@@ -180,18 +216,20 @@ fn assign_free(
 ) {
     for is_ipv4 in [true, false] {
         let family = if is_ipv4 { "IPv4" } else { "IPv6" };
-        let mut free = released.last_in(pool.addresses(is_ipv4)).peekable();
-        let has_family = free.peek().is_some();
+        let mut free_ips = released.last_in(pool.addresses(is_ipv4)).peekable();
+        let pool_has_family = free_ips.peek().is_some();
         for (name, client) in clients {
-            let own = assigned.ips.get(*name);
-            let has_one =
-                own.is_some_and(|own| own.iter().any(|address| address.is_ipv4() == is_ipv4));
-            if has_one || !client.has_family(is_ipv4) || client.request(is_ipv4).is_some() {
+            let has_address = assigned
+                .ips
+                .get(*name)
+                .is_some_and(|ips| ips.iter().any(|address| address.is_ipv4() == is_ipv4));
+            if has_address || !client.has_family(is_ipv4) || client.request(is_ipv4).is_some() {
                 continue;
             }
-            // A dual-stack service may have an address of one family only, if the pool has no other.
-            let needs_family = has_family || !client.has_family(!is_ipv4);
-            if let Some(address) = allocator.assign(&mut free, &owner(name)) {
+
+            // It is not a problem for a dual-stack service if the pool lacks one of the families.
+            let needs_family = pool_has_family || !client.has_family(!is_ipv4);
+            if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
                 assigned
                     .ips
                     .entry((*name).clone())

@@ -1,7 +1,7 @@
 //! Assigns node ports to service ports.
 //!
 //! A node port belongs to one service, whatever the protocol. If a service has the same port for several
-//! protocols, these share one node port (Kubernetes `portallocator`).
+//! protocols, they all share one node port (Kubernetes `portallocator`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -15,7 +15,8 @@ use crate::objects::{Objects, RequestedNodePort, Service, update_all};
 /// A service, and the number of one of its ports.
 type ServicePortKey = (NamespacedName, NonZeroU16);
 
-/// Assigns a node port to each service port that needs one. Returns those that were chosen here.
+/// Assigns a node port to each service port that needs one. Returns the automatically allocated
+/// node ports.
 pub(super) fn assign(
     objects: &mut Objects,
     earlier: &BTreeMap<ServicePortKey, NonZeroU16>,
@@ -27,34 +28,38 @@ pub(super) fn assign(
         share_between_protocols(service);
     });
     let services = objects.services.values();
-    let needed: BTreeSet<ServicePortKey> = services
-        .flat_map(|service| ports_that_need_one(service))
+    let ports_to_assign: BTreeSet<ServicePortKey> = services
+        .flat_map(|service| ports_needing_node_port(service))
         .collect();
 
     let mut allocator = Allocator::new();
-    let mut chosen = allocator.keep(
+    let mut allocated_ports = allocator.keep(
         earlier,
         |(service, _)| service,
         |key, number| {
             let may_keep = match objects.services.get(&key.0) {
-                Some(service) => needed.contains(key) && !requests(service, number),
-                // A service that is missing from incomplete objects may still exist.
+                Some(service) => {
+                    ports_to_assign.contains(key) && !requests_node_port(service, number)
+                }
+                // If the objects are incomplete, a missing service may still exist.
                 None => !objects.is_complete,
             };
             may_keep && range.contains(number.get())
         },
     );
+
     update_all(&mut objects.services, |_, service| {
         reserve_requested(service, range, &mut allocator, problems);
     });
-    released.add(earlier.values(), chosen.values());
+
+    released.add(earlier.values(), allocated_ports.values());
     let mut pool = released.last_in(ports_in_order(range));
-    for key in needed {
-        if chosen.contains_key(&key) {
+    for key in ports_to_assign {
+        if allocated_ports.contains_key(&key) {
             continue;
         }
         if let Some(number) = allocator.assign(&mut pool, &key.0) {
-            chosen.insert(key, number);
+            allocated_ports.insert(key, number);
         } else {
             let (service, port) = key;
             problems.push(format!(
@@ -73,51 +78,52 @@ pub(super) fn assign(
             .iter_mut()
             .filter(|port| port.node_port == RequestedNodePort::Any)
         {
-            if let Some(number) = chosen.get(&(name.clone(), port.port)) {
+            if let Some(number) = allocated_ports.get(&(name.clone(), port.port)) {
                 port.node_port = RequestedNodePort::Given(*number);
             }
         }
     });
-    chosen
+    allocated_ports
 }
 
 /// Copies a requested node port to the same service port of other protocols.
 ///
-/// This applies to protocols that request no node port themselves, if the number is free there.
+/// Only ports that request no specific node port are changed, and only if the service does not
+/// already use that node port with their protocol.
 fn share_between_protocols(service: &mut Service) {
-    let requested = service
+    let requests = service
         .ports
         .iter()
         .filter_map(|port| Some((port.port, port.protocol, port.node_port.given()?)));
-    let requested: Vec<_> = requested.collect();
+    let requests: Vec<_> = requests.collect();
     for port in service
         .ports
         .iter_mut()
         .filter(|port| port.node_port == RequestedNodePort::Any)
     {
         let is_free = |number| {
-            !requested
+            !requests
                 .iter()
                 .any(|(_, protocol, used)| (*protocol, *used) == (port.protocol, number))
         };
-        let same_port = requested
+        let mut candidates = requests
             .iter()
-            .filter(|(number, ..)| *number == port.port)
+            .filter(|(service_port, ..)| *service_port == port.port)
             .map(|(.., node_port)| *node_port);
-        if let Some(number) = same_port.into_iter().find(|number| is_free(*number)) {
+        if let Some(number) = candidates.find(|number| is_free(*number)) {
             port.node_port = RequestedNodePort::Given(number);
         }
     }
 }
 
-fn requests(service: &Service, number: NonZeroU16) -> bool {
+fn requests_node_port(service: &Service, number: NonZeroU16) -> bool {
     service
         .ports
         .iter()
         .any(|port| port.node_port == RequestedNodePort::Given(number))
 }
 
-fn ports_that_need_one(service: &Service) -> impl Iterator<Item = ServicePortKey> {
+fn ports_needing_node_port(service: &Service) -> impl Iterator<Item = ServicePortKey> {
     let ports = service
         .ports
         .iter()
@@ -125,7 +131,7 @@ fn ports_that_need_one(service: &Service) -> impl Iterator<Item = ServicePortKey
     ports.map(|port| (service.name.clone(), port.port))
 }
 
-/// Reserves the ports that a service requests, and removes those that it cannot have.
+/// Reserves the node ports that a service requests, and removes unavailable ports from the service.
 fn reserve_requested(
     service: &mut Service,
     range: NodePortRange,
@@ -149,7 +155,8 @@ fn reserve_requested(
         {
             continue;
         }
-        if let Err(reason) = reserve(allocator, (number, range), name) {
+
+        if let Err(reason) = reserve(allocator, number, range, name) {
             port.node_port = RequestedNodePort::None;
             let problem = format!(
                 "service {name} requests nodePort {number}, {reason}; use another port, or omit nodePort"
@@ -160,8 +167,9 @@ fn reserve_requested(
             }
         }
     }
+
     if let Some(number) = external.health_check_port
-        && let Err(reason) = reserve(allocator, (number, range), name)
+        && let Err(reason) = reserve(allocator, number, range, name)
     {
         external.health_check_port = None;
         problems.push(format!(
@@ -173,7 +181,8 @@ fn reserve_requested(
 /// Reserves a node port, or returns the reason why the service cannot have it.
 fn reserve(
     allocator: &mut Allocator<NonZeroU16, NamespacedName>,
-    (number, range): (NonZeroU16, NodePortRange),
+    number: NonZeroU16,
+    range: NodePortRange,
     service: &NamespacedName,
 ) -> Result<(), String> {
     if !range.contains(number.get()) {
@@ -186,9 +195,10 @@ fn reserve(
 /// Returns all node ports in the order of assignment: the static ports come last.
 fn ports_in_order(range: NodePortRange) -> impl Iterator<Item = NonZeroU16> {
     let (first, last) = range.ports().into_inner();
-    // The size of the lower part, from which users choose static ports (KEP-3668).
-    let dynamic = first + ((last - first) / 32).clamp(16, 128).min(last - first);
-    (dynamic..=last)
-        .chain(first..dynamic)
+    // Users choose static ports from the lower 1/32 of the range, 16 to 128 ports (KEP-3668).
+    let static_size = ((last - first) / 32).clamp(16, 128).min(last - first);
+    let first_dynamic = first + static_size;
+    (first_dynamic..=last)
+        .chain(first..first_dynamic)
         .filter_map(NonZeroU16::new)
 }

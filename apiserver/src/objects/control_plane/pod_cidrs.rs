@@ -12,38 +12,39 @@ use crate::objects::{Node, ObjectMap, Objects, update_all};
 const NODE_CIDR_LEN: u8 = 24;
 const NODE_CIDR6_LEN: u8 = 64;
 
-/// Assigns a pod CIDR to each node that declares none. Returns those that were chosen here.
+/// Assigns a pod CIDR to each node that does not declare one. Returns the assigned CIDRs.
 ///
-/// They are parts of the first IPv4 range in `pods`, or of the first IPv6 range in a cluster without IPv4. IPv6
-/// CIDRs of dual-stack nodes are only checked.
+/// The CIDRs come from the first IPv4 range in `pods`, or from the first IPv6 range in an IPv6-only
+/// cluster. The IPv6 CIDRs of dual-stack nodes are validated but not assigned.
 pub(super) fn assign(
     objects: &mut Objects,
     earlier: &BTreeMap<ObjectName, IpPrefix>,
     pods: &[IpPrefix],
     problems: &mut Vec<String>,
 ) -> BTreeMap<ObjectName, IpPrefix> {
-    let is_v4 = |cidr: &IpPrefix| {
+    let as_ipv4 = |cidr: &IpPrefix| {
         if let IpPrefix::V4(cidr) = cidr {
             Some(*cidr)
         } else {
             None
         }
     };
-    let is_v6 = |cidr: &IpPrefix| {
+    let as_ipv6 = |cidr: &IpPrefix| {
         if let IpPrefix::V6(cidr) = cidr {
             Some(*cidr)
         } else {
             None
         }
     };
-    let pods4: Vec<Ipv4Prefix> = pods.iter().filter_map(is_v4).collect();
-    let pods6: Vec<Ipv6Prefix> = pods.iter().filter_map(is_v6).collect();
-    let v4 = Field {
+    let pods4: Vec<Ipv4Prefix> = pods.iter().filter_map(as_ipv4).collect();
+    let pods6: Vec<Ipv6Prefix> = pods.iter().filter_map(as_ipv6).collect();
+
+    let v4 = PodCidrField {
         get: |node| node.pod_cidr,
         set: |node| &mut node.pod_cidr,
         pods: &pods4,
     };
-    let v6 = Field {
+    let v6 = PodCidrField {
         get: |node| node.pod_cidr6,
         set: |node| &mut node.pod_cidr6,
         pods: &pods6,
@@ -51,21 +52,27 @@ pub(super) fn assign(
 
     if pods4.is_empty() {
         reserve_declared(&mut objects.nodes, &v4, &mut Allocator::new(), problems);
-        let chosen = assign_family(
+        let assigned_cidrs = assign_family(
             objects,
             &v6,
-            &only(earlier, is_v6),
+            &filter_family(earlier, as_ipv6),
             NODE_CIDR6_LEN,
             problems,
         );
-        chosen
+        assigned_cidrs
             .into_iter()
             .map(|(name, cidr)| (name, IpPrefix::V6(cidr)))
             .collect()
     } else {
         reserve_declared(&mut objects.nodes, &v6, &mut Allocator::new(), problems);
-        let chosen = assign_family(objects, &v4, &only(earlier, is_v4), NODE_CIDR_LEN, problems);
-        chosen
+        let assigned_cidrs = assign_family(
+            objects,
+            &v4,
+            &filter_family(earlier, as_ipv4),
+            NODE_CIDR_LEN,
+            problems,
+        );
+        assigned_cidrs
             .into_iter()
             .map(|(name, cidr)| (name, IpPrefix::V4(cidr)))
             .collect()
@@ -73,43 +80,44 @@ pub(super) fn assign(
 }
 
 /// Returns the CIDRs of one address family.
-fn only<A>(
+fn filter_family<A>(
     cidrs: &BTreeMap<ObjectName, IpPrefix>,
-    of_family: impl Fn(&IpPrefix) -> Option<Prefix<A>>,
+    as_family: impl Fn(&IpPrefix) -> Option<Prefix<A>>,
 ) -> BTreeMap<ObjectName, Prefix<A>> {
     cidrs
         .iter()
-        .filter_map(|(name, cidr)| Some((name.clone(), of_family(cidr)?)))
+        .filter_map(|(name, cidr)| Some((name.clone(), as_family(cidr)?)))
         .collect()
 }
 
-/// The pod CIDRs of one address family.
-struct Field<'a, A> {
+/// Accessors for a node's pod CIDR of one address family.
+struct PodCidrField<'a, A> {
     get: fn(&Node) -> Option<Prefix<A>>,
     set: fn(&mut Node) -> &mut Option<Prefix<A>>,
-    /// Ranges of the cluster.
+    /// The cluster's pod ranges of this family.
     pods: &'a [Prefix<A>],
 }
 
 fn assign_family<A: Family>(
     objects: &mut Objects,
-    field: &Field<'_, A>,
+    field: &PodCidrField<'_, A>,
     earlier: &BTreeMap<ObjectName, Prefix<A>>,
     len: u8,
     problems: &mut Vec<String>,
 ) -> BTreeMap<ObjectName, Prefix<A>> {
-    let undeclared = objects
+    let nodes_without_cidr = objects
         .nodes
         .values()
         .filter(|node| (field.get)(node).is_none());
-    let undeclared: Vec<ObjectName> = undeclared.map(|node| node.name.clone()).collect();
+    let nodes_without_cidr: Vec<ObjectName> =
+        nodes_without_cidr.map(|node| node.name.clone()).collect();
 
     let mut allocator = Allocator::new();
-    let mut chosen = allocator.keep(
+    let mut assigned_cidrs = allocator.keep(
         earlier,
         |name| name,
         |name, cidr| {
-            // A node that is missing from incomplete objects may still exist.
+            // If the objects are incomplete, a missing node may still exist.
             let may_keep = objects
                 .nodes
                 .get(name)
@@ -117,6 +125,7 @@ fn assign_family<A: Family>(
             may_keep && field.pods.iter().any(|pods| contains(*pods, cidr))
         },
     );
+
     let nodes = &mut objects.nodes;
     reserve_declared(nodes, field, &mut allocator, problems);
 
@@ -125,12 +134,12 @@ fn assign_family<A: Family>(
         .first()
         .into_iter()
         .flat_map(|pods| node_cidrs(*pods, len));
-    for name in &undeclared {
-        if chosen.contains_key(name) {
+    for name in &nodes_without_cidr {
+        if assigned_cidrs.contains_key(name) {
             continue;
         }
         if let Some(cidr) = allocator.assign(&mut pool, name) {
-            chosen.insert(name.clone(), cidr);
+            assigned_cidrs.insert(name.clone(), cidr);
         } else {
             problems.push(format!(
                 "node {name} has no podCIDR, because --pod-cidr has no free /{len}; declare \
@@ -138,19 +147,20 @@ fn assign_family<A: Family>(
             ));
         }
     }
-    for name in undeclared {
+
+    for name in nodes_without_cidr {
         if let Some(node) = nodes.get_mut(&name) {
-            *(field.set)(Arc::make_mut(node)) = chosen.get(&name).copied();
+            *(field.set)(Arc::make_mut(node)) = assigned_cidrs.get(&name).copied();
         }
     }
-    chosen
+    assigned_cidrs
 }
 
 /// Reserves the CIDRs that nodes declare. Removes a CIDR from its node if it overlaps the CIDR of another
 /// node.
 fn reserve_declared<A: Family>(
     nodes: &mut ObjectMap<ObjectName, Node>,
-    field: &Field<'_, A>,
+    field: &PodCidrField<'_, A>,
     allocator: &mut Allocator<Prefix<A>, ObjectName>,
     problems: &mut Vec<String>,
 ) {
@@ -173,7 +183,8 @@ fn reserve_declared<A: Family>(
     });
 }
 
-/// Splits `pods` into CIDRs of this length, lowest first. Empty if `pods` is smaller than one of them.
+/// Splits `pods` into CIDRs with the prefix length `len`, lowest first. Returns nothing if `pods` is
+/// too small for a single CIDR.
 fn node_cidrs<A: Family>(pods: Prefix<A>, len: u8) -> impl Iterator<Item = Prefix<A>> {
     let first = pods.network().number();
     let count = len.checked_sub(pods.len()).map_or(0, |bits| 1_u128 << bits);
