@@ -6,8 +6,9 @@
 //!             BackendTLSPolicy, ConfigMap ─► backend_tls ─┘                    └─► the status of each object
 //! ```
 //!
-//! - A wrong object affects only itself, and its status says why.
-//! - A rule that cannot do all that it should answers 500. Otherwise its requests would go to another rule, maybe without a filter.
+//! - An invalid object affects only itself, and its status explains the problem.
+//! - A rule that cannot be fully implemented responds with status 500. Dropping the rule would send
+//!   its requests to another rule, which might bypass a filter.
 
 mod backend_tls;
 mod certificates;
@@ -33,20 +34,22 @@ use self::references::References;
 pub use self::service::{PlannedGateway, SERVICE_LABEL, SERVICE_PREFIX};
 pub use self::status::Status;
 use self::status::{Fault, condition};
-use super::budgets::{Cost, Resource};
+use super::budgets::{Budgets, Cost, Resource};
 use super::{Kind, Objects};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
-/// The `controllerName` of our classes.
+/// The `controllerName` of the Gateway classes that Landbridge serves.
 pub const CONTROLLER: &str = "landbridge.io/gateway-controller";
-/// The class that needs no declaration.
+/// The Gateway class that is available without a `GatewayClass` object.
 pub const DEFAULT_CLASS: &str = "landbridge";
-/// The service account in the identity of each Gateway. No real one can have this name.
+/// The service account in the identity of each Gateway. No real service account can have this name.
 pub const SERVICE_ACCOUNT: &str = "landbridge_gateway";
-/// Each Gateway takes an address in the pod CIDR of each node.
+/// The limit on Gateways per cluster. Each Gateway takes an address in every node's pod CIDR.
 const MAX_GATEWAYS: usize = 64;
+/// The maximum length of a label value and of a Service name. Gateway names are used in both.
+const MAX_NAME_LEN: usize = 63;
 
-/// The names of the conformance suite, sorted.
+/// The supported features as named by the Gateway API conformance suite, in sorted order.
 pub const FEATURES: [&str; 45] = [
     "BackendTLSPolicy",
     "BackendTLSPolicySANValidation",
@@ -95,86 +98,54 @@ pub const FEATURES: [&str; 45] = [
     "UDPRoute",
 ];
 
-/// What follows from all objects of the Gateway API.
+/// The records, Services and statuses that are derived from all Gateway API objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// By key.
+    /// The encoded records for the agents, by store key.
     pub records: BTreeMap<String, Arc<[u8]>>,
-    /// Those of our classes.
+    /// The Gateways whose class Landbridge serves.
     pub gateways: BTreeMap<NamespacedName, PlannedGateway>,
     /// The ports of services that are parents of routes in their own namespace.
     pub routed_ports: BTreeMap<NamespacedName, BTreeSet<u16>>,
-    /// The status of each object except Gateways. That of a Gateway also depends on its Service and on the nodes.
+    /// The statuses of all objects except Gateways. A Gateway's status is computed later, because it
+    /// also depends on the Gateway's Service and on the nodes.
     pub statuses: Vec<Status>,
-    /// What is wrong in `statuses`, one sentence each.
+    /// One sentence for each problem in `statuses`, and for each Gateway that no controller serves.
     pub problems: Vec<String>,
     /// The validity of the certificate in each Secret that a Gateway uses.
     validities: BTreeMap<NamespacedName, Validity>,
 }
 
 impl Plan {
-    /// `has_addresses` is false where another CNI gives pods their addresses.
+    /// Computes the plan for `objects`. `has_addresses` is false if another CNI assigns pod addresses.
     pub fn new(objects: &Objects, has_addresses: bool) -> Self {
-        let (mut plan, mut references) = (Self::default(), References::new(objects));
-        let classes = plan.add_classes(objects);
-        let own = objects.gateways.values().filter_map(|gateway| {
-            Some((
-                gateway,
-                classes.get(gateway.spec.gateway_class_name.as_str())?,
-            ))
-        });
-        let mut own: Vec<_> = own.collect();
-        own.sort_by_key(|(gateway, _)| gateway.age());
-        let mut gateways = BTreeMap::new();
-        let mut served = 0;
-        for (gateway, class) in own {
-            let obstacle = if !has_addresses {
-                Some("Gateways need addresses from Landbridge's own pod CIDRs, so they do not work beside another CNI".to_owned())
-            } else if served >= MAX_GATEWAYS {
-                Some(format!(
-                    "the cluster has {MAX_GATEWAYS} older Gateways, which is the limit; add a ListenerSet to one of them"
-                ))
-            } else {
-                (gateway.name.name.as_str().len() > 63)
-                    .then(|| "its name has more than 63 characters; use a shorter one".to_owned())
-            };
-            let obstacle = obstacle
-                .map(|message| Fault::new("NoResources", message))
-                .or_else(|| {
-                    let cost = Cost::of(Resource::Gateways, 1);
-                    let charged = references.budgets.charge(&gateway.name.namespace, &cost);
-                    charged.err().map(Fault::from)
-                });
-            served += usize::from(obstacle.is_none());
+        let mut plan = Self::default();
+        let mut references = References::new(objects);
 
-            gateways.insert(
-                gateway.name.clone(),
-                ResolvedGateway::new(gateway, class.clone(), obstacle, &mut references),
-            );
-        }
+        let classes = plan.add_classes(objects);
+        let mut gateways = resolve_gateways(&classes, has_addresses, &mut references);
         routes::attach_all(&mut plan, &mut gateways, &mut references);
         for (name, gateway) in gateways {
             let planned = gateway.finish(&mut plan);
             plan.gateways.insert(name, planned);
         }
+
         plan.validities = references.validities;
         for (name, certificates) in references.used {
             plan.add_record(&RoutingKey::Certificates(name), certificates);
         }
-        // No other controller reads manifests.
-        let ignored = objects
-            .gateways
-            .values()
-            .filter(|one| !objects.has_control_plane && !plan.gateways.contains_key(&one.name));
-        let ignored = ignored.map(|one| {
-            format!(
-                "Gateway {} has the class {:.63}, which nothing serves; use {DEFAULT_CLASS}",
-                one.name, one.spec.gateway_class_name
-            )
-        });
-        plan.problems = ignored
-            .chain(plan.statuses.iter().flat_map(Status::problems))
-            .collect();
+
+        // In a standalone cluster, there is no other controller that could serve a Gateway.
+        for gateway in objects.gateways.values() {
+            if !objects.has_control_plane && !plan.gateways.contains_key(&gateway.name) {
+                plan.problems.push(format!(
+                    "Gateway {} has the class {:.63}, which nothing serves; use {DEFAULT_CLASS}",
+                    gateway.name, gateway.spec.gateway_class_name
+                ));
+            }
+        }
+        plan.problems
+            .extend(plan.statuses.iter().flat_map(Status::problems));
         plan
     }
 
@@ -190,59 +161,128 @@ impl Plan {
         })
     }
 
-    /// Whether the plan for these objects would be the same. Cheap.
-    pub fn is_same_for(one: &Objects, other: &Objects) -> bool {
+    /// Cheaply checks whether two versions of the objects would produce the same plan.
+    pub fn is_same_for(previous: &Objects, current: &Objects) -> bool {
         let is_unused =
             |objects: &Objects| objects.gateways.is_empty() && objects.routes().next().is_none();
-        let inputs = |of: &Objects| Objects {
-            namespaces: one.namespaces.clone(),
-            nodes: one.nodes.clone(),
-            pods: one.pods.clone(),
-            services: one.services.clone(),
-            endpoint_slices: one.endpoint_slices.clone(),
-            ..of.clone()
+        // Using the same maps on both sides excludes these kinds from the comparison.
+        let inputs = |objects: &Objects| Objects {
+            namespaces: previous.namespaces.clone(),
+            nodes: previous.nodes.clone(),
+            pods: previous.pods.clone(),
+            services: previous.services.clone(),
+            endpoint_slices: previous.endpoint_slices.clone(),
+            ..objects.clone()
         };
         let has_same_references = || {
-            one.namespaces.ptr_eq(&other.namespaces)
-                && one.services.diff(&other.services).next().is_none()
+            previous.namespaces.ptr_eq(&current.namespaces)
+                && previous.services.diff(&current.services).next().is_none()
         };
-        inputs(one).is_same(&inputs(other)) && (is_unused(other) || has_same_references())
+
+        inputs(previous).is_same(&inputs(current)) && (is_unused(current) || has_same_references())
     }
 
     fn add_record(&mut self, key: &RoutingKey, record: &impl LandbridgeRecord) {
         self.records.insert(key.to_string(), record.encode().into());
     }
 
-    /// Returns our classes, and whether they are accepted.
+    /// Adds the status of each class that Landbridge serves. Returns whether each class is accepted.
     fn add_classes<'a>(&mut self, objects: &'a Objects) -> BTreeMap<&'a str, Result<(), Fault>> {
         let mut classes = BTreeMap::from([(DEFAULT_CLASS, Ok(()))]);
         for (name, class) in &objects.gateway_classes {
             classes.remove(name.as_str());
-            if class.spec.controller_name == CONTROLLER {
-                let fault = || {
-                    Fault::new(
-                        "InvalidParameters",
-                        format!("GatewayClass {name} takes no parameters; remove parametersRef"),
-                    )
-                };
-                let accepted = class
-                    .spec
-                    .parameters_ref
-                    .as_ref()
-                    .map_or(Ok(()), |_| Err(fault()));
-                let features = FEATURES.map(|name| json!({"name": name}));
-                let wanted = json!({"conditions": [condition("Accepted", &accepted)], "supportedFeatures": features.as_slice()});
-                let (kind, revision) = (Kind::GatewayClass, Arc::clone(&class.revision));
-                self.statuses.push(Status {
-                    kind,
-                    namespace: None,
-                    name: name.clone(),
-                    revision,
-                    wanted,
-                });
-                classes.insert(name.as_str(), accepted);
+            if class.spec.controller_name != CONTROLLER {
+                continue;
             }
+
+            let accepted = if class.spec.parameters_ref.is_some() {
+                Err(Fault::new(
+                    "InvalidParameters",
+                    format!("GatewayClass {name} takes no parameters; remove parametersRef"),
+                ))
+            } else {
+                Ok(())
+            };
+            let features = FEATURES.map(|name| json!({"name": name}));
+            let status = json!({
+                "conditions": [condition("Accepted", &accepted)],
+                "supportedFeatures": features.as_slice(),
+            });
+            self.statuses.push(Status {
+                kind: Kind::GatewayClass,
+                namespace: None,
+                name: name.clone(),
+                revision: Arc::clone(&class.revision),
+                wanted: status,
+            });
+            classes.insert(name.as_str(), accepted);
         }
         classes
     }
+}
+
+/// Resolves the Gateways of the given classes. When a limit is reached, older Gateways win.
+fn resolve_gateways<'a>(
+    classes: &BTreeMap<&str, Result<(), Fault>>,
+    has_addresses: bool,
+    references: &mut References<'a>,
+) -> BTreeMap<NamespacedName, ResolvedGateway<'a>> {
+    let objects = references.objects;
+    let mut oldest_first: Vec<_> = objects.gateways.values().collect();
+    oldest_first.sort_by_key(|gateway| gateway.age());
+
+    let mut gateways = BTreeMap::new();
+    let mut served_count = 0;
+    for gateway in oldest_first {
+        let Some(class) = classes.get(gateway.spec.gateway_class_name.as_str()) else {
+            continue;
+        };
+
+        let obstacle = admit_gateway(
+            &gateway.name,
+            has_addresses,
+            served_count,
+            &mut references.budgets,
+        )
+        .err();
+        if obstacle.is_none() {
+            served_count += 1;
+        }
+
+        let resolved_gateway = ResolvedGateway::new(gateway, class.clone(), obstacle, references);
+        gateways.insert(gateway.name.clone(), resolved_gateway);
+    }
+    gateways
+}
+
+/// Checks that the cluster can run another Gateway, and charges the Gateway to its namespace.
+fn admit_gateway(
+    name: &NamespacedName,
+    has_addresses: bool,
+    served_count: usize,
+    budgets: &mut Budgets,
+) -> Result<(), Fault> {
+    const REASON: &str = "NoResources";
+
+    if !has_addresses {
+        return Err(Fault::new(
+            REASON,
+            "Gateways need addresses from Landbridge's own pod CIDRs, so they do not work beside another CNI",
+        ));
+    }
+    if served_count >= MAX_GATEWAYS {
+        let message = format!(
+            "the cluster has {MAX_GATEWAYS} older Gateways, which is the limit; add a ListenerSet to one of them"
+        );
+        return Err(Fault::new(REASON, message));
+    }
+    if name.name.as_str().len() > MAX_NAME_LEN {
+        return Err(Fault::new(
+            REASON,
+            "its name has more than 63 characters; use a shorter one",
+        ));
+    }
+
+    budgets.charge(&name.namespace, &Cost::of(Resource::Gateways, 1))?;
+    Ok(())
 }

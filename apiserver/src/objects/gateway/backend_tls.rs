@@ -3,24 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{BackendTls, NamespacedName};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::listeners::is_hostname;
-use super::references::References;
+use super::references::{CertificateUse, QualifiedKind, References, Referrer};
 use super::status::{Fault, Status, condition};
 use super::types::BackendTlsPolicy;
 use super::{CONTROLLER, GROUP};
 use crate::objects::{Kind, in_namespace};
 
-/// The limit of the CRD.
+/// The maximum number of entries in `status.ancestors`, as set by the CRD.
 const MAX_ANCESTORS: usize = 16;
 
 /// The TLS policies for the backends of routes, by name.
 #[derive(Default)]
-pub(super) struct BackendPolicies(BTreeMap<NamespacedName, Resolved>);
+pub(super) struct BackendPolicies(BTreeMap<NamespacedName, ResolvedPolicy>);
 
-struct Resolved {
-    /// Without CAs if it is invalid: its backends must not get plain text.
+/// A policy that targets a given service port.
+struct Candidate<'a> {
+    policy: &'a BackendTlsPolicy,
+    targets_all_ports: bool,
+}
+
+struct ResolvedPolicy {
+    /// The TLS settings. An invalid policy still requires TLS but trusts no CA, so that its backends
+    /// never receive plaintext.
     tls: BackendTls,
     accepted: Result<(), Fault>,
     references: Result<(), Fault>,
@@ -28,89 +35,109 @@ struct Resolved {
 }
 
 impl BackendPolicies {
-    /// Returns the TLS for a port, by its name. A policy for the port wins over one for the service, and then the oldest.
+    /// Returns the TLS settings for a service port, and records that `gateways` use its policies.
+    ///
+    /// A policy for the specific port wins over a policy for the whole service. Among equally
+    /// specific policies, the oldest wins.
     pub(super) fn find(
         &mut self,
-        (service, port): (&NamespacedName, &str),
+        service: &NamespacedName,
+        port_name: &str,
         gateways: &BTreeSet<NamespacedName>,
         references: &mut References<'_>,
     ) -> Option<BackendTls> {
-        let all = in_namespace(&references.objects.backend_tls_policies, &service.namespace)
-            .filter(|_| !gateways.is_empty());
-        let targets = all.flat_map(|policy| {
-            policy
-                .spec
-                .target_refs
-                .iter()
-                .map(move |target| (target, policy))
-        });
-        let fitting = targets.filter(|(target, _)| {
-            (target.kind(("", "Service")), &*target.name)
-                == (("", "Service"), service.name.as_str())
-                && target.section_name.as_ref().is_none_or(|name| name == port)
-        });
-        let mut fitting: Vec<_> = fitting
-            .map(|(target, policy)| (target.section_name.is_none(), policy))
-            .collect();
-        fitting.sort_by_key(|(is_general, policy)| (*is_general, policy.age()));
-        for (is_general, policy) in &fitting {
-            let resolved = self
+        if gateways.is_empty() {
+            return None;
+        }
+
+        let objects = references.objects;
+        let mut candidates = Vec::new();
+        for policy in in_namespace(&objects.backend_tls_policies, &service.namespace) {
+            for target in &policy.spec.target_refs {
+                if target.kind_or(QualifiedKind::SERVICE) == QualifiedKind::SERVICE
+                    && target.name == service.name.as_str()
+                    && target
+                        .section_name
+                        .as_ref()
+                        .is_none_or(|name| name == port_name)
+                {
+                    candidates.push(Candidate {
+                        policy,
+                        targets_all_ports: target.section_name.is_none(),
+                    });
+                }
+            }
+        }
+        candidates.sort_by_key(|candidate| (candidate.targets_all_ports, candidate.policy.age()));
+
+        for candidate in &candidates {
+            let resolved_policy = self
                 .0
-                .entry(policy.name.clone())
-                .or_insert_with(|| Resolved::new(policy, references));
-            resolved.gateways.extend(gateways.iter().cloned());
-            if let Some((_, first)) = fitting
+                .entry(candidate.policy.name.clone())
+                .or_insert_with(|| ResolvedPolicy::new(candidate.policy, references));
+            resolved_policy.gateways.extend(gateways.iter().cloned());
+
+            let oldest_with_same_target = candidates
                 .iter()
-                .find(|(other, _)| other == is_general)
-                .filter(|(_, first)| first.name != policy.name)
+                .find(|other| other.targets_all_ports == candidate.targets_all_ports);
+            if let Some(oldest) = oldest_with_same_target
+                && oldest.policy.name != candidate.policy.name
             {
-                resolved.accepted = Err(Fault::new(
+                resolved_policy.accepted = Err(Fault::new(
                     "Conflicted",
-                    format!("the older policy {} has the same target", first.name),
+                    format!(
+                        "the older policy {} has the same target",
+                        oldest.policy.name
+                    ),
                 ));
             }
         }
-        Some(self.0.get(&fitting.first()?.1.name)?.tls.clone())
+
+        let winner = candidates.first()?.policy;
+        Some(self.0.get(&winner.name)?.tls.clone())
     }
 
+    /// Returns the status of every policy. A policy that no Gateway uses has no ancestors.
     pub(super) fn statuses<'a>(
         &'a self,
         references: &'a References<'_>,
     ) -> impl Iterator<Item = Status> {
-        references.objects.backend_tls_policies.values().map(|policy| {
-            let ancestors = self.0.get(&policy.name).into_iter().flat_map(|resolved| {
-                let conditions = [
-                    condition("Accepted", &resolved.accepted),
-                    condition("ResolvedRefs", &resolved.references),
-                ];
-                resolved.gateways.iter().take(MAX_ANCESTORS).map(move |NamespacedName { namespace, name }| {
-                    let gateway =
-                        json!({"group": GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
-                    json!({"ancestorRef": gateway, "controllerName": CONTROLLER, "conditions": conditions})
-                })
-            });
-            Status::new(Kind::BackendTlsPolicy, policy, json!({"ancestors": ancestors.collect::<Vec<_>>()}))
-        })
+        references
+            .objects
+            .backend_tls_policies
+            .values()
+            .map(|policy| {
+                let ancestors = self
+                    .0
+                    .get(&policy.name)
+                    .map(ResolvedPolicy::ancestor_statuses)
+                    .unwrap_or_default();
+                Status::new(
+                    Kind::BackendTlsPolicy,
+                    policy,
+                    json!({"ancestors": ancestors}),
+                )
+            })
     }
 }
 
-impl Resolved {
+impl ResolvedPolicy {
     fn new(policy: &BackendTlsPolicy, references: &mut References<'_>) -> Self {
-        let (validation, from) = (
-            &policy.spec.validation,
-            (Kind::BackendTlsPolicy, &policy.name.namespace),
-        );
-        let (mut cas, mut resolved) = (Vec::new(), Ok(()));
+        let validation = &policy.spec.validation;
+        let referrer = Referrer {
+            kind: Kind::BackendTlsPolicy,
+            namespace: &policy.name.namespace,
+        };
+
+        let mut cas = Vec::new();
+        let mut resolved_refs = Ok(());
         for reference in &validation.ca_certificate_refs {
-            match references.certificates(
-                from,
-                (reference, Kind::ConfigMap),
-                ["InvalidKind", "InvalidCACertificateRef"],
-            ) {
+            match references.certificates(referrer, reference, CertificateUse::BACKEND_CA) {
                 Ok(name) => cas.push(name),
-                Err(fault) => resolved = Err(fault),
+                Err(fault) => resolved_refs = Err(fault),
             }
         }
+
         let accepted = if validation.well_known.is_some() {
             Err(Fault::new(
                 "Invalid",
@@ -129,7 +156,10 @@ impl Resolved {
         } else {
             Ok(())
         };
-        cas.retain(|_| accepted.is_ok());
+        if accepted.is_err() {
+            cas.clear();
+        }
+
         let names = validation.subject_alt_names.iter().map(|name| {
             name.hostname
                 .clone()
@@ -144,8 +174,28 @@ impl Resolved {
         Self {
             tls,
             accepted,
-            references: resolved,
+            references: resolved_refs,
             gateways: BTreeSet::new(),
         }
+    }
+
+    /// Returns an entry of `status.ancestors` for each Gateway that uses the policy.
+    fn ancestor_statuses(&self) -> Vec<Value> {
+        let conditions = [
+            condition("Accepted", &self.accepted),
+            condition("ResolvedRefs", &self.references),
+        ];
+
+        let mut ancestors = Vec::new();
+        for NamespacedName { namespace, name } in self.gateways.iter().take(MAX_ANCESTORS) {
+            let gateway =
+                json!({"group": GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
+            ancestors.push(json!({
+                "ancestorRef": gateway,
+                "controllerName": CONTROLLER,
+                "conditions": conditions,
+            }));
+        }
+        ancestors
     }
 }

@@ -14,8 +14,10 @@ use x509_parser::parse_x509_certificate;
 use crate::objects::fields::{FieldError, FieldPath, Warnings, namespaced_name};
 use crate::objects::policy::parse;
 
-/// Room for all public CAs.
+/// The size limit for PEM certificates. It is large enough for a bundle of all public CAs.
 const MAX_BYTES: usize = 512 << 10;
+/// The size limit for a PEM private key.
+const MAX_KEY_BYTES: usize = MAX_BYTES / 8;
 /// The status warns this long before a certificate expires, but only once its renewal is overdue.
 const WARNING_SECONDS: i64 = 7 * 24 * 3600;
 /// The allowed clock skew between an issuer and the apiserver.
@@ -25,15 +27,16 @@ const CLOCK_SKEW_SECONDS: i64 = 300;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateSource {
     pub name: NamespacedName,
-    /// The error ends a sentence about the object. It matters only if something refers to it.
+    /// The certificates, or a phrase that says what is wrong with the object ("has no certificate").
+    /// The error is only reported if another object refers to this object.
     pub(super) content: Result<Certificates, &'static str>,
-    /// The validity of the first certificate. Only Secrets have one.
+    /// The validity period of the first certificate. It is only set for Secrets.
     pub(super) validity: Option<Validity>,
 }
 
 impl CertificateSource {
     /// # Errors
-    /// [`FieldError`] if its name is invalid.
+    /// [`FieldError`] if the object's name is invalid.
     pub fn from_secret(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
         let content = key_pair(object);
         Ok(Self {
@@ -44,7 +47,7 @@ impl CertificateSource {
     }
 
     /// # Errors
-    /// Likewise.
+    /// [`FieldError`] if the object's name is invalid.
     pub fn from_config_map(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
         Ok(Self {
             name: name(object)?,
@@ -54,7 +57,8 @@ impl CertificateSource {
     }
 }
 
-/// Returns the end of a sentence about a certificate that clients reject, or soon will. `now` is in seconds since 1970.
+/// Returns a phrase such as "has expired" if clients reject the certificate or soon will. `now` is
+/// in seconds since the Unix epoch.
 pub(super) fn validity_warning(validity: Validity, now: i64) -> Option<&'static str> {
     if now > validity.until {
         Some("has expired, so clients reject it; renew it")
@@ -86,17 +90,21 @@ fn name(object: &Value) -> Result<NamespacedName, FieldError> {
 }
 
 fn chain(text: &str) -> Option<Vec<CertificateDer<'static>>> {
-    let all = CertificateDer::pem_slice_iter(text.as_bytes())
+    let chain = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .ok();
-    all.filter(|all| !all.is_empty() && text.len() <= MAX_BYTES)
+        .ok()?;
+    if chain.is_empty() || text.len() > MAX_BYTES {
+        return None;
+    }
+    Some(chain)
 }
 
 fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
-    // Kubernetes shows the apiserver no others.
+    // On Kubernetes, the apiserver only watches Secrets of this type. Manifests get the same rule.
     if secret["type"] != "kubernetes.io/tls" {
         return Err("needs the type kubernetes.io/tls");
     }
+
     let text = |key: &str| {
         let encoded = || {
             secret["data"][key]
@@ -110,18 +118,20 @@ fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
             .or_else(decoded)
             .unwrap_or_default()
     };
-    let found = Certificates {
+    let pem = Certificates {
         chain: text("tls.crt"),
         key: text("tls.key"),
     };
-    let chain = chain(&found.chain)
+
+    let chain = chain(&pem.chain)
         .ok_or("has no certificate as PEM in tls.crt, or more than 512 KiB of them")?;
-    let key = PrivateKeyDer::from_pem_slice(found.key.as_bytes())
-        .ok()
-        .filter(|_| found.key.len() <= MAX_BYTES / 8);
-    let key = key.ok_or("has no unencrypted private key as PEM in tls.key")?;
+    let key = match PrivateKeyDer::from_pem_slice(pem.key.as_bytes()) {
+        Ok(key) if pem.key.len() <= MAX_KEY_BYTES => key,
+        _ => return Err("has no unencrypted private key as PEM in tls.key"),
+    };
+
     match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
-        Ok(_) => Ok(found),
+        Ok(_) => Ok(pem),
         Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err("has a tls.key that does not belong to its first certificate")
         }
@@ -136,13 +146,14 @@ fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
 
 fn authorities(config_map: &Value) -> Result<Certificates, &'static str> {
     let text = config_map["data"]["ca.crt"].as_str().unwrap_or_default();
-    let (usable, _) =
+    let (usable_count, _) =
         RootCertStore::empty().add_parsable_certificates(chain(text).unwrap_or_default());
-    let found = || Certificates {
+    if usable_count == 0 {
+        return Err("has no certificate as PEM in ca.crt, or more than 512 KiB of them");
+    }
+
+    Ok(Certificates {
         chain: text.to_owned(),
         key: String::new(),
-    };
-    (usable > 0)
-        .then(found)
-        .ok_or("has no certificate as PEM in ca.crt, or more than 512 KiB of them")
+    })
 }

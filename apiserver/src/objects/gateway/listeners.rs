@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
@@ -9,7 +10,7 @@ use landbridge_kvstore_schema::{
 };
 use serde_json::{Value, json};
 
-use super::references::{References, Referrer};
+use super::references::{CertificateUse, QualifiedKind, References, Referrer};
 use super::service::{PlannedGateway, service_name};
 use super::status::{Fault, Status, condition, with_reason};
 use super::types::{ClientValidation, FromNamespaces, Gateway, GatewaySpec, Listener, ListenerSet};
@@ -18,32 +19,43 @@ use crate::objects::Kind;
 use crate::objects::budgets::{Cost, Resource};
 
 const INSECURE_FALLBACK: &str = "AllowInsecureFallback";
+const MAX_HOSTNAME_LEN: usize = 253;
 
+/// A Gateway whose listeners have been validated and whose references have been resolved.
 pub(super) struct ResolvedGateway<'a> {
     source: &'a Arc<Gateway>,
-    /// Why it gets no Service and no pods.
+    /// Why the cluster cannot run this Gateway. If it is set, the Gateway gets no Service and no pods.
     obstacle: Option<Fault>,
-    /// Whatever its listeners are.
+    /// Whether the Gateway itself is accepted, regardless of its listeners.
     pub(super) accepted: Result<(), Fault>,
     client_certificate: Result<Option<String>, Fault>,
     pub(super) listeners: Vec<ResolvedListener<'a>>,
-    /// The oldest first. One that is not allowed has no listeners.
-    pub(super) sets: Vec<(&'a ListenerSet, Option<Vec<ResolvedListener<'a>>>)>,
+    /// The `ListenerSets` that name this Gateway as their parent, oldest first.
+    pub(super) sets: Vec<ResolvedListenerSet<'a>>,
+}
+
+pub(super) struct ResolvedListenerSet<'a> {
+    pub(super) source: &'a ListenerSet,
+    /// The listeners, or `None` if the Gateway does not allow this set to attach.
+    pub(super) listeners: Option<Vec<ResolvedListener<'a>>>,
 }
 
 pub(super) struct ResolvedListener<'a> {
     pub(super) source: &'a Listener,
-    /// `None` for an unsupported protocol, and beyond the budget of the namespace.
+    /// The listener as agents see it. `None` if its protocol is unsupported or it exceeds the budget
+    /// of its namespace.
     pub(super) record: Option<schema::Listener>,
-    /// Of the routes that it takes.
+    /// The route kinds that may attach to the listener.
     pub(super) kinds: Vec<Kind>,
     pub(super) attached_routes: u32,
     accepted: Result<(), Fault>,
+    /// The result of resolving the listener's own certificates and private keys.
     keys: Result<(), Fault>,
+    /// The result of resolving the allowed route kinds and the client CAs.
     other_references: Result<(), Fault>,
 }
 
-/// Whether a name is lower case, and a wildcard at most in its first label.
+/// Whether `name` is a valid lower-case hostname. Only its first label may be a wildcard.
 pub(super) fn is_hostname(name: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty()
@@ -51,7 +63,7 @@ pub(super) fn is_hostname(name: &str) -> bool {
                 .bytes()
                 .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
     };
-    name.len() <= 253
+    name.len() <= MAX_HOSTNAME_LEN
         && name
             .strip_prefix("*.")
             .unwrap_or(name)
@@ -60,64 +72,40 @@ pub(super) fn is_hostname(name: &str) -> bool {
 }
 
 impl<'a> ResolvedGateway<'a> {
-    /// `class` says whether its class is accepted.
+    /// Resolves a Gateway and its `ListenerSets`. `class` says whether the Gateway's class is accepted.
     pub(super) fn new(
         source: &'a Arc<Gateway>,
         class: Result<(), Fault>,
         obstacle: Option<Fault>,
         references: &mut References<'a>,
     ) -> Self {
-        let (spec, own) = (&source.spec, (Kind::Gateway, &source.name.namespace));
+        let spec = &source.spec;
+        let referrer = Referrer {
+            kind: Kind::Gateway,
+            namespace: &source.name.namespace,
+        };
+
+        // The Gateway's own listeners come first, so they win conflicts with any `ListenerSet`.
         let mut listeners: Vec<_> = spec
             .listeners
             .iter()
-            .map(|one| ResolvedListener::new(one, (own, ""), source, references))
+            .map(|listener| ResolvedListener::new(listener, referrer, "", source, references))
             .collect();
-        let mut taken = Vec::new();
-        mark_conflicts(&mut listeners, &mut taken);
-        let is_child = |set: &&Arc<ListenerSet>| {
-            let parent = &set.spec.parent_ref;
-            parent.kind((GROUP, "Gateway")) == (GROUP, "Gateway")
-                && parent.target(&set.name.namespace).as_ref() == Some(&source.name)
+        let mut accepted_listeners = Vec::new();
+        mark_conflicts(&mut listeners, &mut accepted_listeners);
+        let sets = resolve_listener_sets(source, &mut accepted_listeners, references);
+
+        let client_certificate = match &spec.tls.backend.client_certificate_ref {
+            Some(reference) => references
+                .certificates(referrer, reference, CertificateUse::GATEWAY_CLIENT)
+                .map(Some),
+            None => Ok(None),
         };
-        let mut children: Vec<_> = references
-            .objects
-            .listener_sets
-            .values()
-            .filter(is_child)
-            .collect();
-        children.sort_by_key(|set| set.age());
-        let mut sets = Vec::new();
-        for set in children {
-            let is_allowed = references.admits(
-                &spec.allowed_listeners.namespaces,
-                FromNamespaces::None,
-                [own.1, &set.name.namespace],
-            );
-            let (owner, prefix) = (
-                (Kind::ListenerSet, &set.name.namespace),
-                format!("{}/", set.name),
-            );
-            let resolve = |one| ResolvedListener::new(one, (owner, &prefix), source, references);
-            let mut listeners: Option<Vec<_>> =
-                is_allowed.then(|| set.spec.listeners.iter().map(resolve).collect());
-            mark_conflicts(listeners.as_deref_mut().unwrap_or_default(), &mut taken);
-            sets.push((&**set, listeners));
-        }
-        let client_certificate = spec.tls.backend.client_certificate_ref.as_ref();
-        let client_certificate = client_certificate
-            .map(|one| {
-                references.certificates(
-                    own,
-                    (one, Kind::Secret),
-                    ["InvalidClientCertificateRef"; 2],
-                )
-            })
-            .transpose();
-        let accepted = obstacle
-            .clone()
-            .map_or(class, Err)
-            .and_then(|()| check_spec(spec));
+        let accepted = match &obstacle {
+            Some(fault) => Err(fault.clone()),
+            None => class.and_then(|()| check_spec(spec)),
+        };
+
         Self {
             source,
             obstacle,
@@ -128,11 +116,51 @@ impl<'a> ResolvedGateway<'a> {
         }
     }
 
-    /// Adds its record, and the status of its `ListenerSets`.
+    /// Adds the Gateway's record and the statuses of its `ListenerSets` to `plan`.
     pub(super) fn finish(self, plan: &mut Plan) -> PlannedGateway {
-        let (name, mut attached_sets) = (&self.source.name, 0);
-        for (set, listeners) in &self.sets {
-            let accepted = match (&self.accepted, listeners) {
+        let name = &self.source.name;
+        let attached_sets = self.add_listener_set_statuses(plan);
+
+        let ports = self.service_ports();
+        if !ports.is_empty() {
+            let programmed_listeners = self
+                .all_listeners()
+                .filter(|listener| self.accepted.is_ok() && listener.programmed().is_ok())
+                .filter_map(|listener| listener.record.clone())
+                .collect();
+            let record = schema::Gateway {
+                service: service_name(name).name.to_string(),
+                listeners: programmed_listeners,
+                client_certificate: self.client_certificate.clone().unwrap_or_default(),
+            };
+            plan.add_record(&RoutingKey::Gateway(name.clone()), &record);
+        }
+
+        let listeners: Vec<_> = self
+            .listeners
+            .iter()
+            .map(ResolvedListener::status)
+            .collect();
+        let (accepted, conditions) = self.conditions();
+        let status = json!({
+            "conditions": conditions,
+            "listeners": listeners,
+            "attachedListenerSets": attached_sets,
+        });
+        PlannedGateway {
+            source: Arc::clone(self.source),
+            ports,
+            accepted,
+            status,
+        }
+    }
+
+    /// Adds the status of each `ListenerSet` to `plan`. Returns the number of accepted sets.
+    fn add_listener_set_statuses(&self, plan: &mut Plan) -> u32 {
+        let name = &self.source.name;
+        let mut attached_sets = 0;
+        for set in &self.sets {
+            let accepted = match (&self.accepted, &set.listeners) {
                 (_, None) => Err(Fault::new(
                     "NotAllowed",
                     format!("Gateway {name} does not allow it; set allowedListeners there"),
@@ -142,7 +170,9 @@ impl<'a> ResolvedGateway<'a> {
                     format!("Gateway {name} is not accepted"),
                 )),
                 (Ok(()), Some(listeners))
-                    if listeners.iter().any(|one| one.programmed().is_ok()) =>
+                    if listeners
+                        .iter()
+                        .any(|listener| listener.programmed().is_ok()) =>
                 {
                     Ok(())
                 }
@@ -152,7 +182,9 @@ impl<'a> ResolvedGateway<'a> {
                 )),
             };
             attached_sets += u32::from(accepted.is_ok());
-            let listeners: Vec<_> = listeners
+
+            let listeners: Vec<_> = set
+                .listeners
                 .iter()
                 .flatten()
                 .map(ResolvedListener::status)
@@ -160,117 +192,167 @@ impl<'a> ResolvedGateway<'a> {
             let conditions = ["Accepted", "Programmed"].map(|name| condition(name, &accepted));
             plan.statuses.push(Status::new(
                 Kind::ListenerSet,
-                set,
+                set.source,
                 json!({"conditions": conditions, "listeners": listeners}),
             ));
         }
-        let all = || {
-            self.listeners.iter().chain(
-                self.sets
-                    .iter()
-                    .flat_map(|(_, listeners)| listeners.iter().flatten()),
-            )
-        };
-        // Also those that do not work now, so that the Gateway keeps its address.
-        let ports = all()
-            .filter_map(|one| one.record.as_ref())
-            .filter(|_| self.obstacle.is_none());
-        let ports = ports.map(|one| {
-            (
-                if one.protocol == ListenerProtocol::Udp {
-                    Protocol::Udp
-                } else {
-                    Protocol::Tcp
-                },
-                one.port,
-            )
-        });
-        let ports: BTreeSet<_> = ports
-            .filter_map(|(protocol, port)| Some((port.try_into().ok()?, protocol)))
-            .collect();
-        if !ports.is_empty() {
-            let working = all().filter(|one| self.accepted.is_ok() && one.programmed().is_ok());
-            let record = schema::Gateway {
-                service: service_name(name).name.to_string(),
-                listeners: working.filter_map(|one| one.record.clone()).collect(),
-                client_certificate: self.client_certificate.clone().unwrap_or_default(),
-            };
-            plan.add_record(&RoutingKey::Gateway(name.clone()), &record);
-        }
-        let listeners: Vec<_> = self
-            .listeners
-            .iter()
-            .map(ResolvedListener::status)
-            .collect();
-        let (accepted, conditions) = self.conditions();
-        let status = json!({"conditions": conditions, "listeners": listeners, "attachedListenerSets": attached_sets});
-        PlannedGateway {
-            source: Arc::clone(self.source),
-            ports,
-            accepted,
-            status,
-        }
+        attached_sets
     }
 
-    /// Returns whether it is accepted, and all conditions except `Programmed`.
+    /// Returns the listeners of the Gateway, followed by the listeners of its `ListenerSets`.
+    fn all_listeners(&self) -> impl Iterator<Item = &ResolvedListener<'a>> {
+        let set_listeners = self
+            .sets
+            .iter()
+            .flat_map(|set| set.listeners.iter().flatten());
+        self.listeners.iter().chain(set_listeners)
+    }
+
+    /// Returns the ports of the Gateway's Service. They include the ports of listeners that currently
+    /// do not work, so that the Gateway keeps its address.
+    fn service_ports(&self) -> BTreeSet<(NonZeroU16, Protocol)> {
+        let mut ports = BTreeSet::new();
+        if self.obstacle.is_some() {
+            return ports;
+        }
+
+        for listener in self.all_listeners() {
+            if let Some(record) = &listener.record
+                && let Some(port) = NonZeroU16::new(record.port)
+            {
+                ports.insert((port, transport_protocol(record.protocol)));
+            }
+        }
+        ports
+    }
+
+    /// Returns whether the Gateway is accepted, and all of its conditions except `Programmed`.
     fn conditions(&self) -> (Result<(), Fault>, Vec<Value>) {
-        let invalid: Vec<_> = self
+        let invalid_names: Vec<_> = self
             .listeners
             .iter()
-            .filter(|one| one.accepted.is_err())
-            .map(|one| one.source.name.as_str())
+            .filter(|listener| listener.accepted.is_err())
+            .map(|listener| listener.source.name.as_str())
             .collect();
-        let of_listeners = Fault::new(
+        let listeners_fault = Fault::new(
             "ListenersNotValid",
-            format!("these listeners are not valid: {}", invalid.join(", ")),
+            format!(
+                "these listeners are not valid: {}",
+                invalid_names.join(", ")
+            ),
         );
-        let accepted = self
-            .accepted
-            .clone()
-            .and(if invalid.len() < self.listeners.len() {
-                Ok(())
-            } else {
-                Err(of_listeners.clone())
-            });
-        let first = if accepted.is_ok() && !invalid.is_empty() {
-            with_reason("Accepted", true, &of_listeners)
+
+        // One valid listener is enough for the Gateway to be accepted.
+        let has_valid_listener = invalid_names.len() < self.listeners.len();
+        let accepted = match &self.accepted {
+            Err(fault) => Err(fault.clone()),
+            Ok(()) if has_valid_listener => Ok(()),
+            Ok(()) => Err(listeners_fault.clone()),
+        };
+        let accepted_condition = if accepted.is_ok() && !invalid_names.is_empty() {
+            with_reason("Accepted", true, &listeners_fault)
         } else {
             condition("Accepted", &accepted)
         };
-        let unresolved = self.listeners.iter().find(|one| one.references().is_err());
-        let unresolved = unresolved.map(|one| {
-            Fault::new(
-                "ListenersNotResolved",
-                format!("listener {} has an invalid reference", one.source.name),
-            )
-        });
-        let references = self
-            .client_certificate
-            .clone()
-            .and(unresolved.map_or(Ok(()), Err));
+
+        let mut conditions = vec![
+            accepted_condition,
+            condition("ResolvedRefs", &self.check_references()),
+        ];
+        if self.has_insecure_fallback() {
+            let fault = Fault::new("ConfigurationChanged", "clients need no valid certificate");
+            conditions.push(with_reason("InsecureFrontendValidationMode", true, &fault));
+        }
+        (accepted, conditions)
+    }
+
+    /// Checks that the client certificate and the references of all listeners were resolved.
+    fn check_references(&self) -> Result<(), Fault> {
+        self.client_certificate.as_ref().map_err(Fault::clone)?;
+        for listener in &self.listeners {
+            if listener.references().is_err() {
+                return Err(Fault::new(
+                    "ListenersNotResolved",
+                    format!("listener {} has an invalid reference", listener.source.name),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether any client validation setting lets clients connect without a valid certificate.
+    fn has_insecure_fallback(&self) -> bool {
         let frontend = &self.source.spec.tls.frontend;
-        let validations = frontend
+        frontend
             .per_port
             .iter()
-            .map(|one| &one.tls)
-            .chain([&frontend.default]);
-        let is_insecure = validations
+            .map(|port| &port.tls)
+            .chain([&frontend.default])
             .flat_map(|tls| &tls.validation)
-            .any(|one| one.mode.as_deref() == Some(INSECURE_FALLBACK));
-        let insecure = Fault::new("ConfigurationChanged", "clients need no valid certificate");
-        let insecure =
-            is_insecure.then(|| with_reason("InsecureFrontendValidationMode", true, &insecure));
-        (
-            accepted,
-            [first, condition("ResolvedRefs", &references)]
-                .into_iter()
-                .chain(insecure)
-                .collect(),
-        )
+            .any(|validation| validation.mode.as_deref() == Some(INSECURE_FALLBACK))
     }
 
     pub(super) fn name(&self) -> &'a NamespacedName {
         &self.source.name
+    }
+}
+
+/// Resolves the `ListenerSets` of a Gateway, oldest first, so that older sets win conflicts.
+fn resolve_listener_sets<'a>(
+    gateway: &Gateway,
+    accepted_listeners: &mut Vec<schema::Listener>,
+    references: &mut References<'a>,
+) -> Vec<ResolvedListenerSet<'a>> {
+    let is_child = |set: &&Arc<ListenerSet>| {
+        let parent = &set.spec.parent_ref;
+        parent.kind_or(QualifiedKind::GATEWAY) == QualifiedKind::GATEWAY
+            && parent.target(&set.name.namespace).as_ref() == Some(&gateway.name)
+    };
+    let objects = references.objects;
+    let mut children: Vec<_> = objects.listener_sets.values().filter(is_child).collect();
+    children.sort_by_key(|set| set.age());
+
+    let mut sets = Vec::new();
+    for set in children {
+        let is_allowed = references.admits(
+            &gateway.spec.allowed_listeners.namespaces,
+            FromNamespaces::None,
+            &gateway.name.namespace,
+            &set.name.namespace,
+        );
+        if !is_allowed {
+            sets.push(ResolvedListenerSet {
+                source: set,
+                listeners: None,
+            });
+            continue;
+        }
+
+        let owner = Referrer {
+            kind: Kind::ListenerSet,
+            namespace: &set.name.namespace,
+        };
+        let prefix = format!("{}/", set.name);
+        let mut listeners: Vec<_> = set
+            .spec
+            .listeners
+            .iter()
+            .map(|listener| ResolvedListener::new(listener, owner, &prefix, gateway, references))
+            .collect();
+        mark_conflicts(&mut listeners, accepted_listeners);
+        sets.push(ResolvedListenerSet {
+            source: set,
+            listeners: Some(listeners),
+        });
+    }
+    sets
+}
+
+fn transport_protocol(protocol: ListenerProtocol) -> Protocol {
+    if protocol == ListenerProtocol::Udp {
+        Protocol::Udp
+    } else {
+        Protocol::Tcp
     }
 }
 
@@ -281,6 +363,7 @@ fn check_spec(spec: &GatewaySpec) -> Result<(), Fault> {
             "Gateways take no parameters; remove infrastructure.parametersRef",
         ));
     }
+
     for address in &spec.addresses {
         let is_ip = address.value.is_empty() || address.value.parse::<IpAddr>().is_ok();
         if !is_ip
@@ -298,69 +381,81 @@ fn check_spec(spec: &GatewaySpec) -> Result<(), Fault> {
             ));
         }
     }
+
     Fault::check_fields("Invalid", "spec", &spec.unknown)
 }
 
-/// Those of earlier owners in `taken` win. Among those of one owner, none does.
-fn mark_conflicts(listeners: &mut [ResolvedListener<'_>], taken: &mut Vec<schema::Listener>) {
-    let conflict = |one: &schema::Listener, other: &schema::Listener| {
-        let [is_udp, has_tls] = [
-            |of: ListenerProtocol| of == ListenerProtocol::Udp,
-            ListenerProtocol::has_tls,
-        ];
-        let port = one.port;
-        if one.name == other.name
-            || port != other.port
-            || is_udp(one.protocol) != is_udp(other.protocol)
+/// Rejects the conflicting listeners of one Gateway or `ListenerSet`, and adds the remaining
+/// listeners to `accepted_listeners`.
+///
+/// A listener that is already in `accepted_listeners` wins a conflict. If two of `listeners` conflict
+/// with each other, both are rejected.
+fn mark_conflicts(
+    listeners: &mut [ResolvedListener<'_>],
+    accepted_listeners: &mut Vec<schema::Listener>,
+) {
+    let remaining_listeners = reject_conflicts_with(listeners, accepted_listeners);
+    accepted_listeners.extend(reject_conflicts_with(listeners, &remaining_listeners));
+}
+
+/// Rejects each listener that conflicts with any of `rivals`. Returns the records of the listeners
+/// that are still accepted.
+fn reject_conflicts_with(
+    listeners: &mut [ResolvedListener<'_>],
+    rivals: &[schema::Listener],
+) -> Vec<schema::Listener> {
+    let mut accepted_records = Vec::new();
+    for listener in listeners {
+        if listener.accepted.is_ok()
+            && let Some(record) = &listener.record
         {
-            None
-        } else if one.protocol != other.protocol
-            && !(has_tls(one.protocol) && has_tls(other.protocol))
-        {
-            Some(Fault::new(
-                "ProtocolConflict",
-                format!(
-                    "listener {} has port {port} with another protocol",
-                    other.name
-                ),
-            ))
-        } else {
-            let message = format!(
-                "listener {} has port {port} with the same hostname",
-                other.name
-            );
-            (one.hostname == other.hostname).then(|| Fault::new("HostnameConflict", message))
+            match rivals.iter().find_map(|rival| find_conflict(record, rival)) {
+                Some(fault) => listener.accepted = Err(fault),
+                None => accepted_records.push(record.clone()),
+            }
         }
-    };
-    let mut mark = |rivals: &[schema::Listener]| {
-        for ResolvedListener {
-            record, accepted, ..
-        } in listeners.iter_mut().filter(|one| one.accepted.is_ok())
-        {
-            *accepted = record
-                .as_ref()
-                .and_then(|one| rivals.iter().find_map(|other| conflict(one, other)))
-                .map_or(Ok(()), Err);
-        }
-        listeners
-            .iter()
-            .filter(|one| one.accepted.is_ok())
-            .filter_map(|one| one.record.clone())
-            .collect::<Vec<_>>()
-    };
-    let left = mark(taken);
-    taken.extend(mark(&left));
+    }
+    accepted_records
+}
+
+/// Returns why `listener` cannot coexist with `rival`. A listener does not conflict with itself.
+fn find_conflict(listener: &schema::Listener, rival: &schema::Listener) -> Option<Fault> {
+    let port = listener.port;
+    let shares_port = port == rival.port
+        && transport_protocol(listener.protocol) == transport_protocol(rival.protocol);
+    if listener.name == rival.name || !shares_port {
+        return None;
+    }
+
+    let both_use_tls = listener.protocol.has_tls() && rival.protocol.has_tls();
+    if listener.protocol != rival.protocol && !both_use_tls {
+        let message = format!(
+            "listener {} has port {port} with another protocol",
+            rival.name
+        );
+        return Some(Fault::new("ProtocolConflict", message));
+    }
+    if listener.hostname == rival.hostname {
+        let message = format!(
+            "listener {} has port {port} with the same hostname",
+            rival.name
+        );
+        return Some(Fault::new("HostnameConflict", message));
+    }
+    None
 }
 
 impl<'a> ResolvedListener<'a> {
-    /// `prefix` makes its name unique in the Gateway.
+    /// Validates a listener that `owner` declares. `prefix` is prepended to the listener's name to
+    /// make the name unique within the Gateway.
     fn new(
         source: &'a Listener,
-        (owner, prefix): (Referrer<'_>, &str),
+        owner: Referrer<'_>,
+        prefix: &str,
         gateway: &Gateway,
         references: &mut References<'_>,
     ) -> Self {
-        let mut this = Self {
+        let mut listener = Self {
             source,
             record: None,
             kinds: Vec::new(),
@@ -369,10 +464,9 @@ impl<'a> ResolvedListener<'a> {
             keys: Ok(()),
             other_references: Ok(()),
         };
-        let (protocol, kinds): (_, &[Kind]) = match (
-            source.protocol.as_str(),
-            source.tls.mode.as_deref().unwrap_or("Terminate"),
-        ) {
+
+        let tls_mode = source.tls.mode.as_deref().unwrap_or("Terminate");
+        let (protocol, supported_kinds): (_, &[Kind]) = match (source.protocol.as_str(), tls_mode) {
             ("HTTP", _) => (ListenerProtocol::Http, &[Kind::HttpRoute, Kind::GrpcRoute]),
             ("HTTPS", "Terminate") => {
                 (ListenerProtocol::Https, &[Kind::HttpRoute, Kind::GrpcRoute])
@@ -385,39 +479,22 @@ impl<'a> ResolvedListener<'a> {
                 let message = format!(
                     "the protocol {other:?} is not supported like this; use HTTP, HTTPS, TLS, TCP or UDP"
                 );
-                this.accepted = Err(Fault::new("UnsupportedProtocol", message));
-                return this;
+                listener.accepted = Err(Fault::new("UnsupportedProtocol", message));
+                return listener;
             }
         };
-        if let Err(error) = references.budgets.charge(owner.1, &cost_of(protocol)) {
-            this.accepted = Err(error.into());
-            return this;
+
+        if let Err(error) = references
+            .budgets
+            .charge(owner.namespace, &cost_of(protocol))
+        {
+            listener.accepted = Err(error.into());
+            return listener;
         }
 
-        let wanted = source.allowed_routes.kinds.iter().map(|one| {
-            let found = kinds.iter().find(|kind| {
-                (one.group.as_deref().unwrap_or(GROUP), &*one.kind) == (GROUP, kind.name())
-            });
-            found.copied().ok_or_else(|| {
-                Fault::new(
-                    "InvalidRouteKinds",
-                    format!(
-                        "{} takes no {}; use {}",
-                        source.protocol,
-                        one.kind,
-                        kinds[0].name()
-                    ),
-                )
-            })
-        });
-        let wanted: Vec<_> = wanted.collect();
-        this.kinds = if wanted.is_empty() {
-            kinds.to_vec()
-        } else {
-            wanted.iter().flatten().copied().collect()
-        };
-        this.other_references = wanted.into_iter().try_for_each(|kind| kind.map(drop));
-        this.accepted = check_listener(source);
+        listener.resolve_route_kinds(supported_kinds);
+        listener.accepted = check_listener(source);
+
         let has_hostname = !matches!(protocol, ListenerProtocol::Tcp | ListenerProtocol::Udp);
         let mut record = schema::Listener {
             name: [prefix, &source.name].concat(),
@@ -433,59 +510,100 @@ impl<'a> ResolvedListener<'a> {
             accepts_any_client: false,
         };
         if matches!(protocol, ListenerProtocol::Https | ListenerProtocol::Tls) {
-            let reasons = ["InvalidCertificateRef"; 2];
-            match source
-                .tls
-                .certificate_refs
-                .iter()
-                .map(|one| references.certificates(owner, (one, Kind::Secret), reasons))
-                .collect()
-            {
-                Ok(names) => record.certificates = names,
-                Err(fault) => this.keys = Err(fault),
-            }
-            if source.tls.certificate_refs.is_empty() {
-                this.keys = Err(Fault::new(
-                    reasons[0],
-                    "it has no certificate; name a Secret in tls.certificateRefs",
-                ));
-            }
-            let frontend = &gateway.spec.tls.frontend;
-            let of_port = frontend
-                .per_port
-                .iter()
-                .find(|one| one.port == source.port)
-                .map_or(&frontend.default, |one| &one.tls);
-            if let Some(validation) = &of_port.validation {
-                record.accepts_any_client = validation.mode.as_deref() == Some(INSECURE_FALLBACK);
-                record.client_cas = this.client_cas(
-                    validation,
-                    (Kind::Gateway, &gateway.name.namespace),
-                    references,
-                );
-            }
+            listener.resolve_tls(&mut record, owner, gateway, references);
         }
-        this.record = Some(record);
-        this
+        listener.record = Some(record);
+        listener
     }
 
-    /// Returns those that clients need. If there should be some and none is valid, the listener is not accepted.
+    /// Determines which of the protocol's `supported_kinds` the listener allows. The first unsupported
+    /// entry in `allowedRoutes.kinds` is reported as an invalid reference.
+    fn resolve_route_kinds(&mut self, supported_kinds: &[Kind]) {
+        let source = self.source;
+        if source.allowed_routes.kinds.is_empty() {
+            self.kinds = supported_kinds.to_vec();
+            return;
+        }
+
+        for entry in &source.allowed_routes.kinds {
+            let group = entry.group.as_deref().unwrap_or(GROUP);
+            let matching_kind = supported_kinds
+                .iter()
+                .find(|kind| group == GROUP && entry.kind == kind.name());
+            if let Some(kind) = matching_kind {
+                self.kinds.push(*kind);
+            } else if self.other_references.is_ok() {
+                let message = format!(
+                    "{} takes no {}; use {}",
+                    source.protocol,
+                    entry.kind,
+                    supported_kinds[0].name()
+                );
+                self.other_references = Err(Fault::new("InvalidRouteKinds", message));
+            }
+        }
+    }
+
+    /// Adds the server certificates and the client validation settings to the record of a listener
+    /// that terminates TLS.
+    fn resolve_tls(
+        &mut self,
+        record: &mut schema::Listener,
+        owner: Referrer<'_>,
+        gateway: &Gateway,
+        references: &mut References<'_>,
+    ) {
+        let source = self.source;
+        let certificates: Result<Vec<_>, _> = source
+            .tls
+            .certificate_refs
+            .iter()
+            .map(|reference| references.certificates(owner, reference, CertificateUse::LISTENER))
+            .collect();
+        match certificates {
+            Ok(names) => record.certificates = names,
+            Err(fault) => self.keys = Err(fault),
+        }
+        if source.tls.certificate_refs.is_empty() {
+            self.keys = Err(Fault::new(
+                "InvalidCertificateRef",
+                "it has no certificate; name a Secret in tls.certificateRefs",
+            ));
+        }
+
+        // Client validation is configured on the Gateway, even for the listeners of a `ListenerSet`.
+        let frontend = &gateway.spec.tls.frontend;
+        let port_tls = frontend
+            .per_port
+            .iter()
+            .find(|entry| entry.port == source.port)
+            .map_or(&frontend.default, |entry| &entry.tls);
+        if let Some(validation) = &port_tls.validation {
+            let referrer = Referrer {
+                kind: Kind::Gateway,
+                namespace: &gateway.name.namespace,
+            };
+            record.accepts_any_client = validation.mode.as_deref() == Some(INSECURE_FALLBACK);
+            record.client_cas = self.client_cas(validation, referrer, references);
+        }
+    }
+
+    /// Returns the record names of the CAs that verify client certificates. Rejects the listener if
+    /// no CA is valid.
     fn client_cas(
         &mut self,
         validation: &ClientValidation,
         owner: Referrer<'_>,
         references: &mut References<'_>,
     ) -> Vec<String> {
-        let (reasons, mut names) = (
-            ["InvalidCACertificateKind", "InvalidCACertificateRef"],
-            Vec::new(),
-        );
+        let mut names = Vec::new();
         for reference in &validation.ca_certificate_refs {
-            match references.certificates(owner, (reference, Kind::ConfigMap), reasons) {
+            match references.certificates(owner, reference, CertificateUse::CLIENT_CA) {
                 Ok(name) => names.push(name),
                 Err(fault) => self.other_references = Err(fault),
             }
         }
+
         if names.is_empty() {
             self.accepted = Err(Fault::new(
                 "NoValidCACertificate",
@@ -523,22 +641,24 @@ impl<'a> ResolvedListener<'a> {
             }
             _ => with_reason("Conflicted", false, &Fault::new("NoConflicts", "")),
         };
-        let results = [
-            ("Accepted", self.accepted.clone()),
-            ("Programmed", self.programmed()),
-            ("ResolvedRefs", self.references()),
+        let conditions = [
+            condition("Accepted", &self.accepted),
+            condition("Programmed", &self.programmed()),
+            condition("ResolvedRefs", &self.references()),
+            conflicted,
         ];
-        let conditions: Vec<_> = results
-            .iter()
-            .map(|(name, result)| condition(name, result))
-            .chain([conflicted])
-            .collect();
+
         let kinds: Vec<_> = self
             .kinds
             .iter()
             .map(|kind| json!({"group": GROUP, "kind": kind.name()}))
             .collect();
-        json!({"name": self.source.name, "supportedKinds": kinds, "attachedRoutes": self.attached_routes, "conditions": conditions})
+        json!({
+            "name": self.source.name,
+            "supportedKinds": kinds,
+            "attachedRoutes": self.attached_routes,
+            "conditions": conditions,
+        })
     }
 }
 

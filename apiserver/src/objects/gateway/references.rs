@@ -13,12 +13,77 @@ use crate::objects::budgets::{Budgets, Cost, Resource};
 use crate::objects::policy::selects_labels;
 use crate::objects::{Kind, Objects, in_namespace};
 
-/// The kind and the namespace of an object that has a reference.
-pub(super) type Referrer<'a> = (Kind, &'a ObjectName);
+/// The kind and namespace of the object that contains a reference.
+#[derive(Clone, Copy)]
+pub(super) struct Referrer<'a> {
+    pub(super) kind: Kind,
+    pub(super) namespace: &'a ObjectName,
+}
 
+/// A kind together with its API group. The core group is the empty string.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct QualifiedKind<'a> {
+    pub(super) group: &'a str,
+    pub(super) kind: &'a str,
+}
+
+impl QualifiedKind<'static> {
+    pub(super) const GATEWAY: Self = Self {
+        group: GROUP,
+        kind: "Gateway",
+    };
+    pub(super) const SERVICE: Self = Self {
+        group: "",
+        kind: "Service",
+    };
+    pub(super) const SERVICE_IMPORT: Self = Self {
+        group: "multicluster.x-k8s.io",
+        kind: "ServiceImport",
+    };
+}
+
+/// The purpose of a certificate reference, which determines the expected kind and the condition
+/// reasons for errors.
+#[derive(Clone, Copy)]
+pub(super) struct CertificateUse {
+    kind: Kind,
+    /// The reason to report if the reference names an unexpected kind.
+    wrong_kind_reason: &'static str,
+    /// The reason to report if the object is missing or has no usable certificates.
+    invalid_reason: &'static str,
+}
+
+impl CertificateUse {
+    /// The certificate that a listener presents to clients.
+    pub(super) const LISTENER: Self = Self {
+        kind: Kind::Secret,
+        wrong_kind_reason: "InvalidCertificateRef",
+        invalid_reason: "InvalidCertificateRef",
+    };
+    /// The client certificate that a Gateway presents to backends.
+    pub(super) const GATEWAY_CLIENT: Self = Self {
+        kind: Kind::Secret,
+        wrong_kind_reason: "InvalidClientCertificateRef",
+        invalid_reason: "InvalidClientCertificateRef",
+    };
+    /// The CAs with which a listener verifies clients.
+    pub(super) const CLIENT_CA: Self = Self {
+        kind: Kind::ConfigMap,
+        wrong_kind_reason: "InvalidCACertificateKind",
+        invalid_reason: "InvalidCACertificateRef",
+    };
+    /// The CAs with which a Gateway verifies backends.
+    pub(super) const BACKEND_CA: Self = Self {
+        kind: Kind::ConfigMap,
+        wrong_kind_reason: "InvalidKind",
+        invalid_reason: "InvalidCACertificateRef",
+    };
+}
+
+/// Resolves references between objects, and collects the certificates that are in use.
 pub(super) struct References<'a> {
     pub(super) objects: &'a Objects,
-    /// By the name of their record. Agents get no others.
+    /// The referenced certificates, by record name. Only these certificates are sent to agents.
     pub(super) used: BTreeMap<String, &'a Certificates>,
     /// The validity of the certificate in each used Secret.
     pub(super) validities: BTreeMap<NamespacedName, Validity>,
@@ -26,15 +91,15 @@ pub(super) struct References<'a> {
 }
 
 impl Reference {
-    /// Returns its group and kind.
-    pub(super) fn kind<'a>(&'a self, (group, kind): (&'a str, &'a str)) -> (&'a str, &'a str) {
-        (
-            self.group.as_deref().unwrap_or(group),
-            self.kind.as_deref().unwrap_or(kind),
-        )
+    /// Returns the group and kind of the target. Omitted fields are taken from `default`.
+    pub(super) fn kind_or<'a>(&'a self, default: QualifiedKind<'a>) -> QualifiedKind<'a> {
+        QualifiedKind {
+            group: self.group.as_deref().unwrap_or(default.group),
+            kind: self.kind.as_deref().unwrap_or(default.kind),
+        }
     }
 
-    /// `None` if no object can have this name.
+    /// Returns the name of the target, or `None` if it is invalid. `namespace` is the default namespace.
     pub(super) fn target(&self, namespace: &ObjectName) -> Option<NamespacedName> {
         NamespacedName::new(
             self.namespace.as_deref().unwrap_or(namespace.as_str()),
@@ -54,70 +119,92 @@ impl<'a> References<'a> {
         }
     }
 
+    /// Checks that `referrer` is allowed to refer to `target`.
+    ///
     /// # Errors
-    /// If the target is in another namespace, which does not allow the reference. The error does not say whether it exists.
+    /// If the target is in another namespace and no `ReferenceGrant` there allows the reference. The
+    /// error does not reveal whether the target exists.
     pub(super) fn check_grant(
         &self,
-        (from, namespace): Referrer<'_>,
-        (group, kind): (&str, &str),
-        to: &NamespacedName,
+        referrer: Referrer<'_>,
+        target_kind: QualifiedKind<'_>,
+        target: &NamespacedName,
     ) -> Result<(), Fault> {
-        let is_granted = in_namespace(&self.objects.reference_grants, &to.namespace).any(|grant| {
-            let mut targets = grant.spec.to.iter().filter(|one| {
-                one.name
-                    .as_ref()
-                    .is_none_or(|name| name == to.name.as_str())
+        let QualifiedKind { group, kind } = target_kind;
+        let mut grants = in_namespace(&self.objects.reference_grants, &target.namespace);
+        let is_granted = grants.any(|grant| {
+            let allows_referrer = grant.spec.from.iter().any(|from| {
+                from.group == GROUP
+                    && from.kind == referrer.kind.name()
+                    && from.namespace == referrer.namespace.as_str()
             });
-            grant.spec.from.iter().any(|one| {
-                (&*one.group, &*one.kind, &*one.namespace)
-                    == (GROUP, from.name(), namespace.as_str())
-            }) && targets.any(|one| (&*one.group, &*one.kind) == (group, kind))
+            let allows_target = grant.spec.to.iter().any(|to| {
+                to.group == group
+                    && to.kind == kind
+                    && to
+                        .name
+                        .as_ref()
+                        .is_none_or(|name| name == target.name.as_str())
+            });
+            allows_referrer && allows_target
         });
-        if is_granted || *namespace == to.namespace {
+        if is_granted || *referrer.namespace == target.namespace {
             return Ok(());
         }
+
         let message = format!(
-            "{kind} {to} is in another namespace; add a ReferenceGrant for the kind {} there",
-            from.name()
+            "{kind} {target} is in another namespace; add a ReferenceGrant for the kind {} there",
+            referrer.kind.name()
         );
         Err(Fault::new("RefNotPermitted", message))
     }
 
-    /// Returns the name of the record for a Secret or a ConfigMap. `reasons` are those for another kind, and for a wrong object.
+    /// Resolves a reference to a Secret or a ConfigMap, marks its certificates as used, and returns
+    /// the name of their record.
     ///
     /// # Errors
-    /// If the reference is not allowed, or the object has no usable certificates.
+    /// If the reference is not allowed, the object has no usable certificates, or they exceed the
+    /// budget of the referrer's namespace.
     pub(super) fn certificates(
         &mut self,
-        from: Referrer<'_>,
-        (reference, wanted): (&Reference, Kind),
-        reasons: [&'static str; 2],
+        referrer: Referrer<'_>,
+        reference: &Reference,
+        purpose: CertificateUse,
     ) -> Result<String, Fault> {
-        let (kind, found) = (wanted.name(), reference.kind(("", wanted.name())));
-        if found != ("", kind) {
+        let kind = purpose.kind.name();
+        let expected_kind = QualifiedKind { group: "", kind };
+        let target_kind = reference.kind_or(expected_kind);
+        if target_kind != expected_kind {
             return Err(Fault::new(
-                reasons[0],
+                purpose.wrong_kind_reason,
                 format!(
                     "the kind {} of group {:?} is not supported; use a {kind}",
-                    found.1, found.0
+                    target_kind.kind, target_kind.group
                 ),
             ));
         }
-        let (all, missing) = match wanted {
+
+        let (sources, missing) = match purpose.kind {
             Kind::Secret => (
                 &self.objects.secrets,
                 "does not exist, or its type is not kubernetes.io/tls",
             ),
             _ => (&self.objects.config_maps, "does not exist"),
         };
-        let name = reference.target(from.1).ok_or_else(|| {
-            Fault::new(reasons[1], format!("{kind} {:?} {missing}", reference.name))
+        let name = reference.target(referrer.namespace).ok_or_else(|| {
+            Fault::new(
+                purpose.invalid_reason,
+                format!("{kind} {:?} {missing}", reference.name),
+            )
         })?;
-        self.check_grant(from, found, &name)?;
-        let source = all.get(&name);
+        self.check_grant(referrer, target_kind, &name)?;
+
+        let source = sources.get(&name);
         let content = source.map_or(Err(&missing), |source| source.content.as_ref());
-        let content =
-            content.map_err(|defect| Fault::new(reasons[1], format!("{kind} {name} {defect}")))?;
+        let content = content.map_err(|defect| {
+            Fault::new(purpose.invalid_reason, format!("{kind} {name} {defect}"))
+        })?;
+
         let record = format!("{kind}/{name}");
         let mut cost = Cost::default();
         cost.add_shared(
@@ -125,26 +212,28 @@ impl<'a> References<'a> {
             record.clone(),
             content.encode().len(),
         );
-        self.budgets.charge(from.1, &cost)?;
+        self.budgets.charge(referrer.namespace, &cost)?;
 
         self.used.insert(record.clone(), content);
-        self.validities
-            .extend(source.and_then(|source| Some((name, source.validity?))));
+        if let Some(validity) = source.and_then(|source| source.validity) {
+            self.validities.insert(name, validity);
+        }
         Ok(record)
     }
 
-    /// Whether an object in the namespace `owner` accepts those of `other`.
+    /// Whether a parent in `parent_namespace` allows objects in `child_namespace` to attach to it.
     pub(super) fn admits(
         &self,
         allowed: &AllowedNamespaces,
         default: FromNamespaces,
-        [owner, other]: [&ObjectName; 2],
+        parent_namespace: &ObjectName,
+        child_namespace: &ObjectName,
     ) -> bool {
         match allowed.from.unwrap_or(default) {
             FromNamespaces::All => true,
-            FromNamespaces::Same => owner == other,
+            FromNamespaces::Same => parent_namespace == child_namespace,
             FromNamespaces::Selector => allowed.selector.as_ref().is_some_and(|selector| {
-                selects_labels(selector, &self.objects.namespace_labels(other))
+                selects_labels(selector, &self.objects.namespace_labels(child_namespace))
             }),
             FromNamespaces::None => false,
         }

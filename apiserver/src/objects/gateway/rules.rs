@@ -11,16 +11,15 @@ use landbridge_kvstore_schema::{
 
 use super::backend_tls::BackendPolicies;
 use super::listeners::is_hostname;
-use super::references::References;
+use super::references::{QualifiedKind, References, Referrer};
 use super::status::Fault;
 use super::types::{Filter, Match, Method, Reference, RequestMirror, Route, Rule};
 use crate::objects::{ClusterIps, Kind};
 
 const UNSUPPORTED: &str = "UnsupportedValue";
-const IMPORT: (&str, &str) = ("multicluster.x-k8s.io", "ServiceImport");
-/// Fields of the experimental channel. A rule works without them.
+/// Rule fields from the experimental channel. They are ignored because a rule works without them.
 const IGNORED: [&str; 2] = ["retry", "sessionPersistence"];
-/// A change of these would let a backend find other requests in a body.
+/// Headers that filters must not change, because that would allow request smuggling.
 const FRAMING_HEADERS: [&str; 4] = [
     "connection",
     "content-length",
@@ -28,30 +27,33 @@ const FRAMING_HEADERS: [&str; 4] = [
     "upgrade",
 ];
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
-/// Limits of the CRD, for manifests.
+/// The limits of the CRD. They are checked here because manifests bypass CRD validation.
 const MAX_RULES: usize = 16;
 const MAX_MATCHES: usize = 128;
 
+/// Translates the rules of one route, and collects the problems for the route's status.
 pub(super) struct Translation<'a, 'o> {
     kind: Kind,
     route: &'a Route,
-    /// Those that have accepted it.
+    /// The Gateways that have accepted the route.
     gateways: BTreeSet<NamespacedName>,
-    /// Whether it applies only to the clients in its namespace. They could call each backend directly, so that it needs no grants.
-    is_of_consumer: bool,
+    /// Whether the route applies only to clients in its own namespace. Such a route needs no
+    /// `ReferenceGrant`, because these clients could call each backend directly.
+    is_consumer_route: bool,
     policies: &'a mut BackendPolicies,
     references: &'a mut References<'o>,
-    /// The first reference that leads nowhere.
+    /// The error for the first backend reference that could not be resolved.
     pub(super) resolved: Result<(), Fault>,
-    /// The first rule that is dropped, or that answers 500.
+    /// The error for the first rule that is dropped or that responds with status 500.
     pub(super) invalid: Option<Fault>,
-    /// The first field without effect.
+    /// The warning for the last field that was ignored.
     pub(super) ignored: Option<Fault>,
 }
 
 impl<'a, 'o> Translation<'a, 'o> {
     pub(super) fn new(
-        (kind, route): (Kind, &'a Route),
+        kind: Kind,
+        route: &'a Route,
         parents: &[RouteParent],
         policies: &'a mut BackendPolicies,
         references: &'a mut References<'o>,
@@ -61,7 +63,7 @@ impl<'a, 'o> Translation<'a, 'o> {
             RouteParent::Service { .. } => None,
         });
         let gateways: BTreeSet<_> = gateways.collect();
-        let is_of_consumer = !parents.is_empty()
+        let is_consumer_route = !parents.is_empty()
             && parents.iter().all(|parent| {
                 matches!(
                     parent,
@@ -71,11 +73,12 @@ impl<'a, 'o> Translation<'a, 'o> {
                     }
                 )
             });
+
         Self {
             kind,
             route,
             gateways,
-            is_of_consumer,
+            is_consumer_route,
             policies,
             references,
             resolved: Ok(()),
@@ -84,57 +87,62 @@ impl<'a, 'o> Translation<'a, 'o> {
         }
     }
 
+    /// Translates all rules. A rule with invalid matches is dropped. A rule that is invalid in
+    /// another way keeps its matches but has no backends, so its requests fail.
+    ///
     /// # Errors
-    /// If no rule is left.
+    /// If the route has unknown fields, exceeds the size limits, or has no rule left.
     pub(super) fn rules(&mut self) -> Result<Vec<RouteRule>, Fault> {
-        let (spec, default) = (&self.route.spec, [Rule::default()]);
+        let spec = &self.route.spec;
         Fault::check_fields(UNSUPPORTED, "spec", &spec.unknown)?;
-        if spec.rules.len() > MAX_RULES
-            || spec
-                .rules
-                .iter()
-                .map(|rule| rule.matches.len())
-                .sum::<usize>()
-                > MAX_MATCHES
-        {
+        let match_count: usize = spec.rules.iter().map(|rule| rule.matches.len()).sum();
+        if spec.rules.len() > MAX_RULES || match_count > MAX_MATCHES {
             return Err(Fault::new(
                 UNSUPPORTED,
                 format!("use at most {MAX_RULES} rules with {MAX_MATCHES} matches in a route"),
             ));
         }
-        let mut rules = Vec::new();
-        for (at, rule) in if spec.rules.is_empty() {
-            &default[..]
+
+        let default_rules = [Rule::default()];
+        let declared_rules = if spec.rules.is_empty() {
+            &default_rules[..]
         } else {
             &spec.rules
-        }
-        .iter()
-        .enumerate()
-        {
-            let defect = match self.matches(rule) {
-                Ok(matches) => {
-                    let translated = self.rule(rule, &matches);
-                    let defect = translated
-                        .as_ref()
-                        .err()
-                        .map(|defect| format!("Dropped Rule {at}, whose requests fail: {defect}"));
-                    rules.push(RouteRule {
-                        matches,
-                        ..translated.unwrap_or_default()
-                    });
-                    defect
+        };
+
+        let mut rules = Vec::new();
+        for (index, rule) in declared_rules.iter().enumerate() {
+            let matches = match self.matches(rule) {
+                Ok(matches) => matches,
+                Err(defect) => {
+                    self.report_invalid_rule(format!("Dropped Rule {index}: {defect}"));
+                    continue;
                 }
-                Err(defect) => Some(format!("Dropped Rule {at}: {defect}")),
             };
-            self.invalid = self
-                .invalid
-                .take()
-                .or(defect.map(|defect| Fault::new(UNSUPPORTED, defect)));
+            let translated_rule = self.rule(rule, &matches).unwrap_or_else(|defect| {
+                self.report_invalid_rule(format!(
+                    "Dropped Rule {index}, whose requests fail: {defect}"
+                ));
+                RouteRule::default()
+            });
+            rules.push(RouteRule {
+                matches,
+                ..translated_rule
+            });
         }
-        self.invalid
-            .clone()
-            .filter(|_| rules.is_empty())
-            .map_or(Ok(rules), Err)
+
+        if rules.is_empty()
+            && let Some(fault) = &self.invalid
+        {
+            return Err(fault.clone());
+        }
+        Ok(rules)
+    }
+
+    fn report_invalid_rule(&mut self, message: String) {
+        if self.invalid.is_none() {
+            self.invalid = Some(Fault::new(UNSUPPORTED, message));
+        }
     }
 
     fn matches(&mut self, rule: &Rule) -> Result<Vec<RouteMatch>, String> {
@@ -147,6 +155,7 @@ impl<'a, 'o> Translation<'a, 'o> {
                 format!("the field {field} has no effect; see the annotations of services"),
             ));
         }
+
         if rule.matches.is_empty() {
             return Ok(vec![RouteMatch::default()]);
         }
@@ -156,28 +165,28 @@ impl<'a, 'o> Translation<'a, 'o> {
         rule.matches.iter().map(translate_match).collect()
     }
 
-    /// Returns it without its matches.
+    /// Translates the backends, filters and timeouts of a rule. The caller adds the matches.
     fn rule(&mut self, rule: &Rule, matches: &[RouteMatch]) -> Result<RouteRule, String> {
-        let has_prefixes = matches
+        let only_prefix_matches = matches
             .iter()
-            .all(|one| one.path.kind == MatchKind::PathPrefix);
+            .all(|route_match| route_match.path.kind == MatchKind::PathPrefix);
+
         let mut backends = Vec::new();
-        for declared in rule
+        for backend_ref in rule
             .backend_refs
             .iter()
             .filter(|backend| backend.weight != Some(0))
         {
-            let (weight, filters) = (
-                declared.weight.unwrap_or(1),
-                self.filters(&declared.filters, has_prefixes)?,
-            );
+            let weight = backend_ref.weight.unwrap_or(1);
+            let filters = self.filters(&backend_ref.filters, only_prefix_matches)?;
             backends.push(RouteBackend {
                 weight,
                 filters,
-                ..self.backend(&declared.reference)
+                ..self.backend(&backend_ref.reference)
             });
         }
-        let millis = |text: &String| match humantime::parse_duration(text) {
+
+        let parse_millis = |text: &String| match humantime::parse_duration(text) {
             Ok(duration) => Ok(u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)),
             Err(_) => Err(format!("invalid timeout {text:?}; use one such as 10s")),
         };
@@ -186,173 +195,155 @@ impl<'a, 'o> Translation<'a, 'o> {
             .request
             .iter()
             .chain(&rule.timeouts.backend_request)
-            .map(millis)
+            .map(parse_millis)
             .collect::<Result<Vec<_>, _>>()?;
+        // The shorter timeout applies. Zero means no timeout, so it sorts last.
         let timeout_millis = timeouts
             .into_iter()
             .min_by_key(|millis| (*millis == 0, *millis));
+
         Ok(RouteRule {
             matches: Vec::new(),
-            filters: self.filters(&rule.filters, has_prefixes)?,
+            filters: self.filters(&rule.filters, only_prefix_matches)?,
             backends,
             timeout_millis,
         })
     }
 
+    /// Merges and validates the filters of a rule or backend. Returns `None` if they have no effect.
     fn filters(
         &mut self,
         declared: &[Filter],
-        has_prefixes: bool,
+        only_prefix_matches: bool,
     ) -> Result<Option<Box<Filters>>, String> {
-        let mut all = Filters::default();
-        for (at, filter) in declared.iter().enumerate() {
+        let mut filters = Filters::default();
+        for (index, filter) in declared.iter().enumerate() {
             let kind = filter.kind.as_str();
             let missing = || format!("the filter {kind} lacks its settings");
             match kind {
                 "RequestMirror" => {
-                    all.mirrors
+                    filters
+                        .mirrors
                         .extend(self.mirror(filter.request_mirror.as_ref().ok_or_else(missing)?));
                 }
-                _ if declared[..at].iter().any(|other| other.kind == kind) => {
+                _ if declared[..index].iter().any(|other| other.kind == kind) => {
                     return Err(format!("it has the filter {kind} twice"));
                 }
                 "RequestHeaderModifier" => {
-                    all.request_headers =
+                    filters.request_headers =
                         filter.request_header_modifier.clone().ok_or_else(missing)?;
                 }
                 "ResponseHeaderModifier" => {
-                    all.response_headers = filter
+                    filters.response_headers = filter
                         .response_header_modifier
                         .clone()
                         .ok_or_else(missing)?;
                 }
                 "RequestRedirect" => {
-                    all.redirect = Some(filter.request_redirect.clone().ok_or_else(missing)?);
+                    filters.redirect = Some(filter.request_redirect.clone().ok_or_else(missing)?);
                 }
-                "URLRewrite" => all.rewrite = filter.url_rewrite.clone().ok_or_else(missing)?,
-                "CORS" => all.cors = Some(filter.cors.clone().ok_or_else(missing)?),
+                "URLRewrite" => filters.rewrite = filter.url_rewrite.clone().ok_or_else(missing)?,
+                "CORS" => filters.cors = Some(filter.cors.clone().ok_or_else(missing)?),
                 _ => return Err(format!("the filter {kind} is not supported")),
             }
         }
-        [&all.request_headers, &all.response_headers]
-            .into_iter()
-            .try_for_each(check_headers)?;
-        check_target(
-            all.rewrite.hostname.as_deref(),
-            all.rewrite.path.as_ref(),
-            has_prefixes,
-        )?;
-        if let Some(Redirect {
-            scheme,
-            hostname,
-            path,
-            status_code,
-            ..
-        }) = &all.redirect
-        {
-            check_target(hostname.as_deref(), path.as_ref(), has_prefixes)?;
-            if !matches!(
-                (scheme.as_deref(), status_code),
-                (
-                    None | Some("http" | "https"),
-                    None | Some(301..=303 | 307 | 308)
-                )
-            ) {
-                return Err(
-                    "a redirect needs the scheme http or https, and the status 301, 302, 303, 307 or 308"
-                        .to_owned(),
-                );
-            }
-        }
-        Ok((all != Filters::default()).then(|| Box::new(all)))
+
+        check_filters(&filters, only_prefix_matches)?;
+        Ok((filters != Filters::default()).then(|| Box::new(filters)))
     }
 
-    /// One with an invalid backend is left out.
-    fn mirror(
-        &mut self,
-        RequestMirror {
-            backend_ref,
-            percent,
-            fraction,
-        }: &RequestMirror,
-    ) -> Option<Mirror> {
-        let fraction = fraction
-            .as_ref()
-            .map_or([percent.unwrap_or(100), 100], |one| {
-                [one.numerator, one.denominator.unwrap_or(100)]
-            });
-        Some(Mirror {
-            backend: self.backend(backend_ref),
-            fraction,
-        })
-        .filter(|mirror| mirror.backend.port.is_some())
+    /// Translates a mirror filter. Returns `None` if its backend is invalid.
+    fn mirror(&mut self, mirror: &RequestMirror) -> Option<Mirror> {
+        let fraction = match &mirror.fraction {
+            Some(fraction) => [fraction.numerator, fraction.denominator.unwrap_or(100)],
+            None => [mirror.percent.unwrap_or(100), 100],
+        };
+        let backend = self.backend(&mirror.backend_ref);
+        let is_resolved = backend.port.is_some();
+        is_resolved.then_some(Mirror { backend, fraction })
     }
 
+    /// Resolves a backend reference. On failure, records the error and returns a backend without a port.
     fn backend(&mut self, reference: &Reference) -> RouteBackend {
         self.find_backend(reference).unwrap_or_else(|fault| {
-            self.resolved = self.resolved.clone().and(Err(fault));
+            if self.resolved.is_ok() {
+                self.resolved = Err(fault);
+            }
             RouteBackend::default()
         })
     }
 
     fn find_backend(&mut self, reference: &Reference) -> Result<RouteBackend, Fault> {
-        let (kind, namespace) = (reference.kind(("", "Service")), &self.route.name.namespace);
-        if ![("", "Service"), IMPORT].contains(&kind) {
+        let namespace = &self.route.name.namespace;
+        let backend_kind = reference.kind_or(QualifiedKind::SERVICE);
+        let is_import = backend_kind == QualifiedKind::SERVICE_IMPORT;
+        if backend_kind != QualifiedKind::SERVICE && !is_import {
             return Err(Fault::new(
                 "InvalidKind",
                 format!(
                     "the kind {} of group {:?} is no backend; use a Service or a ServiceImport",
-                    kind.1, kind.0
+                    backend_kind.kind, backend_kind.group
                 ),
             ));
         }
-        let missing = |defect: &str| {
+
+        let not_found = |defect: &str| {
             Fault::new(
                 "BackendNotFound",
-                format!("{} {} {defect}", kind.1, reference.name),
+                format!("{} {} {defect}", backend_kind.kind, reference.name),
             )
         };
-        let declared = reference
+        let target = reference
             .target(namespace)
             .filter(|name| name.exported_name().is_none())
-            .ok_or_else(|| missing("does not exist"))?;
-        if !self.is_of_consumer {
+            .ok_or_else(|| not_found("does not exist"))?;
+        if !self.is_consumer_route {
+            let referrer = Referrer {
+                kind: self.kind,
+                namespace,
+            };
             self.references
-                .check_grant((self.kind, namespace), kind, &declared)?;
+                .check_grant(referrer, backend_kind, &target)?;
         }
-        let name = if kind == IMPORT {
-            declared.import_name()
+
+        let name = if is_import {
+            target.import_name()
         } else {
-            Some(declared)
+            Some(target)
         };
         let service = name
             .and_then(|name| self.references.objects.services.get(&name))
-            .ok_or_else(|| missing("does not exist"))?;
+            .ok_or_else(|| not_found("does not exist"))?;
         if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
-            return Err(missing("has the type ExternalName, which is not supported"));
+            return Err(not_found(
+                "has the type ExternalName, which is not supported",
+            ));
         }
-        let (protocol, number) = (
-            if self.kind == Kind::UdpRoute {
-                Protocol::Udp
-            } else {
-                Protocol::Tcp
-            },
-            reference.port.unwrap_or_default(),
-        );
+
+        let protocol = if self.kind == Kind::UdpRoute {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
+        let number = reference.port.unwrap_or_default();
         let port = service
             .properties
             .ports
             .iter()
-            .find(|port| (port.protocol, port.port.get()) == (protocol, number));
-        let port = port.ok_or_else(|| missing(&format!("has no {protocol} port {number}")))?;
-        let tls = (protocol == Protocol::Tcp).then(|| {
+            .find(|port| port.protocol == protocol && port.port.get() == number);
+        let port = port.ok_or_else(|| not_found(&format!("has no {protocol} port {number}")))?;
+
+        let tls = if protocol == Protocol::Tcp {
             self.policies
-                .find((&service.name, &port.name), &self.gateways, self.references)
-        });
+                .find(&service.name, &port.name, &self.gateways, self.references)
+        } else {
+            None
+        };
         let has_http2 = port
             .app_protocol
             .as_ref()
             .is_some_and(|name| HTTP2_PROTOCOLS.contains(&name.to_lowercase().as_str()));
+
         Ok(RouteBackend {
             weight: 1,
             port: Some(BackendPort {
@@ -361,8 +352,8 @@ impl<'a, 'o> Translation<'a, 'o> {
                 is_udp: protocol == Protocol::Udp,
             }),
             filters: None,
-            is_http2: self.kind == Kind::GrpcRoute || self.kind == Kind::HttpRoute && has_http2,
-            tls: tls.flatten().map(Box::new),
+            is_http2: self.kind == Kind::GrpcRoute || (self.kind == Kind::HttpRoute && has_http2),
+            tls: tls.map(Box::new),
         })
     }
 }
@@ -377,6 +368,7 @@ fn translate_match(
     }: &Match,
 ) -> Result<RouteMatch, String> {
     Fault::check_fields(UNSUPPORTED, "matches", unknown).map_err(|fault| fault.message)?;
+
     let (path, method) = match method {
         Some(Method::Grpc {
             kind,
@@ -389,27 +381,17 @@ fn translate_match(
         Some(Method::Http(method)) => (path.clone(), Some(method.clone())),
         None => (path.clone(), None),
     };
-    // Of several conditions for a name, only the first counts.
-    let first_ones = |all: &[ValueMatch], name: fn(&str) -> String| {
-        let mut seen = BTreeSet::new();
-        let all = all.iter().map(|one| ValueMatch {
-            name: name(&one.name),
-            ..one.clone()
-        });
-        all.filter(|one| seen.insert(one.name.clone()))
-            .collect::<Vec<_>>()
-    };
-    let (headers, query_params) = (
-        first_ones(headers, str::to_ascii_lowercase),
-        first_ones(query_params, str::to_owned),
-    );
+
+    let headers = first_match_per_name(headers, str::to_ascii_lowercase);
+    let query_params = first_match_per_name(query_params, str::to_owned);
+
     if path.kind != MatchKind::RegularExpression && !path.value.starts_with('/') {
         return Err(format!("the path {:?} does not begin with /", path.value));
     }
     let values = headers
         .iter()
         .chain(&query_params)
-        .map(|one| (one.kind, &one.value));
+        .map(|value_match| (value_match.kind, &value_match.value));
     for (_, text) in values
         .chain([(path.kind, &path.value)])
         .filter(|(kind, _)| *kind == MatchKind::RegularExpression)
@@ -420,6 +402,7 @@ fn translate_match(
             )
         })?;
     }
+
     Ok(RouteMatch {
         path,
         method,
@@ -428,6 +411,24 @@ fn translate_match(
     })
 }
 
+/// Normalizes the names of header or query matches. If a name occurs several times, only its first
+/// match is kept.
+fn first_match_per_name(matches: &[ValueMatch], normalize: fn(&str) -> String) -> Vec<ValueMatch> {
+    let mut seen_names = BTreeSet::new();
+    let mut unique_matches = Vec::new();
+    for value_match in matches {
+        let name = normalize(&value_match.name);
+        if seen_names.insert(name.clone()) {
+            unique_matches.push(ValueMatch {
+                name,
+                ..value_match.clone()
+            });
+        }
+    }
+    unique_matches
+}
+
+/// Converts a gRPC method match into a match on the path `/<service>/<method>`.
 fn grpc_path(kind: Option<&str>, service: Option<&str>, method: Option<&str>) -> PathMatch {
     let (kind, value) = match (kind == Some("RegularExpression"), service, method) {
         (true, ..) => (
@@ -451,21 +452,53 @@ fn grpc_path(kind: Option<&str>, service: Option<&str>, method: Option<&str>) ->
     PathMatch { kind, value }
 }
 
+fn check_filters(filters: &Filters, only_prefix_matches: bool) -> Result<(), String> {
+    check_headers(&filters.request_headers)?;
+    check_headers(&filters.response_headers)?;
+    check_target(
+        filters.rewrite.hostname.as_deref(),
+        filters.rewrite.path.as_ref(),
+        only_prefix_matches,
+    )?;
+    if let Some(redirect) = &filters.redirect {
+        check_redirect(redirect, only_prefix_matches)?;
+    }
+    Ok(())
+}
+
+fn check_redirect(redirect: &Redirect, only_prefix_matches: bool) -> Result<(), String> {
+    check_target(
+        redirect.hostname.as_deref(),
+        redirect.path.as_ref(),
+        only_prefix_matches,
+    )?;
+
+    let has_valid_scheme = matches!(redirect.scheme.as_deref(), None | Some("http" | "https"));
+    let has_valid_status = matches!(redirect.status_code, None | Some(301..=303 | 307 | 308));
+    if !has_valid_scheme || !has_valid_status {
+        return Err(
+            "a redirect needs the scheme http or https, and the status 301, 302, 303, 307 or 308"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
 fn check_headers(HeaderChanges { set, add, remove }: &HeaderChanges) -> Result<(), String> {
     let values = set
         .iter()
         .chain(add)
         .map(|header| (&header.name, header.value.as_str()));
     for (name, value) in values.chain(remove.iter().map(|name| (name, ""))) {
-        let parsed = HeaderName::try_from(name)
-            .ok()
-            .filter(|_| HeaderValue::try_from(value).is_ok());
-        if parsed.is_none_or(|name| FRAMING_HEADERS.contains(&name.as_str())) {
+        let is_allowed_name =
+            HeaderName::try_from(name).is_ok_and(|name| !FRAMING_HEADERS.contains(&name.as_str()));
+        if !is_allowed_name || HeaderValue::try_from(value).is_err() {
             return Err(format!(
                 "the header {name:?} is invalid, or cannot be changed"
             ));
         }
     }
+
     let is_host = |name: &String| name.eq_ignore_ascii_case("host");
     let breaks_host = add
         .iter()
@@ -479,17 +512,19 @@ fn check_headers(HeaderChanges { set, add, remove }: &HeaderChanges) -> Result<(
     }
 }
 
+/// Validates the new hostname and path of a rewrite or redirect.
 fn check_target(
     hostname: Option<&str>,
     path: Option<&PathChange>,
-    has_prefixes: bool,
+    only_prefix_matches: bool,
 ) -> Result<(), String> {
     if let Some(invalid) = hostname.filter(|name| !is_hostname(name) || name.starts_with('*')) {
         return Err(format!("invalid hostname {invalid:?}"));
     }
+
     let path = match path {
         None => return Ok(()),
-        Some(PathChange::ReplacePrefixMatch { .. }) if !has_prefixes => {
+        Some(PathChange::ReplacePrefixMatch { .. }) if !only_prefix_matches => {
             return Err("ReplacePrefixMatch needs a PathPrefix".to_owned());
         }
         Some(
@@ -501,6 +536,7 @@ fn check_target(
             },
         ) => path,
     };
+
     let is_valid = path.is_empty()
         || path.starts_with('/')
             && PathAndQuery::try_from(path).is_ok_and(|parsed| parsed.path() == path);

@@ -13,31 +13,32 @@ use sha2::{Digest as _, Sha256};
 
 use super::status::{Fault, Status, condition};
 use super::types::Gateway;
-use super::{GROUP, SERVICE_ACCOUNT};
+use super::{GROUP, MAX_NAME_LEN, SERVICE_ACCOUNT};
 use crate::objects::annotations::REQUESTED_ADDRESSES;
 use crate::objects::{Endpoint, EndpointSlice, Kind, Pod, Readiness, Service};
 
-/// The start of the name of a Gateway's Service.
+/// The name prefix of a Gateway's Service.
 pub const SERVICE_PREFIX: &str = "landbridge-gateway-";
 /// Marks the Services that Landbridge has created, with the name of their Gateway.
 pub const SERVICE_LABEL: &str = "landbridge.io/gateway";
-/// GEP-1762
+/// The standard label for resources that are generated for a Gateway (GEP-1762).
 const NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedGateway {
     pub(super) source: Arc<Gateway>,
-    /// Without any, it gets no Service.
+    /// The ports of the Gateway's Service. A Gateway without ports gets no Service.
     pub(super) ports: BTreeSet<(NonZeroU16, Protocol)>,
     pub(super) accepted: Result<(), Fault>,
-    /// Without addresses and the condition `Programmed`.
+    /// The Gateway's status, still without its addresses and the `Programmed` condition.
     pub(super) status: Value,
 }
 
-/// A name with dots, or a long one, is replaced by its start and a hash.
+/// Returns the name of a Gateway's Service. If the name is too long or contains dots, it is
+/// truncated, its dots are replaced, and a hash is appended.
 pub(super) fn service_name(gateway: &NamespacedName) -> NamespacedName {
     let mut name = format!("{SERVICE_PREFIX}{}", gateway.name);
-    if name.len() > 63 || name.contains('.') {
+    if name.len() > MAX_NAME_LEN || name.contains('.') {
         let hash = Sha256::digest(&name)
             .iter()
             .take(4)
@@ -50,17 +51,17 @@ pub(super) fn service_name(gateway: &NamespacedName) -> NamespacedName {
     }
 }
 
-fn port_name((port, protocol): (NonZeroU16, Protocol)) -> String {
+fn port_name(port: NonZeroU16, protocol: Protocol) -> String {
     format!("{protocol}-{port}").to_lowercase()
 }
 
 impl PlannedGateway {
-    /// `None` if it gets no Service and no pods.
+    /// Returns the name of the Gateway's Service, or `None` if the Gateway gets no Service and no pods.
     pub fn service_name(&self) -> Option<NamespacedName> {
         (!self.ports.is_empty()).then(|| service_name(&self.source.name))
     }
 
-    /// Whether Landbridge has created a Service for this Gateway.
+    /// Whether Landbridge created `service` for this Gateway.
     pub fn owns(&self, service: &Service) -> bool {
         service
             .labels
@@ -68,45 +69,63 @@ impl PlannedGateway {
             .is_some_and(|name| name == self.source.name.name.as_str())
     }
 
-    /// Returns the manifest of its Service. The node where a packet arrives serves it, so that it sees the address of the client.
+    /// Returns the manifest of the Gateway's Service. Traffic is served by the node that receives it,
+    /// which preserves the client IP.
     pub fn service(&self) -> Value {
-        let (
-            Gateway {
-                name,
-                revision,
-                spec,
-            },
-            own,
-        ) = (&*self.source, service_name(&self.source.name));
-        let (mut labels, mut annotations) = (
-            spec.infrastructure.labels.clone(),
-            spec.infrastructure.annotations.clone(),
-        );
+        let Gateway {
+            name,
+            revision,
+            spec,
+        } = &*self.source;
+        let service_name = service_name(name);
+
+        let mut labels = spec.infrastructure.labels.clone();
         labels
             .extend([NAME_LABEL, SERVICE_LABEL].map(|key| (key.to_owned(), name.name.to_string())));
-        let requested: Vec<_> = self.requested().iter().map(IpAddr::to_string).collect();
-        annotations.extend(
-            (!requested.is_empty())
-                .then(|| (REQUESTED_ADDRESSES[0].to_owned(), requested.join(","))),
-        );
-        let ports = self
-            .ports
-            .iter()
-            .map(|port| json!({"name": port_name(*port), "port": port.0, "protocol": port.1}));
-        let owner = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "Gateway", "name": name.name, "uid": revision.uid, "controller": true});
-        let mut service = json!({
-            "apiVersion": "v1", "kind": "Service",
-            "metadata": {"name": own.name, "namespace": own.namespace, "labels": labels, "annotations": annotations, "ownerReferences": [owner]},
-            "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ipFamilyPolicy": "PreferDualStack", "ports": ports.collect::<Vec<_>>()},
+
+        let mut annotations = spec.infrastructure.annotations.clone();
+        let requested_ips: Vec<_> = self.requested_ips().iter().map(IpAddr::to_string).collect();
+        if !requested_ips.is_empty() {
+            annotations.insert(REQUESTED_ADDRESSES[0].to_owned(), requested_ips.join(","));
+        }
+
+        let ports = self.ports.iter().map(|&(port, protocol)| {
+            let name = port_name(port, protocol);
+            json!({"name": name, "port": port, "protocol": protocol})
         });
-        if let [only] = &requested[..] {
-            // For the load balancers of clouds.
-            service["spec"]["loadBalancerIP"] = json!(only);
+        let owner = json!({
+            "apiVersion": format!("{GROUP}/v1"),
+            "kind": "Gateway",
+            "name": name.name,
+            "uid": revision.uid,
+            "controller": true,
+        });
+        let mut service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {
+                "name": service_name.name,
+                "namespace": service_name.namespace,
+                "labels": labels,
+                "annotations": annotations,
+                "ownerReferences": [owner],
+            },
+            "spec": {
+                "type": "LoadBalancer",
+                "externalTrafficPolicy": "Local",
+                "ipFamilyPolicy": "PreferDualStack",
+                "ports": ports.collect::<Vec<_>>(),
+            },
+        });
+
+        if let [ip] = &requested_ips[..] {
+            // Cloud load balancers read this field instead of the annotation.
+            service["spec"]["loadBalancerIP"] = json!(ip);
         }
         service
     }
 
-    /// Returns what stands for it on a node.
+    /// Returns the synthetic pod that represents the Gateway on a node.
     pub fn pod(&self, node: &ObjectName, addresses: &[IpAddr], ready: bool) -> Option<Pod> {
         let name = &self.source.name;
         let labels = [
@@ -116,9 +135,10 @@ impl PlannedGateway {
                 format!("{:.55}-gateway", name.name),
             ),
         ];
+
         Some(Pod {
             name: schema::Gateway::pod(name, node)?,
-            // So a real pod with this name never gets the identity.
+            // The fixed UID ensures that a real pod with this name never gets the Gateway's identity.
             uid: SERVICE_ACCOUNT.into(),
             labels: BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value))).into(),
             node: Some(node.clone()),
@@ -136,16 +156,16 @@ impl PlannedGateway {
         })
     }
 
-    /// Returns the backends of its Service. Pods prefer the one on their node.
+    /// Returns the backends of the Gateway's Service. Clients prefer the backend on their own node.
     pub fn slice(&self, pods: &[Arc<Pod>]) -> EndpointSlice {
-        let (service, ready) = (service_name(&self.source.name), true);
+        let service = service_name(&self.source.name);
         let endpoints = pods
             .iter()
             .filter(|pod| pod.readiness.ready)
             .map(|pod| Endpoint {
                 addresses: pod.addresses.clone(),
-                ready,
-                serving: ready,
+                ready: true,
+                serving: true,
                 terminating: false,
                 node: pod.node.clone(),
                 pod: None,
@@ -159,8 +179,9 @@ impl PlannedGateway {
         let ports = self
             .ports
             .iter()
-            .map(|port| (port_name(*port), (port.1, port.0)))
+            .map(|&(port, protocol)| (port_name(port, protocol), (protocol, port)))
             .collect();
+
         EndpointSlice {
             service: service.name.clone(),
             name: service,
@@ -170,65 +191,80 @@ impl PlannedGateway {
         }
     }
 
-    /// `service` is the one with its [name](PlannedGateway::service_name). `is_ready` says whether any node serves it.
+    /// Returns the complete status of the Gateway.
+    ///
+    /// `service` is the Service with the [expected name](PlannedGateway::service_name), if it exists.
+    /// `is_ready` says whether any node serves the Gateway.
     pub fn status(&self, service: Option<&Service>, is_ready: bool) -> Status {
-        let (name, requested) = (service_name(&self.source.name), self.requested());
-        let own = service.filter(|service| self.owns(service));
-        let mut addresses: Vec<_> = own
+        let name = service_name(&self.source.name);
+        let requested_ips = self.requested_ips();
+        let owned_service = service.filter(|service| self.owns(service));
+
+        // A load balancer address that does not parse as an IP is a hostname.
+        let mut addresses: Vec<_> = owned_service
             .iter()
-            .flat_map(|own| &own.load_balancers)
+            .flat_map(|service| &service.load_balancers)
             .map(|text| (text.parse::<IpAddr>().ok(), text))
             .collect();
-        addresses
-            .retain(|(ip, _)| requested.is_empty() || ip.is_some_and(|ip| requested.contains(&ip)));
+        if !requested_ips.is_empty() {
+            addresses.retain(|(ip, _)| ip.is_some_and(|ip| requested_ips.contains(&ip)));
+        }
         addresses.sort();
         addresses.dedup();
-        let missing = requested.iter().find(|ip| {
+        let missing_ip = requested_ips.iter().find(|ip| {
             !addresses
                 .iter()
-                .any(|(found, _)| found.as_ref() == Some(ip))
+                .any(|(assigned_ip, _)| assigned_ip.as_ref() == Some(ip))
         });
+
         let programmed = if let Err(fault) = &self.accepted {
             Err(Fault {
                 reason: "Invalid",
                 ..fault.clone()
             })
-        } else if service.is_some() && own.is_none() {
+        } else if service.is_some() && owned_service.is_none() {
             Err(Fault::new(
                 "NoResources",
                 format!("it needs the name of Service {name}; rename that"),
             ))
-        } else if let Some(missing) = missing {
+        } else if let Some(ip) = missing_ip {
             Err(Fault::new(
                 "AddressNotUsable",
-                format!(
-                    "Service {name} has not got {missing}; use a free address of the load balancer"
-                ),
+                format!("Service {name} has not got {ip}; use a free address of the load balancer"),
             ))
         } else if addresses.is_empty() {
             let message = format!(
                 "Service {name} has no address yet; without a load balancer of a cloud, set loadBalancer.pool"
             );
             Err(Fault::new("AddressNotAssigned", message))
+        } else if is_ready {
+            Ok(())
         } else {
-            is_ready.then_some(()).ok_or_else(|| {
-                Fault::new(
-                    "Pending",
-                    "no node serves it yet; look at the agents and their proxies",
-                )
-            })
+            Err(Fault::new(
+                "Pending",
+                "no node serves it yet; look at the agents and their proxies",
+            ))
         };
-        let mut wanted = self.status.clone();
-        let typed = |(ip, value): &(Option<IpAddr>, _)| json!({"type": if ip.is_some() { "IPAddress" } else { "Hostname" }, "value": value});
-        wanted["addresses"] = addresses.iter().map(typed).collect();
-        wanted["conditions"]
-            .as_array_mut()
-            .into_iter()
-            .for_each(|all| all.push(condition("Programmed", &programmed)));
-        Status::new(Kind::Gateway, &self.source, wanted)
+
+        let mut status = self.status.clone();
+        status["addresses"] = addresses
+            .iter()
+            .map(|(ip, value)| {
+                let address_type = if ip.is_some() {
+                    "IPAddress"
+                } else {
+                    "Hostname"
+                };
+                json!({"type": address_type, "value": value})
+            })
+            .collect();
+        if let Some(conditions) = status["conditions"].as_array_mut() {
+            conditions.push(condition("Programmed", &programmed));
+        }
+        Status::new(Kind::Gateway, &self.source, status)
     }
 
-    fn requested(&self) -> BTreeSet<IpAddr> {
+    fn requested_ips(&self) -> BTreeSet<IpAddr> {
         self.source
             .spec
             .addresses

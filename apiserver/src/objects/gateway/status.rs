@@ -10,11 +10,11 @@ use super::types::{Declared, Revision, Unknown};
 use crate::objects::budgets::{OVER_BUDGET, OverBudget};
 use crate::objects::{Kind, ObjectId};
 
-/// The lists that several controllers share.
+/// The status lists to which several controllers add entries.
 const SHARED_LISTS: [&str; 2] = ["parents", "ancestors"];
 /// Conditions that are true if something is wrong.
 const NEGATIVE: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
-/// Tenants write parts of a message.
+/// The length limit for condition messages, which can quote text that tenants control.
 const MAX_MESSAGE_CHARS: usize = 400;
 
 /// The status that an object should have.
@@ -24,14 +24,14 @@ pub struct Status {
     pub namespace: Option<ObjectName>,
     pub name: ObjectName,
     pub revision: Arc<Revision>,
-    /// Without times, generations and the entries of other controllers.
+    /// The desired status, without timestamps, generations and the entries of other controllers.
     pub(super) wanted: Value,
 }
 
 /// Why a condition does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
-    /// One of those in the Gateway API.
+    /// The machine-readable `reason` of the condition.
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
@@ -50,19 +50,22 @@ impl Fault {
         }
     }
 
+    /// Rejects unknown fields. `place` is the path of the object that contains them.
+    ///
     /// # Errors
-    /// If there is such a field. `place` is the path of its parent.
+    /// If `unknown` is not empty. The error names the first field.
     pub(super) fn check_fields(
         reason: &'static str,
         place: &str,
         unknown: &Unknown,
     ) -> Result<(), Self> {
-        unknown.keys().next().map_or(Ok(()), |field| {
-            Err(Self::new(
+        match unknown.keys().next() {
+            Some(field) => Err(Self::new(
                 reason,
                 format!("{place}.{field} is not supported; remove it"),
-            ))
-        })
+            )),
+            None => Ok(()),
+        }
     }
 }
 
@@ -74,7 +77,8 @@ pub(super) fn condition(name: &str, result: &Result<(), Fault>) -> Value {
 }
 
 pub(super) fn with_reason(name: &str, is_true: bool, Fault { reason, message }: &Fault) -> Value {
-    json!({"type": name, "status": if is_true { "True" } else { "False" }, "reason": reason, "message": message})
+    let status = if is_true { "True" } else { "False" };
+    json!({"type": name, "status": status, "reason": reason, "message": message})
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -104,21 +108,24 @@ impl Status {
         )
     }
 
-    /// Returns what is wrong, one sentence each.
+    /// Returns one sentence for each distinct problem that the conditions report.
     pub fn problems(&self) -> Vec<String> {
         let parts = ["listeners"]
             .iter()
             .chain(&SHARED_LISTS)
             .flat_map(|list| items(&self.wanted[list]))
             .chain([&self.wanted]);
+
         let mut problems = Vec::new();
         for (part, condition) in parts
             .flat_map(|part| items(&part["conditions"]).map(move |condition| (part, condition)))
         {
-            let is_wrong = (condition["status"] == "True")
-                == NEGATIVE.iter().any(|name| condition["type"] == *name);
-            // The listeners have said it.
-            if is_wrong && condition["reason"] != "ListenersNotValid" {
+            let is_true = condition["status"] == "True";
+            let is_negative = NEGATIVE.iter().any(|name| condition["type"] == *name);
+            let is_problem = is_true == is_negative;
+
+            // `ListenersNotValid` only repeats what the listeners' own conditions report.
+            if is_problem && condition["reason"] != "ListenersNotValid" {
                 let listener = part["name"]
                     .as_str()
                     .map(|name| format!(", listener {name}"))
@@ -128,58 +135,72 @@ impl Status {
                     self.id(),
                     condition["message"].as_str().unwrap_or_default()
                 );
-                problems.extend(Some(problem).filter(|problem| !problems.contains(problem)));
+                if !problems.contains(&problem) {
+                    problems.push(problem);
+                }
             }
         }
         problems
     }
 
-    /// Returns the fields to write, unless the object has them. `now` is RFC 3339.
+    /// Returns the status fields to write, or `None` if the object is up to date. `now` is an
+    /// RFC 3339 timestamp.
     pub fn change(&self, now: &str) -> Option<Value> {
-        let (current, mut next) = (&self.revision.status, self.wanted.clone());
-        self.complete(&mut next, current, now);
+        let current = &self.revision.status;
+        let mut next = self.wanted.clone();
+        self.stamp_conditions(&mut next, current, now);
+
         for list in ["listeners"].into_iter().chain(SHARED_LISTS) {
             let Some(entries) = next.get_mut(list).and_then(Value::as_array_mut) else {
                 continue;
             };
             for entry in entries.iter_mut() {
                 let keys = ["name", "parentRef", "ancestorRef", "controllerName"];
-                let known = items(&current[list])
-                    .find(|known| keys.iter().all(|key| known[key] == entry[key]));
-                self.complete(entry, known.unwrap_or(&Value::Null), now);
+                let old_entry = items(&current[list])
+                    .find(|old_entry| keys.iter().all(|key| old_entry[key] == entry[key]));
+                self.stamp_conditions(entry, old_entry.unwrap_or(&Value::Null), now);
             }
+
+            // Preserve the entries that other controllers have written to a shared list.
             entries.extend(
                 items(&current[list])
-                    .filter(|known| list != "listeners" && known["controllerName"] != CONTROLLER)
+                    .filter(|old_entry| {
+                        list != "listeners" && old_entry["controllerName"] != CONTROLLER
+                    })
                     .cloned(),
             );
         }
-        // Other controllers may prefer another order.
+
+        // Ignore the order of list entries, because other controllers may reorder them.
         let is_same = |(field, value): (&String, &Value)| match value.as_array() {
-            Some(all) => {
-                all.len() == items(&current[field]).count()
-                    && items(&current[field]).all(|known| all.contains(known))
+            Some(entries) => {
+                entries.len() == items(&current[field]).count()
+                    && items(&current[field]).all(|old_entry| entries.contains(old_entry))
             }
             None => current[field] == *value,
         };
-        (!next.as_object()?.iter().all(is_same)).then_some(next)
+        let is_up_to_date = next.as_object()?.iter().all(is_same);
+        if is_up_to_date { None } else { Some(next) }
     }
 
-    /// A condition keeps its time while it keeps its value.
-    fn complete(&self, part: &mut Value, current: &Value, now: &str) {
+    /// Sets `lastTransitionTime` and `observedGeneration` in the conditions of `part`. A condition
+    /// whose status has not changed keeps its transition time.
+    fn stamp_conditions(&self, part: &mut Value, current: &Value, now: &str) {
         for condition in part
             .get_mut("conditions")
             .and_then(Value::as_array_mut)
             .into_iter()
             .flatten()
         {
-            let known = items(&current["conditions"]).find(|known| {
+            let old_condition = items(&current["conditions"]).find(|old_condition| {
                 ["type", "status"]
                     .iter()
-                    .all(|key| known[key] == condition[key])
+                    .all(|key| old_condition[key] == condition[key])
             });
-            condition["lastTransitionTime"] =
-                known.map_or_else(|| now.into(), |known| known["lastTransitionTime"].clone());
+            condition["lastTransitionTime"] = old_condition.map_or_else(
+                || now.into(),
+                |old_condition| old_condition["lastTransitionTime"].clone(),
+            );
             condition["observedGeneration"] = self.revision.generation.into();
         }
     }

@@ -1,4 +1,6 @@
-//! The objects of the Gateway API, with the defaults of their CRDs. Only their structure is checked here, so that each gets a status.
+//! The Gateway API objects, with the defaults of their CRDs.
+//!
+//! Only the structure is checked here, so that an object with invalid values still gets a status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::objects::policy::parse;
 pub type GatewayClass = Declared<GatewayClassSpec, ObjectName>;
 pub type Gateway = Declared<GatewaySpec>;
 pub type ListenerSet = Declared<ListenerSetSpec>;
-/// Of any kind.
+/// A route of any kind: HTTP, gRPC, TLS, TCP or UDP.
 pub type Route = Declared<RouteSpec>;
 pub type ReferenceGrant = Declared<GrantSpec>;
 pub type BackendTlsPolicy = Declared<BackendTlsSpec>;
@@ -32,13 +34,13 @@ pub struct Declared<S, N = NamespacedName> {
     pub(super) spec: S,
 }
 
-/// What a write of the status needs. In manifests, all of it may be empty.
+/// The metadata that is needed to update an object's status. In manifests, all fields may be empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revision {
     pub uid: String,
     pub resource_version: String,
     pub generation: i64,
-    /// RFC 3339.
+    /// The creation time, as an RFC 3339 timestamp.
     pub created: String,
     pub status: Value,
 }
@@ -49,10 +51,9 @@ impl<S: DeserializeOwned, N> Declared<S, N> {
         name: fn(&ObjectMeta) -> Result<N, FieldError>,
     ) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
-        let (name, spec) = (
-            name(&metadata)?,
-            parse(&FieldPath::of(&["spec"]), &object["spec"])?,
-        );
+        let name = name(&metadata)?;
+        let spec = parse(&FieldPath::of(&["spec"]), &object["spec"])?;
+
         let revision = Revision {
             uid: metadata.uid.unwrap_or_default(),
             resource_version: metadata.resource_version.unwrap_or_default(),
@@ -72,7 +73,7 @@ impl<S: DeserializeOwned, N> Declared<S, N> {
 }
 
 impl<S> Declared<S> {
-    /// In a conflict, the lowest one wins.
+    /// Returns a key that sorts by creation time, then by name. In a conflict, the lowest key wins.
     pub(super) fn age(&self) -> (&str, &NamespacedName) {
         (&self.revision.created, &self.name)
     }
@@ -88,7 +89,7 @@ pub(in crate::objects) fn namespaced<S: DeserializeOwned>(
 }
 
 /// # Errors
-/// Likewise.
+/// [`FieldError`] if the name or the structure is invalid.
 pub(in crate::objects) fn class(
     object: &Value,
     _: &mut Warnings,
@@ -234,7 +235,8 @@ pub(super) struct ClientValidation {
     pub(super) mode: Option<String>,
 }
 
-/// To a parent, a backend, a Secret or a ConfigMap. The defaults of group and kind depend on that.
+/// A reference to a parent, a backend, a Secret or a ConfigMap. The default group and kind depend on
+/// where the reference is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Reference {
