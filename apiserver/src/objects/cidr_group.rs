@@ -15,7 +15,7 @@ pub struct CidrGroup {
     pub name: ObjectName,
     pub labels: BTreeMap<String, String>,
     pub cidrs: Vec<IpPrefix>,
-    /// Whether some of them cannot be read. A rule that denies the group then denies all addresses.
+    /// Whether some CIDRs could not be parsed. A rule that denies the group then denies all addresses.
     pub is_damaged: bool,
 }
 
@@ -28,30 +28,36 @@ pub(super) struct CidrGroupSpec {
 
 impl CidrGroup {
     /// # Errors
-    /// [`FieldError`] if its name or its labels are invalid.
+    /// [`FieldError`] if the name or the labels of the group are invalid.
     pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
-        let (path, before) = (FieldPath::of(&["spec"]), warnings.len());
+        let spec_path = FieldPath::of(&["spec"]);
+        let initial_warning_count = warnings.len();
         let mut refuse = |error: FieldError| {
             warnings.push(error.path.error(format!(
                 "{}; rules that deny this group deny all addresses outside",
                 error.message
             )));
         };
-        let texts = parse::<CidrGroupSpec>(&path, &object["spec"])
+
+        let texts = parse::<CidrGroupSpec>(&spec_path, &object["spec"])
             .map(|spec| spec.external_cidrs)
-            .map_err(&mut refuse);
-        let (texts, path) = (texts.unwrap_or_default(), path.field("externalCIDRs"));
-        let cidrs = texts
-            .iter()
-            .enumerate()
-            .filter_map(|(at, text)| addresses(&path.index(at), text).map_err(&mut refuse).ok());
-        let cidrs = cidrs.collect();
+            .map_err(&mut refuse)
+            .unwrap_or_default();
+        let cidrs_path = spec_path.field("externalCIDRs");
+        let mut cidrs = Vec::new();
+        for (index, text) in texts.iter().enumerate() {
+            match addresses(&cidrs_path.index(index), text) {
+                Ok(cidr) => cidrs.push(cidr),
+                Err(error) => refuse(error),
+            }
+        }
+
         Ok(Self {
             name: object_name(&metadata)?,
             labels: labels(metadata.labels)?,
             cidrs,
-            is_damaged: warnings.len() > before,
+            is_damaged: warnings.len() > initial_warning_count,
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Network policies, before the selectors include the policy's own namespace and cluster.
+//! Network policies as declared. Their selectors are not yet restricted to the policy's namespace
+//! and cluster.
 
 mod cilium;
 mod kubernetes;
@@ -19,7 +20,7 @@ use super::Kind;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedPolicy {
     pub name: PolicyName,
-    /// `None` in most manifests.
+    /// The creation time, which most manifests omit.
     pub created: Option<Timestamp>,
     /// A Cilium policy with `specs` has several rules.
     pub rules: Vec<Policy>,
@@ -29,14 +30,15 @@ pub struct NamedPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyName {
     pub kind: PolicyKind,
-    /// `None` for a policy for all namespaces.
+    /// The namespace, or `None` for a cluster-wide policy.
     pub namespace: Option<ObjectName>,
     pub name: ObjectName,
 }
 
 impl fmt::Display for PolicyName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name) = (self.kind.as_str(), &self.name);
+        let kind = self.kind.as_str();
+        let name = &self.name;
         match &self.namespace {
             Some(namespace) => write!(f, "{kind} {namespace}/{name}"),
             None => write!(f, "{kind} {name}"),

@@ -1,4 +1,4 @@
-//! `Prefilter`: a list of CIDRs. The nodes drop packets from them at their uplinks.
+//! `Prefilter`: a list of source CIDRs whose packets the nodes drop at their uplinks.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::CustomResource;
@@ -33,37 +33,39 @@ struct PrefilterSpec {
 }
 
 impl Prefilter {
-    /// Leaves out invalid CIDRs, with one warning for all of them.
+    /// Reads a `Prefilter`. Invalid CIDRs are skipped and reported in a single warning.
     ///
     /// # Errors
     /// [`FieldError`] if its name or its structure is invalid, or it has too many CIDRs.
     pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
         let PrefilterSpec { cidrs: texts } = parse(&FieldPath::of(&["spec"]), &object["spec"])?;
-        let (path, max) = (
-            FieldPath::of(&["spec", "cidrs"]),
-            PrefilterRecord::MAX_CIDRS,
-        );
+        let path = FieldPath::of(&["spec", "cidrs"]);
+        let max = PrefilterRecord::MAX_CIDRS;
         if texts.len() > max {
             return Err(path.error(format!(
                 "{} CIDRs, use several objects with at most {max}",
                 texts.len()
             )));
         }
-        let (mut cidrs, mut first_invalid) = (Vec::with_capacity(texts.len()), None);
-        for (at, text) in texts.iter().enumerate() {
+
+        let mut cidrs = Vec::with_capacity(texts.len());
+        let mut first_error = None;
+        for (index, text) in texts.iter().enumerate() {
             match addresses(&path, text) {
                 Ok(cidr) => cidrs.push(cidr),
-                Err(error) => drop(first_invalid.get_or_insert((at, error.message))),
+                Err(error) => drop(first_error.get_or_insert((index, error.message))),
             }
         }
-        if let Some((at, message)) = first_invalid {
-            warnings.push(path.index(at).error(format!(
+
+        if let Some((index, message)) = first_error {
+            warnings.push(path.index(index).error(format!(
                 "{message}; {} of {} CIDRs apply",
                 cidrs.len(),
                 texts.len()
             )));
         }
+
         Ok(Self {
             name: object_name(&metadata)?,
             cidrs,

@@ -84,7 +84,7 @@ struct Rule {
     _log: Option<IgnoredAny>,
 }
 
-/// The part of a rule that says to which pods it applies.
+/// The part of a rule that selects the pods to which the rule applies.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Subject {
@@ -170,15 +170,40 @@ struct K8sService {
     namespace: String,
 }
 
-/// An ingress or egress rule. Each field has its name in the manifest, for error messages.
+/// An unparsed list from a manifest, with its field name for error messages.
+struct ListField {
+    name: &'static str,
+    /// The entries, or `None` if the field is missing. A missing list of peers selects all peers,
+    /// whereas an empty list selects no peer.
+    entries: Option<Vec<Value>>,
+}
+
+impl ListField {
+    fn new(name: &'static str, entries: Option<Vec<Value>>) -> Self {
+        Self { name, entries }
+    }
+
+    fn as_slice(&self) -> &[Value] {
+        self.entries.as_deref().unwrap_or_default()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Ingress,
+    Egress,
+}
+
+/// An ingress or egress rule, in a form that is common to both directions.
 struct DirectionRule {
-    endpoints: (&'static str, Option<Vec<Value>>),
-    entities: (&'static str, Option<Vec<Value>>),
-    nodes: (&'static str, Option<Vec<Value>>),
-    cidr: (&'static str, Option<Vec<Value>>),
-    cidr_set: (&'static str, Option<Vec<Value>>),
-    services: (&'static str, Option<Vec<Value>>),
-    names: (&'static str, Option<Vec<Value>>),
+    direction: Direction,
+    endpoints: ListField,
+    entities: ListField,
+    nodes: ListField,
+    cidr: ListField,
+    cidr_set: ListField,
+    services: ListField,
+    names: ListField,
     to_ports: Option<Vec<Value>>,
     icmps: Option<Vec<Value>>,
     authentication: Option<Authentication>,
@@ -193,16 +218,28 @@ enum RulePeer {
     Nothing,
 }
 
+/// Parses one entry in a list of peers.
+type PeerReader = fn(&FieldPath, &Value) -> Result<RulePeer, FieldError>;
+
+/// The peers of a rule, grouped by the field of [`PolicyRule`] that holds them.
+#[derive(Default)]
+struct RulePeers {
+    peers: Vec<PolicyPeer>,
+    services: Vec<ServiceName>,
+    references: Vec<PeerReference>,
+}
+
 impl From<IngressRule> for DirectionRule {
     fn from(rule: IngressRule) -> Self {
         Self {
-            endpoints: ("fromEndpoints", rule.from_endpoints),
-            entities: ("fromEntities", rule.from_entities),
-            nodes: ("fromNodes", rule.from_nodes),
-            cidr: ("fromCIDR", rule.from_cidr),
-            cidr_set: ("fromCIDRSet", rule.from_cidr_set),
-            services: ("fromServices", None),
-            names: ("fromFQDNs", None),
+            direction: Direction::Ingress,
+            endpoints: ListField::new("fromEndpoints", rule.from_endpoints),
+            entities: ListField::new("fromEntities", rule.from_entities),
+            nodes: ListField::new("fromNodes", rule.from_nodes),
+            cidr: ListField::new("fromCIDR", rule.from_cidr),
+            cidr_set: ListField::new("fromCIDRSet", rule.from_cidr_set),
+            services: ListField::new("fromServices", None),
+            names: ListField::new("fromFQDNs", None),
             to_ports: rule.to_ports,
             icmps: rule.icmps,
             authentication: rule.authentication,
@@ -213,13 +250,14 @@ impl From<IngressRule> for DirectionRule {
 impl From<EgressRule> for DirectionRule {
     fn from(rule: EgressRule) -> Self {
         Self {
-            endpoints: ("toEndpoints", rule.to_endpoints),
-            entities: ("toEntities", rule.to_entities),
-            nodes: ("toNodes", rule.to_nodes),
-            cidr: ("toCIDR", rule.to_cidr),
-            cidr_set: ("toCIDRSet", rule.to_cidr_set),
-            services: ("toServices", rule.to_services),
-            names: ("toFQDNs", rule.to_fqdns),
+            direction: Direction::Egress,
+            endpoints: ListField::new("toEndpoints", rule.to_endpoints),
+            entities: ListField::new("toEntities", rule.to_entities),
+            nodes: ListField::new("toNodes", rule.to_nodes),
+            cidr: ListField::new("toCIDR", rule.to_cidr),
+            cidr_set: ListField::new("toCIDRSet", rule.to_cidr_set),
+            services: ListField::new("toServices", rule.to_services),
+            names: ListField::new("toFQDNs", rule.to_fqdns),
             to_ports: rule.to_ports,
             icmps: rule.icmps,
             authentication: rule.authentication,
@@ -258,17 +296,19 @@ impl NamedPolicy {
                 name: name.name,
             }
         };
+
         let spec = spec.map(|rule| (FieldPath::of(&["spec"]), rule));
         let path = FieldPath::of(&["specs"]);
         let specs = specs
             .into_iter()
             .flatten()
             .enumerate()
-            .map(|(at, rule)| (path.index(at), rule));
+            .map(|(index, rule)| (path.index(index), rule));
         let specs: Vec<_> = spec.into_iter().chain(specs).collect();
         if specs.is_empty() {
             return Err(FieldPath::of(&["spec"]).error("the policy has neither spec nor specs"));
         }
+
         let mut rules = Vec::new();
         for (path, rule) in specs {
             rules.extend(read_rule(&path, &rule, name.namespace.as_ref(), warnings)?);
@@ -281,7 +321,8 @@ impl NamedPolicy {
     }
 }
 
-/// Reads a rule. One with an unknown field denies all traffic of its pods. `None` if it applies to no pods.
+/// Reads a rule. A rule with an unknown field denies all traffic of the pods that it selects.
+/// Returns `None` if the rule cannot apply to anything.
 fn read_rule(
     path: &FieldPath,
     rule: &Value,
@@ -297,50 +338,57 @@ fn read_rule(
             .error("a rule selects either pods or nodes, use a rule for each");
         warnings.push(with_effect(error, Effect::RuleIsForPods));
     }
-    let error = match parse::<Rule>(path, rule) {
-        Ok(mut rule) => {
-            if rule
-                .endpoint_selector
-                .as_mut()
-                .is_some_and(|selector| !selector.drop_reserved())
-            {
-                let error = path
-                    .field("endpointSelector")
-                    .error("no pod has a reserved label");
-                warnings.push(with_effect(error, Effect::RuleIsIgnored));
-                return Ok(None);
-            }
-            let selector = rule.endpoint_selector.take().ok_or_else(|| {
-                path.error(
-                    "the rule has no endpointSelector, use endpointSelector: {} to select all pods",
-                )
-            })?;
-            let subject = read_subject(
-                &path.field("endpointSelector"),
-                &selector,
-                namespace,
-                warnings,
-            )?;
-            return Ok(Some(rule.read(path, subject, warnings)));
-        }
-        Err(error) => error,
+
+    let mut rule = match parse::<Rule>(path, rule) {
+        Ok(rule) => rule,
+        Err(error) => return deny_all_traffic(path, rule, error, namespace, warnings).map(Some),
     };
-    // If the selector itself is invalid, the pods are unknown.
+
+    let selector_path = path.field("endpointSelector");
+
+    let Some(mut selector) = rule.endpoint_selector.take() else {
+        return Err(path.error(
+            "the rule has no endpointSelector, use endpointSelector: {} to select all pods",
+        ));
+    };
+    let can_select_pods = selector.drop_reserved();
+    if !can_select_pods {
+        let error = selector_path.error("no pod has a reserved label");
+        warnings.push(with_effect(error, Effect::RuleIsIgnored));
+        return Ok(None);
+    }
+
+    let subject = read_subject(&selector_path, &selector, namespace, warnings)?;
+    Ok(Some(rule.read(path, subject, warnings)))
+}
+
+/// Replaces a rule that failed to parse with a policy that isolates the rule's pods.
+///
+/// # Errors
+/// If the selector itself is missing or invalid, so that the pods are unknown.
+fn deny_all_traffic(
+    path: &FieldPath,
+    rule: &Value,
+    error: FieldError,
+    namespace: Option<&ObjectName>,
+    warnings: &mut Warnings,
+) -> Result<Policy, FieldError> {
     let Subject { endpoint_selector } = parse(path, rule).map_err(|_| error.clone())?;
     let selector = endpoint_selector.ok_or_else(|| error.clone())?;
     warnings.push(with_effect(error, Effect::PodsAreClosed));
+
     let subject = read_subject(
         &path.field("endpointSelector"),
         &selector,
         namespace,
         warnings,
     )?;
-    Ok(Some(Policy {
+    Ok(Policy {
         subject,
         ingress: Some(Vec::new()),
         egress: Some(Vec::new()),
         ..Policy::default()
-    }))
+    })
 }
 
 impl Rule {
@@ -348,18 +396,17 @@ impl Rule {
         let default_deny = self.enable_default_deny.unwrap_or_default();
         let policy = Policy {
             subject,
-            ingress: direction::<IngressRule>(
+            ingress: read_direction::<IngressRule>(
                 path,
-                [
-                    ("ingress", self.ingress),
-                    ("ingressDeny", self.ingress_deny),
-                ],
+                &ListField::new("ingress", self.ingress),
+                &ListField::new("ingressDeny", self.ingress_deny),
                 default_deny.ingress,
                 warnings,
             ),
-            egress: direction::<EgressRule>(
+            egress: read_direction::<EgressRule>(
                 path,
-                [("egress", self.egress), ("egressDeny", self.egress_deny)],
+                &ListField::new("egress", self.egress),
+                &ListField::new("egressDeny", self.egress_deny),
                 default_deny.egress,
                 warnings,
             ),
@@ -367,6 +414,7 @@ impl Rule {
             egress_default_allow: default_deny.egress == Some(false),
             ..Policy::default()
         };
+
         if policy.ingress.is_none() && policy.egress.is_none() {
             warnings.push(
                 path.error("the rule has neither ingress nor egress, so that it has no effect"),
@@ -385,14 +433,14 @@ fn read_subject(
     warnings: &mut Warnings,
 ) -> Result<Selector, FieldError> {
     let mut subject = read_selector(path, selector)?;
-    if let Some(own) = namespace {
-        let others = subject.expressions.extract_if(.., |expression| {
-            expression.key.key == NAMESPACE_LABEL && expression.values != [own.as_str()]
+    if let Some(namespace) = namespace {
+        let ignored_expressions = subject.expressions.extract_if(.., |expression| {
+            expression.key.key == NAMESPACE_LABEL && expression.values != [namespace.as_str()]
         });
-        for other in others {
+        for expression in ignored_expressions {
             let message = format!(
-                "the condition on namespace {} is ignored, because the policy applies to its own namespace {own}",
-                other.values.join(", ")
+                "the condition on namespace {} is ignored, because the policy applies to its own namespace {namespace}",
+                expression.values.join(", ")
             );
             warnings.push(path.error(message));
         }
@@ -400,25 +448,26 @@ fn read_subject(
     Ok(subject)
 }
 
-/// Reads the rules of one direction, those that allow and those that deny. `None` allows all traffic: there
-/// are no rules, and `default_deny` is not set (Cilium `Rule.Sanitize`).
-fn direction<R: DeserializeOwned + Into<DirectionRule>>(
+/// Reads the allow rules and deny rules of one direction. Returns `None`, which allows all traffic,
+/// if there are no rules and `default_deny` is not enabled (Cilium `Rule.Sanitize`).
+fn read_direction<R: DeserializeOwned + Into<DirectionRule>>(
     path: &FieldPath,
-    [(allow_field, allow), (deny_field, deny)]: [(&str, Option<Vec<Value>>); 2],
+    allow_rules: &ListField,
+    deny_rules: &ListField,
     default_deny: Option<bool>,
     warnings: &mut Warnings,
 ) -> Option<Vec<PolicyRule>> {
-    let (allow, deny) = (allow.unwrap_or_default(), deny.unwrap_or_default());
-    let has_rules = !allow.is_empty() || !deny.is_empty();
+    let has_rules = !allow_rules.as_slice().is_empty() || !deny_rules.as_slice().is_empty();
     if !has_rules && default_deny != Some(true) {
         return None;
     }
+
     let mut rules = Vec::new();
-    for (field, list, deny) in [(allow_field, allow, false), (deny_field, deny, true)] {
-        for (at, rule) in list.iter().enumerate() {
-            let path = path.field(field).index(at);
+    for (list, deny) in [(allow_rules, false), (deny_rules, true)] {
+        for (index, rule) in list.as_slice().iter().enumerate() {
+            let path = path.field(list.name).index(index);
             match parse::<R>(&path, rule).and_then(|rule| rule.into().read(&path, deny, warnings)) {
-                Ok(read) => rules.extend(read),
+                Ok(policy_rules) => rules.extend(policy_rules),
                 Err(error) if deny || restricts_other_rules(rule) => {
                     warnings.push(with_effect(error, Effect::RuleDeniesAll));
                     rules.push(PolicyRule {
@@ -441,104 +490,31 @@ fn restricts_other_rules(rule: &Value) -> bool {
 }
 
 impl DirectionRule {
-    /// Returns no rule if it selects nothing.
+    /// Converts the rule into [`PolicyRule`]s. Returns an empty list if the rule selects nothing.
     fn read(
         self,
         path: &FieldPath,
         deny: bool,
         warnings: &mut Warnings,
     ) -> Result<Vec<PolicyRule>, FieldError> {
-        let lists = [
-            &self.endpoints,
-            &self.entities,
-            &self.nodes,
-            &self.cidr,
-            &self.cidr_set,
-            &self.services,
-            &self.names,
-        ];
-        let mut used = lists
-            .iter()
-            .filter(|(_, list)| list.as_ref().is_some_and(|list| !list.is_empty()));
-        if let (Some((one, _)), Some((other, _))) = (used.next(), used.next()) {
-            // As in Cilium (`IngressCommonRule.sanitize`): it is unclear if the author means both, or either.
-            let message = format!("{other} cannot be combined with {one}, use a rule for each");
-            return Err(path.field(other).error(message));
-        }
-        let names_peers = lists.iter().any(|(_, list)| list.is_some());
-        let (mut peers, mut services, mut references) = (Vec::new(), Vec::new(), Vec::new());
-        let readers = [
-            read_pods,
-            read_entity,
-            read_nodes,
-            read_cidr,
-            read_cidr_set,
-            read_service,
-        ];
-        for (list, read) in lists.into_iter().zip(readers) {
-            let (field, list) = (list.0, list.1.as_deref().unwrap_or_default());
-            for peer in read_list(&path.field(field), list, deny, warnings, read)? {
-                match peer {
-                    RulePeer::Peer(peer) => peers.push(peer),
-                    RulePeer::Service(service) => services.push(service),
-                    RulePeer::Reference(reference) => references.push(reference),
-                    RulePeer::Nothing => {}
-                }
-            }
-        }
-        let is_egress = self.services.0 == "toServices";
-        let of_names = path.field(self.names.0);
-        if deny && self.names.1.is_some() {
-            return Err(of_names
+        self.check_single_peer_kind(path)?;
+        let has_peer_list = self.peer_lists().iter().any(|list| list.entries.is_some());
+        let RulePeers {
+            peers,
+            services,
+            references,
+        } = self.read_peers(path, deny, warnings)?;
+
+        let names_path = path.field(self.names.name);
+        if deny && self.names.entries.is_some() {
+            return Err(names_path
                 .error("names cannot be denied, use rules.dns to limit what pods may ask for"));
         }
-        let names = names(
-            &of_names,
-            self.names.1.as_deref().unwrap_or_default(),
-            warnings,
-        );
-        let [to_ports, icmps] = [self.to_ports, self.icmps].map(Option::unwrap_or_default);
-        if !to_ports.is_empty() && !icmps.is_empty() {
-            return Err(path
-                .field("icmps")
-                .error("icmps cannot be combined with toPorts, use a rule for each"));
-        }
-        let of_requests = RefCell::new(Warnings::new());
-        let ports = |path: &FieldPath, rule: &Value| {
-            ports(path, rule, (is_egress, deny), &mut of_requests.borrow_mut())
-        };
-        let mut found = read_list(&path.field("toPorts"), &to_ports, deny, warnings, ports)?;
-        warnings.extend(of_requests.into_inner());
-        if !names.is_empty()
-            && found
-                .iter()
-                .flatten()
-                .any(|port| matches!(port, RulePort::Dns(_)))
-        {
-            return Err(of_names.error(
-                "toFQDNs cannot be combined with rules.dns, use a rule for the DNS server",
-            ));
-        }
-        found.extend(read_list(
-            &path.field("icmps"),
-            &icmps,
-            deny,
-            warnings,
-            icmp_types,
-        )?);
-        let has_names = found
-            .iter()
-            .flatten()
-            .any(|port| matches!(port, RulePort::Name(_)));
-        if deny && is_egress && has_names {
-            // The rule would miss new pods, and those of clusters that publish no names.
-            return Err(path
-                .field("toPorts")
-                .error("names of ports are not supported in egressDeny, use numbers"));
-        }
-        let names_ports = !to_ports.is_empty() || !icmps.is_empty();
-        let ports = names_ports.then(|| found.into_iter().flatten().collect::<Vec<_>>());
-        if !names_peers && !names_ports {
+        let names = names(&names_path, self.names.as_slice(), warnings);
+
+        let has_dns_names = !names.is_empty();
+        let ports = self.read_ports(path, deny, has_dns_names, warnings)?;
+        if !has_peer_list && ports.is_none() {
             if self.authentication.is_some() {
                 return Err(path
                     .field("authentication")
@@ -546,13 +522,14 @@ impl DirectionRule {
             }
             return Ok(Vec::new());
         }
+
         let rule = PolicyRule {
             deny,
             ..PolicyRule::default()
         };
         let mut rules = Vec::new();
         if !services.is_empty() {
-            // As [`PolicyRule`] asks for.
+            // `PolicyRule` requires services to be in a separate rule.
             rules.push(PolicyRule {
                 peers: (!deny).then(Vec::new),
                 services,
@@ -561,12 +538,13 @@ impl DirectionRule {
         }
         if rules.is_empty() || !peers.is_empty() || !references.is_empty() {
             rules.push(PolicyRule {
-                peers: names_peers.then_some(peers),
+                peers: has_peer_list.then_some(peers),
                 names,
                 references,
                 ..rule
             });
         }
+
         let rules = rules
             .into_iter()
             .flat_map(|rule| with_ports(rule, ports.clone()))
@@ -577,6 +555,127 @@ impl DirectionRule {
             }
             None => Ok(rules),
         }
+    }
+
+    fn peer_lists(&self) -> [&ListField; 7] {
+        [
+            &self.endpoints,
+            &self.entities,
+            &self.nodes,
+            &self.cidr,
+            &self.cidr_set,
+            &self.services,
+            &self.names,
+        ]
+    }
+
+    /// Rejects a rule with several kinds of peers, as Cilium does (`IngressCommonRule.sanitize`). It
+    /// would be unclear whether a peer has to match all lists or just one list.
+    fn check_single_peer_kind(&self, path: &FieldPath) -> Result<(), FieldError> {
+        let mut used_fields = self
+            .peer_lists()
+            .into_iter()
+            .filter(|list| !list.as_slice().is_empty())
+            .map(|list| list.name);
+        if let Some(first_field) = used_fields.next()
+            && let Some(second_field) = used_fields.next()
+        {
+            let message = format!(
+                "{second_field} cannot be combined with {first_field}, use a rule for each"
+            );
+            return Err(path.field(second_field).error(message));
+        }
+        Ok(())
+    }
+
+    /// Reads all peers except DNS names.
+    fn read_peers(
+        &self,
+        path: &FieldPath,
+        deny: bool,
+        warnings: &mut Warnings,
+    ) -> Result<RulePeers, FieldError> {
+        let readers: [(&ListField, PeerReader); 6] = [
+            (&self.endpoints, read_pods),
+            (&self.entities, read_entity),
+            (&self.nodes, read_nodes),
+            (&self.cidr, read_cidr),
+            (&self.cidr_set, read_cidr_set),
+            (&self.services, read_service),
+        ];
+
+        let mut rule_peers = RulePeers::default();
+        for (list, read) in readers {
+            let list_path = path.field(list.name);
+            for peer in read_list(&list_path, list.as_slice(), deny, warnings, read)? {
+                match peer {
+                    RulePeer::Peer(peer) => rule_peers.peers.push(peer),
+                    RulePeer::Service(service) => rule_peers.services.push(service),
+                    RulePeer::Reference(reference) => rule_peers.references.push(reference),
+                    RulePeer::Nothing => {}
+                }
+            }
+        }
+        Ok(rule_peers)
+    }
+
+    /// Reads `toPorts` or `icmps`. Returns `None` if the rule has neither, and so applies to all ports.
+    fn read_ports(
+        &self,
+        path: &FieldPath,
+        deny: bool,
+        has_dns_names: bool,
+        warnings: &mut Warnings,
+    ) -> Result<Option<Vec<RulePort>>, FieldError> {
+        let to_ports = self.to_ports.as_deref().unwrap_or_default();
+        let icmps = self.icmps.as_deref().unwrap_or_default();
+        if to_ports.is_empty() && icmps.is_empty() {
+            return Ok(None);
+        }
+
+        let ports_path = path.field("toPorts");
+        let icmps_path = path.field("icmps");
+        if !to_ports.is_empty() && !icmps.is_empty() {
+            return Err(
+                icmps_path.error("icmps cannot be combined with toPorts, use a rule for each")
+            );
+        }
+
+        // `read_list` borrows `warnings`, so warnings about L7 rules are collected separately.
+        let l7_warnings = RefCell::new(Warnings::new());
+        let read_entry = |path: &FieldPath, rule: &Value| {
+            ports(
+                path,
+                rule,
+                self.direction,
+                deny,
+                &mut l7_warnings.borrow_mut(),
+            )
+        };
+        let mut entries = read_list(&ports_path, to_ports, deny, warnings, read_entry)?;
+        warnings.extend(l7_warnings.into_inner());
+        entries.extend(read_list(&icmps_path, icmps, deny, warnings, icmp_types)?);
+        let rule_ports: Vec<_> = entries.into_iter().flatten().collect();
+
+        let has_dns_rules = rule_ports
+            .iter()
+            .any(|port| matches!(port, RulePort::Dns(_)));
+        if has_dns_names && has_dns_rules {
+            return Err(path.field(self.names.name).error(
+                "toFQDNs cannot be combined with rules.dns, use a rule for the DNS server",
+            ));
+        }
+
+        let has_named_ports = rule_ports
+            .iter()
+            .any(|port| matches!(port, RulePort::Name(_)));
+        if deny && self.direction == Direction::Egress && has_named_ports {
+            // The rule would miss new pods, and pods in clusters that publish no port names.
+            return Err(
+                ports_path.error("names of ports are not supported in egressDeny, use numbers")
+            );
+        }
+        Ok(Some(rule_ports))
     }
 }
 
@@ -591,14 +690,17 @@ fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError>
         Some("world-ipv4") => read_cidr(path, &"0.0.0.0/0".into()),
         Some("world-ipv6") => read_cidr(path, &"::/0".into()),
         Some("ingress") => {
-            let any = [NAMESPACE_LABEL, CLUSTER_LABEL]
+            // This entity selects the Gateways of all namespaces and clusters.
+            let expressions = [NAMESPACE_LABEL, CLUSTER_LABEL]
                 .map(|key| json!({"key": key, "operator": "Exists"}));
-            read_pods(
-                path,
-                &json!({"matchLabels": {SERVICE_ACCOUNT_LABEL: SERVICE_ACCOUNT}, "matchExpressions": any}),
-            )
+            let selector = json!({
+                "matchLabels": {SERVICE_ACCOUNT_LABEL: SERVICE_ACCOUNT},
+                "matchExpressions": expressions,
+            });
+            read_pods(path, &selector)
         }
-        // Each pod has its identity before it has a network, and probes end at nodes.
+        // These entities have no members: a pod gets its identity before it gets a network, and
+        // health probes are answered by nodes.
         Some("none" | "init" | "unmanaged" | "health") => Ok(RulePeer::Nothing),
         _ => parse(path, entity)
             .map(PolicyPeer::Entity)
@@ -652,10 +754,7 @@ fn read_service(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> 
                 }),
         } => {
             let path = path.field("k8sServiceSelector");
-            let namespace = (!namespace.is_empty())
-                .then(|| ObjectName::new(&namespace))
-                .transpose();
-            let namespace = namespace.map_err(|error| path.error(error.to_string()))?;
+            let namespace = optional_namespace(&path, &namespace)?;
             Ok(RulePeer::Reference(PeerReference::Services(
                 read_selector(&path.field("selector"), &selector)?,
                 namespace,
@@ -665,16 +764,21 @@ fn read_service(path: &FieldPath, rule: &Value) -> Result<RulePeer, FieldError> 
     }
 }
 
-/// Without a namespace, it stands for the services with this name in all namespaces (Cilium `serviceRefMatches`).
+/// Parses a service reference. An empty namespace selects the services with this name in all
+/// namespaces (Cilium `serviceRefMatches`).
 fn service(path: &FieldPath, namespace: &str, service: &str) -> Result<RulePeer, FieldError> {
-    let name = |text| ObjectName::new(text).map_err(|error| path.error(error.to_string()));
-    let namespace = (!namespace.is_empty())
-        .then(|| name(namespace))
-        .transpose()?;
-    Ok(RulePeer::Service(ServiceName {
-        namespace,
-        name: name(service)?,
-    }))
+    let namespace = optional_namespace(path, namespace)?;
+    let name = ObjectName::new(service).map_err(|error| path.error(error.to_string()))?;
+    Ok(RulePeer::Service(ServiceName { namespace, name }))
+}
+
+fn optional_namespace(path: &FieldPath, text: &str) -> Result<Option<ObjectName>, FieldError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    ObjectName::new(text)
+        .map(Some)
+        .map_err(|error| path.error(error.to_string()))
 }
 
 fn read_selector(path: &FieldPath, selector: &LabelSelector) -> Result<Selector, FieldError> {

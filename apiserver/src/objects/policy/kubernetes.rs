@@ -98,43 +98,26 @@ impl NamedPolicy {
         let NetworkPolicy { metadata, spec, .. } = parse(&FieldPath::default(), object)?;
         let name = namespaced_name(&metadata)?;
         let path = FieldPath::of(&["spec"]);
-        let spec = parse::<Spec>(&path, &spec).or_else(|error| {
-            let Subject {
-                pod_selector,
-                policy_types,
-            } = parse(&path, &spec)?;
-            warnings.push(with_effect(error, Effect::PolicyAllowsNothing));
-            // A later version of Kubernetes may have more fields. Without `policyTypes`, egress may be meant, too.
-            let both = || ["Ingress", "Egress"].map(str::to_owned).to_vec();
-            let types = policy_types
-                .filter(|types| !types.is_empty())
-                .unwrap_or_else(both);
-            Ok(Spec {
-                pod_selector,
-                policy_types: Some(types),
-                ingress: None,
-                egress: None,
-            })
-        })?;
+        let spec = parse_spec(&path, &spec, warnings)?;
+
         // An empty list has the same meaning as a missing one (Kubernetes, defaults of `networking/v1`).
         let types = spec.policy_types.unwrap_or_default();
-        for (at, named) in types.iter().enumerate() {
-            if !matches!(named.as_str(), "Ingress" | "Egress") {
-                let message = format!("invalid policy type {named:?}, use Ingress or Egress");
-                return Err(path.field("policyTypes").index(at).error(message));
+        for (index, policy_type) in types.iter().enumerate() {
+            if !matches!(policy_type.as_str(), "Ingress" | "Egress") {
+                let message = format!("invalid policy type {policy_type:?}, use Ingress or Egress");
+                return Err(path.field("policyTypes").index(index).error(message));
             }
         }
         let applies_to = |direction: &str, by_default: bool| {
             if types.is_empty() {
                 by_default
             } else {
-                types.iter().any(|named| named == direction)
+                types.iter().any(|policy_type| policy_type == direction)
             }
         };
-        let (ingress, egress) = (
-            spec.ingress.unwrap_or_default(),
-            spec.egress.unwrap_or_default(),
-        );
+
+        let ingress = spec.ingress.unwrap_or_default();
+        let egress = spec.egress.unwrap_or_default();
         for (field, direction, rules) in [
             ("ingress", "Ingress", &ingress),
             ("egress", "Egress", &egress),
@@ -144,36 +127,30 @@ impl NamedPolicy {
                 warnings.push(path.field(field).error(message));
             }
         }
+
         let namespace = &name.namespace;
-        let rule = Policy {
-            subject: spec
-                .pod_selector
-                .unwrap_or_default()
-                .read(&path.field("podSelector"), pod_label)?,
-            ingress: applies_to("Ingress", true).then(|| {
-                read_rules(
-                    &path.field("ingress"),
-                    &ingress,
-                    warnings,
-                    |path, rule, warnings| {
-                        let Ingress { from, ports } = parse(path, rule)?;
-                        read_rule(path, namespace, ("from", from), ports, warnings)
-                    },
-                )
-            }),
-            egress: applies_to("Egress", !egress.is_empty()).then(|| {
-                read_rules(
-                    &path.field("egress"),
-                    &egress,
-                    warnings,
-                    |path, rule, warnings| {
-                        let Egress { to, ports } = parse(path, rule)?;
-                        read_rule(path, namespace, ("to", to), ports, warnings)
-                    },
-                )
-            }),
+        let pod_selector = spec.pod_selector.unwrap_or_default();
+        let mut rule = Policy {
+            subject: pod_selector.read(&path.field("podSelector"), pod_label)?,
             ..Policy::default()
         };
+        if applies_to("Ingress", true) {
+            let path = path.field("ingress");
+            let rules = read_rules(&path, &ingress, warnings, |path, rule, warnings| {
+                let Ingress { from, ports } = parse(path, rule)?;
+                read_rule(path, namespace, "from", from, ports, warnings)
+            });
+            rule.ingress = Some(rules);
+        }
+        if applies_to("Egress", !egress.is_empty()) {
+            let path = path.field("egress");
+            let rules = read_rules(&path, &egress, warnings, |path, rule, warnings| {
+                let Egress { to, ports } = parse(path, rule)?;
+                read_rule(path, namespace, "to", to, ports, warnings)
+            });
+            rule.egress = Some(rules);
+        }
+
         Ok(Self {
             name: PolicyName {
                 kind: PolicyKind::Kubernetes,
@@ -186,28 +163,55 @@ impl NamedPolicy {
     }
 }
 
-/// Reads the rules of one direction, without those that cannot be evaluated.
+/// Parses the spec of a policy. If only the pod selector and the policy types are readable, returns
+/// a spec that allows nothing, with a warning.
+fn parse_spec(path: &FieldPath, spec: &Value, warnings: &mut Warnings) -> Result<Spec, FieldError> {
+    let error = match parse::<Spec>(path, spec) {
+        Ok(spec) => return Ok(spec),
+        Err(error) => error,
+    };
+    let Subject {
+        pod_selector,
+        policy_types,
+    } = parse(path, spec)?;
+    warnings.push(with_effect(error, Effect::PolicyAllowsNothing));
+
+    // A later Kubernetes version may add fields. Without `policyTypes`, such a field could concern
+    // egress, so both directions are isolated.
+    let policy_types = policy_types
+        .filter(|types| !types.is_empty())
+        .unwrap_or_else(|| vec!["Ingress".to_owned(), "Egress".to_owned()]);
+    Ok(Spec {
+        pod_selector,
+        policy_types: Some(policy_types),
+        ingress: None,
+        egress: None,
+    })
+}
+
+/// Reads the rules of one direction. Rules that cannot be evaluated are skipped with a warning.
 fn read_rules(
     path: &FieldPath,
     rules: &[Value],
     warnings: &mut Warnings,
     read: impl Fn(&FieldPath, &Value, &mut Warnings) -> Result<Vec<PolicyRule>, FieldError>,
 ) -> Vec<PolicyRule> {
-    let mut readable = Vec::new();
-    for (at, rule) in rules.iter().enumerate() {
-        match read(&path.index(at), rule, warnings) {
-            Ok(rules) => readable.extend(rules),
+    let mut valid_rules = Vec::new();
+    for (index, rule) in rules.iter().enumerate() {
+        match read(&path.index(index), rule, warnings) {
+            Ok(rules) => valid_rules.extend(rules),
             Err(error) => warnings.push(with_effect(error, Effect::RuleAllowsNothing)),
         }
     }
-    readable
+    valid_rules
 }
 
-/// Reads one rule. An empty list of peers or ports means all of them, as a missing list does.
+/// Reads one rule. An empty or missing list of peers or ports matches all peers or ports.
 fn read_rule(
     path: &FieldPath,
     namespace: &ObjectName,
-    (peers_field, peers): (&str, Option<Vec<Value>>),
+    peers_field: &str,
+    peers: Option<Vec<Value>>,
     ports: Option<Vec<Value>>,
     warnings: &mut Warnings,
 ) -> Result<Vec<PolicyRule>, FieldError> {
@@ -217,10 +221,12 @@ fn read_rule(
         read_list(&path.field(peers_field), &peers, false, warnings, read)
     });
     let peers = peers.transpose()?;
+
     let ports = ports.filter(|ports| !ports.is_empty()).map(|ports| {
         let read = |path: &FieldPath, port: &Value| parse::<Ports>(path, port)?.read(path);
         read_list(&path.field("ports"), &ports, false, warnings, read)
     });
+
     Ok(with_ports(
         PolicyRule {
             peers,
@@ -268,8 +274,8 @@ impl Peer {
     }
 }
 
-/// Converts a namespace selector to pod labels: pods have the labels of their namespace. An empty one selects
-/// all namespaces.
+/// Converts a namespace selector into conditions on pod labels, which include the labels of the pod's
+/// namespace. An empty selector selects all namespaces.
 fn read_namespaces(
     path: &FieldPath,
     selector: &LabelSelector,
@@ -280,12 +286,13 @@ fn read_namespaces(
     if !namespaces.expressions.is_empty() {
         return Ok(namespaces.expressions);
     }
-    let any = LabelExpression {
+
+    let any_namespace = LabelExpression {
         key: pod_label(NAMESPACE_LABEL),
         operator: LabelOperator::Exists,
         values: Vec::new(),
     };
-    Ok(vec![any])
+    Ok(vec![any_namespace])
 }
 
 impl Ports {

@@ -40,37 +40,45 @@ impl LabelSelector {
             };
             not_reserved(&labels_path.field(text), expression)
         });
+
         let expressions_path = path.field("matchExpressions");
         let expressions =
             self.match_expressions
                 .iter()
                 .flatten()
                 .enumerate()
-                .map(|(at, requirement)| {
-                    let path = expressions_path.index(at);
+                .map(|(index, requirement)| {
+                    let path = expressions_path.index(index);
                     not_reserved(&path.field("key"), requirement.read(&path, &key)?)
                 });
+
         Ok(Selector {
             expressions: labels.chain(expressions).collect::<Result<_, _>>()?,
         })
     }
 
-    /// Removes the conditions on reserved labels, which no pod has. Returns whether a pod can meet them.
+    /// Removes the expressions on reserved labels, which no pod has. Returns `false` if the selector
+    /// requires a reserved label and therefore cannot match any pod.
     pub(super) fn drop_reserved(&mut self) -> bool {
         let is_reserved = |key: &str| {
             key.split_once(':')
                 .is_some_and(|(source, _)| source == RESERVED)
         };
+
         let mut can_match = true;
         if let Some(labels) = &mut self.match_labels {
             can_match = !labels.keys().any(|key| is_reserved(key));
         }
         if let Some(expressions) = &mut self.match_expressions {
             expressions.retain(|expression| {
+                if !is_reserved(&expression.key) {
+                    return true;
+                }
+
                 let is_negative = match expression.operator.as_str() {
-                    _ if !is_reserved(&expression.key) => return true,
                     "NotIn" | "DoesNotExist" => true,
                     "In" | "Exists" => false,
+                    // Keep an invalid operator, so that `read` reports it.
                     _ => return true,
                 };
                 can_match &= is_negative;
@@ -81,7 +89,7 @@ impl LabelSelector {
     }
 }
 
-/// Whether a `LabelSelector` selects an object with these labels. An invalid one selects none.
+/// Whether a `LabelSelector` selects an object with these labels. An invalid selector selects nothing.
 pub(in crate::objects) fn selects_labels(
     selector: &serde_json::Value,
     labels: &BTreeMap<String, String>,
@@ -90,13 +98,14 @@ pub(in crate::objects) fn selects_labels(
         source: None,
         key: key.to_owned(),
     };
-    let read = LabelSelector::deserialize(selector)
+    let parsed_selector = LabelSelector::deserialize(selector)
         .ok()
         .and_then(|selector| selector.read(&FieldPath::default(), key).ok());
-    read.is_some_and(|selector| selects(&selector, labels))
+    parsed_selector.is_some_and(|selector| selects(&selector, labels))
 }
 
-/// For objects without identities, so that the source of a key does not matter.
+/// Whether `selector` matches `labels`. Label sources are ignored, so use this only for objects
+/// that have no security identity.
 pub(crate) fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
     selector.expressions.iter().all(|expression| {
         let label = labels.get(&expression.key.key);
@@ -130,6 +139,7 @@ impl Requirement {
                 return Err(path.field("operator").error(message));
             }
         };
+
         let values = self.values.clone().unwrap_or_default();
         let takes_values = matches!(operator, LabelOperator::In | LabelOperator::NotIn);
         if takes_values == values.is_empty() {
@@ -140,6 +150,7 @@ impl Requirement {
             };
             return Err(path.error(format!("operator {} {rule}", self.operator)));
         }
+
         Ok(LabelExpression {
             key: key(&self.key),
             operator,

@@ -1,7 +1,7 @@
-//! Parses policies part by part, so that a part that cannot be evaluated never opens a pod.
+//! Parses policies part by part, so that a part that cannot be evaluated never allows extra traffic.
 //!
-//! - Without an unreadable part, an allow rule allows less.
-//! - Without an unreadable part, a deny rule would deny less. So it denies everything instead.
+//! - An allow rule skips an invalid part, and so allows less.
+//! - A deny rule would deny less if it skipped an invalid part, so it denies everything instead.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use serde_path_to_error::Segment;
 
 use crate::objects::{FieldError, FieldPath, Warnings};
 
-/// Fields of Cilium's policies that are no typing mistakes.
+/// Fields that are valid in Cilium's policies but that Landbridge does not support.
 const NOT_SUPPORTED: [&str; 9] = [
     "fromGroups",
     "fromRequires",
@@ -26,6 +26,8 @@ const NOT_SUPPORTED: [&str; 9] = [
     "toGroups",
     "toRequires",
 ];
+/// The maximum length of a container port name (Kubernetes, `IsValidPortName`).
+const MAX_PORT_NAME_LEN: usize = 15;
 
 /// Parses the value of a field. An error names the innermost invalid field.
 pub(in crate::objects) fn parse<T: DeserializeOwned>(
@@ -42,16 +44,19 @@ pub(in crate::objects) fn parse<T: DeserializeOwned>(
                 Segment::Enum { variant } => path.field(variant),
                 Segment::Unknown => path,
             });
+
         let message = error.inner().to_string();
-        let missing = NOT_SUPPORTED
+        let unsupported_field = NOT_SUPPORTED
             .iter()
             .find(|field| message.starts_with(&format!("unknown field `{field}`")));
-        path.error(missing.map_or(message, |field| format!("{field} is not supported yet")))
+        path.error(
+            unsupported_field.map_or(message, |field| format!("{field} is not supported yet")),
+        )
     })
 }
 
-/// Reads the elements of a list in a rule. If `deny` is not set, it leaves out those that cannot be
-/// evaluated.
+/// Reads the elements of a list in a rule. Unless `deny` is set, elements that cannot be evaluated
+/// are skipped with a warning.
 ///
 /// # Errors
 /// The first error, if `deny` is set.
@@ -62,15 +67,15 @@ pub(super) fn read_list<T>(
     warnings: &mut Warnings,
     read: impl Fn(&FieldPath, &Value) -> Result<T, FieldError>,
 ) -> Result<Vec<T>, FieldError> {
-    let mut readable = Vec::new();
-    for (at, element) in list.iter().enumerate() {
-        match read(&path.index(at), element) {
-            Ok(element) => readable.push(element),
+    let mut valid_elements = Vec::new();
+    for (index, element) in list.iter().enumerate() {
+        match read(&path.index(index), element) {
+            Ok(element) => valid_elements.push(element),
             Err(error) if deny => return Err(error),
             Err(error) => warnings.push(with_effect(error, Effect::PartAllowsNothing)),
         }
     }
-    Ok(readable)
+    Ok(valid_elements)
 }
 
 /// A port of a rule, by number or by name, or an ICMP type.
@@ -80,7 +85,7 @@ pub(super) enum RulePort {
     Name(PortName),
     Icmp(IcmpType),
     Dns(DnsRule),
-    /// Ports of the first two kinds, with the requests that they may get.
+    /// Numbered or named ports, with the L7 rules that apply to them.
     Requests(Vec<Self>, Arc<Layer7Rules>),
 }
 
@@ -96,7 +101,7 @@ impl RulePort {
     ) -> Result<Self, FieldError> {
         let is_allowed =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        let is_valid = (1..=15).contains(&name.len())
+        let is_valid = (1..=MAX_PORT_NAME_LEN).contains(&name.len())
             && name.bytes().all(is_allowed)
             && name.bytes().any(|byte| byte.is_ascii_lowercase())
             && !(name.starts_with('-') || name.ends_with('-') || name.contains("--"));
@@ -113,13 +118,17 @@ impl RulePort {
     }
 }
 
-/// Returns the rule for each kind of ports that it has, as [`PolicyRule`] asks for.
+/// Adds `ports` to `rule`. The result has a separate rule for each kind of port, as [`PolicyRule`]
+/// requires.
 pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<PolicyRule> {
     let Some(ports) = ports else {
         return vec![rule];
     };
-    let (mut numbers, mut port_names, mut icmp_types) = (Vec::new(), Vec::new(), Vec::new());
-    let mut proxied = Vec::new();
+
+    let mut numbers = Vec::new();
+    let mut port_names = Vec::new();
+    let mut icmp_types = Vec::new();
+    let mut l7_rules = Vec::new();
     for port in ports {
         match port {
             RulePort::Dns(dns) => {
@@ -128,14 +137,14 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
                 } else {
                     Vec::new()
                 };
-                proxied.push(PolicyRule {
+                l7_rules.push(PolicyRule {
                     ports: Some(ports),
                     dns: Some(dns),
                     ..rule.clone()
                 });
             }
             RulePort::Requests(ports, requests) => {
-                proxied.extend(with_ports(
+                l7_rules.extend(with_ports(
                     PolicyRule {
                         layer7: Some(requests),
                         ..rule.clone()
@@ -148,23 +157,30 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
             RulePort::Icmp(icmp) => icmp_types.push(icmp),
         }
     }
-    let has_others = !port_names.is_empty() || !icmp_types.is_empty();
-    let by_number =
-        (!numbers.is_empty() || !has_others && proxied.is_empty()).then(|| PolicyRule {
+
+    let has_names_or_icmp = !port_names.is_empty() || !icmp_types.is_empty();
+    let has_other_ports = has_names_or_icmp || !l7_rules.is_empty();
+    let mut rules = Vec::new();
+    if !numbers.is_empty() || !has_other_ports {
+        rules.push(PolicyRule {
             ports: Some(numbers),
             ..rule.clone()
         });
-    let ports = (!rule.deny).then(Vec::new);
-    let others = has_others.then_some(PolicyRule {
-        ports,
-        port_names,
-        icmp_types,
-        ..rule
-    });
-    by_number.into_iter().chain(others).chain(proxied).collect()
+    }
+    if has_names_or_icmp {
+        let ports = if rule.deny { None } else { Some(Vec::new()) };
+        rules.push(PolicyRule {
+            ports,
+            port_names,
+            icmp_types,
+            ..rule
+        });
+    }
+    rules.extend(l7_rules);
+    rules
 }
 
-/// What a policy does instead of a part that cannot be evaluated.
+/// How a policy behaves when one of its parts cannot be evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     PartAllowsNothing,
@@ -179,6 +195,7 @@ pub enum Effect {
 }
 
 impl Effect {
+    /// The description of each effect, in the order of the variants.
     const TEXTS: [(Self, &str); 9] = [
         (Self::PartAllowsNothing, "this part allows nothing"),
         (Self::PartMatchesNothing, "this part matches nothing"),
@@ -205,7 +222,7 @@ impl Effect {
     }
 }
 
-/// Adds to an error what the policy does instead.
+/// Appends a description of `effect` to the error message.
 pub(super) fn with_effect(error: FieldError, effect: Effect) -> FieldError {
     FieldError {
         message: format!("{}; {}", error.message, Effect::TEXTS[effect as usize].1),

@@ -23,9 +23,10 @@ impl CidrRule {
             except
                 .iter()
                 .enumerate()
-                .map(|(at, text)| addresses(&path.field("except").index(at), text))
+                .map(|(index, text)| addresses(&path.field("except").index(index), text))
                 .collect::<Result<_, _>>()
         };
+
         let reference = match (&self.cidr, &self.cidr_group_ref, &self.cidr_group_selector) {
             (Some(cidr), None, None) => {
                 return address_range(path, cidr, except, false).map(RulePeer::Peer);
@@ -45,7 +46,8 @@ impl CidrRule {
     }
 }
 
-/// Parses a range with exceptions, which must be in the range. With `mesh`, it includes pods and nodes.
+/// Parses a CIDR and its exceptions, which must lie within the CIDR. If `mesh` is set, the CIDR also
+/// matches pods and nodes.
 pub(in crate::objects) fn address_range(
     path: &FieldPath,
     cidr: &str,
@@ -53,8 +55,8 @@ pub(in crate::objects) fn address_range(
     mesh: bool,
 ) -> Result<PolicyPeer, FieldError> {
     let range = addresses(&path.field("cidr"), cidr)?;
-    let except = except.iter().enumerate().map(|(at, text)| {
-        let path = path.field("except").index(at);
+    let except = except.iter().enumerate().map(|(index, text)| {
+        let path = path.field("except").index(index);
         let exception = addresses(&path, text)?;
         if range.contains(exception.network()) && exception.len() >= range.len() {
             Ok(exception)
@@ -62,6 +64,7 @@ pub(in crate::objects) fn address_range(
             Err(path.error(format!("{exception} is not in {range}")))
         }
     });
+
     Ok(PolicyPeer::Addresses {
         range,
         except: except.collect::<Result<_, _>>()?,

@@ -14,7 +14,7 @@ pub(super) struct Authentication {
 }
 
 impl Authentication {
-    /// Returns the parts of a rule as they are with this setting.
+    /// Applies the authentication mode to the [`PolicyRule`]s that one declared rule was split into.
     ///
     /// # Errors
     /// If the mode lets all handshakes fail, or the rule is about traffic that cannot have mTLS.
@@ -32,7 +32,7 @@ impl Authentication {
                     "the mode test-always-fail is not supported, use required or disabled",
                 ));
             }
-            // If the rule allowed nothing, another one could allow the same traffic without mTLS.
+            // Fail closed: if this rule were dropped, another rule could allow the traffic without mTLS.
             mode => warnings.push(path.field("mode").error(format!(
                 "unknown mode {mode:?} counts as required; use required or disabled"
             ))),
@@ -40,14 +40,16 @@ impl Authentication {
         if let Some(obstacle) = rules.iter().find_map(obstacle) {
             return Err(path.error(obstacle));
         }
-        let mut has_others = false;
-        let mut is_kept = |protocol: &mut Protocol| {
+
+        let mut has_non_tcp_ports = false;
+        let mut restrict_to_tcp = |protocol: &mut Protocol| {
             let has_tcp = matches!(protocol, Protocol::Tcp | Protocol::Any);
-            (*protocol, has_others) = (Protocol::Tcp, has_others || !has_tcp);
+            *protocol = Protocol::Tcp;
+            has_non_tcp_ports |= !has_tcp;
             has_tcp
         };
         for rule in &mut rules {
-            let all = || {
+            let all_tcp_ports = || {
                 vec![PolicyPort {
                     protocol: Protocol::Tcp,
                     port: None,
@@ -55,13 +57,14 @@ impl Authentication {
                 }]
             };
             rule.ports
-                .get_or_insert_with(all)
-                .retain_mut(|port| is_kept(&mut port.protocol));
+                .get_or_insert_with(all_tcp_ports)
+                .retain_mut(|port| restrict_to_tcp(&mut port.protocol));
             rule.port_names
-                .retain_mut(|port| is_kept(&mut port.protocol));
+                .retain_mut(|port| restrict_to_tcp(&mut port.protocol));
             rule.is_authenticated = true;
         }
-        if has_others {
+
+        if has_non_tcp_ports {
             let error = path.error(
                 "only TCP can have mTLS, allow UDP and SCTP in a rule without authentication",
             );
@@ -71,6 +74,7 @@ impl Authentication {
     }
 }
 
+/// Returns the reason why a rule cannot require mTLS, if there is such a reason.
 fn obstacle(rule: &PolicyRule) -> Option<&'static str> {
     let has_addresses = rule
         .peers

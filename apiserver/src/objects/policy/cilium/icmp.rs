@@ -25,7 +25,7 @@ struct IcmpField {
     number: IntOrString,
 }
 
-/// Names of types (IANA, "ICMP Parameters"), as Cilium writes them.
+/// The names of ICMP types (IANA, "ICMP Parameters"), in Cilium's spelling.
 const V4: [(&str, u8); 11] = [
     ("EchoReply", 0),
     ("DestinationUnreachable", 3),
@@ -56,11 +56,11 @@ const V6: [(&str, u8); 10] = [
 pub(super) fn icmp_types(path: &FieldPath, rule: &Value) -> Result<Vec<RulePort>, FieldError> {
     let IcmpRule { fields } = parse(path, rule)?;
     let path = path.field("fields");
-    let types = fields
+    fields
         .iter()
         .enumerate()
-        .map(|(at, field)| field.read(&path.index(at)));
-    types.map(|found| found.map(RulePort::Icmp)).collect()
+        .map(|(index, field)| field.read(&path.index(index)).map(RulePort::Icmp))
+        .collect()
 }
 
 impl IcmpField {
@@ -74,16 +74,17 @@ impl IcmpField {
                     .error(format!("invalid family {other:?}, use IPv4 or IPv6")));
             }
         };
+
         let names = if v6 { &V6[..] } else { &V4[..] };
         let text = match &self.number {
             IntOrString::Int(number) => number.to_string(),
             IntOrString::String(text) => text.clone(),
         };
-        let named = names
+        let named_type = names
             .iter()
             .find(|(name, _)| *name == text)
             .map(|(_, number)| *number);
-        let number = named.or_else(|| text.parse().ok());
+        let number = named_type.or_else(|| text.parse().ok());
         let number = number.ok_or_else(|| {
             path.field("type")
                 .error(format!("invalid ICMP type {text:?}, use 0 to 255"))

@@ -20,16 +20,16 @@ pub(super) struct NameSelector {
 
 /// Reads the list of `toFQDNs` or `rules.dns`. An element that cannot be read allows nothing, with a warning.
 pub(super) fn names(path: &FieldPath, list: &[Value], warnings: &mut Warnings) -> Vec<DnsPattern> {
-    let mut all = Vec::new();
-    for (at, selector) in list.iter().enumerate() {
-        match read(&path.index(at), selector, warnings) {
-            Ok(patterns) => all.extend(patterns),
+    let mut all_patterns = Vec::new();
+    for (index, selector) in list.iter().enumerate() {
+        match read(&path.index(index), selector, warnings) {
+            Ok(patterns) => all_patterns.extend(patterns),
             Err(error) => {
                 warnings.push(super::with_effect(error, super::Effect::PartAllowsNothing));
             }
         }
     }
-    all
+    all_patterns
 }
 
 fn read(
@@ -45,9 +45,10 @@ fn read(
     let pattern = |field, text: String| {
         DnsPattern::try_from(text).map_err(|error| path.field(field).error(error.to_string()))
     };
-    let [name, with_wildcards] =
-        [match_name, match_pattern].map(|text| text.filter(|text| !text.is_empty()));
-    match (name, with_wildcards, match_names) {
+
+    let match_name = match_name.filter(|text| !text.is_empty());
+    let match_pattern = match_pattern.filter(|text| !text.is_empty());
+    match (match_name, match_pattern, match_names) {
         (Some(name), None, None) if name.contains('*') => Err(path
             .field("matchName")
             .error(format!("{name:?} has a wildcard, use matchPattern"))),

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::names::names;
-use super::requests;
+use super::{Direction, requests};
 use crate::objects::fields::end_port as end_port_of;
 use crate::objects::policy::part::{RulePort, parse};
 use crate::objects::{FieldError, FieldPath, Warnings};
@@ -46,11 +46,19 @@ struct PortProtocol {
     protocol: Option<String>,
 }
 
+/// How to read a list of L7 rules.
+enum L7Kind {
+    Dns,
+    /// HTTP rules, Kafka rules or TLS server names, with the function that parses them.
+    Requests(requests::Reader),
+}
+
 /// Reads an element of `toPorts`.
 pub(super) fn ports(
     path: &FieldPath,
     rule: &Value,
-    (is_egress, deny): (bool, bool),
+    direction: Direction,
+    deny: bool,
     warnings: &mut Warnings,
 ) -> Result<Vec<RulePort>, FieldError> {
     let PortRule {
@@ -58,71 +66,89 @@ pub(super) fn ports(
         rules,
         server_names,
     } = parse(path, rule)?;
-    let of_ports = path.field("ports");
+
+    let ports_path = path.field("ports");
     if ports.is_empty() {
-        return Err(of_ports.error("the list is empty, add a port or omit toPorts"));
+        return Err(ports_path.error("the list is empty, add a port or omit toPorts"));
     }
     let ports = ports
         .iter()
         .enumerate()
-        .map(|(at, declared)| declared.read(&of_ports.index(at)));
+        .map(|(index, declared)| declared.read(&ports_path.index(index)));
     let ports: Vec<RulePort> = ports.collect::<Result<_, _>>()?;
-    let (Rules { dns, http, kafka }, of_rules) = (rules.unwrap_or_default(), path.field("rules"));
-    let lists: [(_, _, Option<requests::Reader>); 4] = [
-        (of_rules.field("dns"), dns, None),
-        (of_rules.field("http"), http, Some(requests::http)),
-        (of_rules.field("kafka"), kafka, Some(requests::kafka)),
+
+    let Rules { dns, http, kafka } = rules.unwrap_or_default();
+    let rules_path = path.field("rules");
+    let l7_lists = [
+        (rules_path.field("dns"), dns, L7Kind::Dns),
+        (
+            rules_path.field("http"),
+            http,
+            L7Kind::Requests(requests::http),
+        ),
+        (
+            rules_path.field("kafka"),
+            kafka,
+            L7Kind::Requests(requests::kafka),
+        ),
         (
             path.field("serverNames"),
             server_names.unwrap_or_default(),
-            Some(requests::server_names),
+            L7Kind::Requests(requests::server_names),
         ),
     ];
-    let mut lists = lists.into_iter().filter(|(_, list, _)| !list.is_empty());
-    let Some((path, list, read)) = lists.next() else {
+    let mut lists = l7_lists.into_iter().filter(|(_, list, _)| !list.is_empty());
+    let Some((list_path, list, kind)) = lists.next() else {
         return Ok(ports);
     };
-    if let Some((other, ..)) = lists.next() {
-        return Err(other.error(
+    if let Some((second_path, ..)) = lists.next() {
+        return Err(second_path.error(
             "use only one of rules.dns, rules.http, rules.kafka and serverNames for these ports",
         ));
     }
-    if let Some(read) = read {
-        if deny {
-            return Err(path.error("requests cannot be denied, use a rule that allows the others"));
+
+    match kind {
+        L7Kind::Requests(read) => {
+            if deny {
+                return Err(
+                    list_path.error("requests cannot be denied, use a rule that allows the others")
+                );
+            }
+
+            let Some(ports) = ports.into_iter().map(for_tcp).collect::<Option<_>>() else {
+                return Err(
+                    ports_path.error("rules for requests need ports other than 0, with TCP or ANY")
+                );
+            };
+            let rules = read(&list_path, &list, warnings)?;
+            Ok(vec![RulePort::Requests(ports, Arc::new(rules))])
         }
-        let advice =
-            || of_ports.error("rules for requests need ports other than 0, with TCP or ANY");
-        let ports = ports
-            .into_iter()
-            .map(|port| for_tcp(port).ok_or_else(advice))
-            .collect::<Result<_, _>>()?;
-        return Ok(vec![RulePort::Requests(
-            ports,
-            Arc::new(read(&path, &list, warnings)?),
-        )]);
+        L7Kind::Dns => {
+            if direction != Direction::Egress || deny {
+                return Err(list_path.error("rules for DNS belong into egress"));
+            }
+
+            let Some(ports) = ports.iter().map(for_dns).collect::<Option<_>>() else {
+                return Err(ports_path
+                    .error("rules for DNS need single ports by number, with UDP, TCP or ANY"));
+            };
+            let names = names(&list_path, &list, warnings).into_iter().collect();
+            Ok(vec![RulePort::Dns(DnsRule { ports, names })])
+        }
     }
-    if !is_egress || deny {
-        return Err(path.error("rules for DNS belong into egress"));
-    }
-    let single = |port: RulePort| match port {
-        RulePort::Numbers(
-            port @ PolicyPort {
-                port: Some(_),
-                end_port: None,
-                protocol,
-            },
-        ) if protocol != Protocol::Sctp => Ok(port),
-        _ => Err(of_ports.error("rules for DNS need single ports by number, with UDP, TCP or ANY")),
-    };
-    let ports = ports.into_iter().map(single).collect::<Result<_, _>>()?;
-    Ok(vec![RulePort::Dns(DnsRule {
-        ports,
-        names: names(&path, &list, warnings).into_iter().collect(),
-    })])
 }
 
-/// Returns the TCP part of a port. The other protocols of `ANY` stay closed, because nothing could check them.
+/// Returns the port if DNS rules can apply to it: it must be a single port number, and not SCTP.
+fn for_dns(port: &RulePort) -> Option<PolicyPort> {
+    let RulePort::Numbers(port) = port else {
+        return None;
+    };
+    let is_single_port = port.port.is_some() && port.end_port.is_none();
+    (is_single_port && port.protocol != Protocol::Sctp).then_some(*port)
+}
+
+/// Restricts a port to TCP. The other protocols of `ANY` stay closed, because L7 rules cannot be
+/// enforced for them.
 fn for_tcp(port: RulePort) -> Option<RulePort> {
     let protocol = Protocol::Tcp;
     match port {
@@ -159,7 +185,8 @@ impl PortProtocol {
                 "unsupported protocol {protocol:?}, use TCP, UDP, SCTP or ANY"
             ))
         })?;
-        // As for `port`, 0 means that the field is missing.
+
+        // An `endPort` of 0 is treated as missing, just like a `port` of 0.
         let end_port = self.end_port.filter(|last| *last != 0);
         let port = match text.parse::<u16>() {
             Ok(port) => NonZeroU16::new(port),

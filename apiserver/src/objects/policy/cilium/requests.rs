@@ -13,7 +13,8 @@ use serde_json::Value;
 use crate::objects::policy::part::{parse, read_list};
 use crate::objects::{FieldError, FieldPath, Warnings};
 
-/// These say where a request goes and where it ends. With a change, the server would get another one than was checked.
+/// Headers that determine a request's destination and framing. If a rule changed them, the server
+/// would receive a different request than the request that was checked.
 const FIXED_HEADERS: [&str; 5] = [
     "connection",
     "content-length",
@@ -24,7 +25,7 @@ const FIXED_HEADERS: [&str; 5] = [
 /// Longest name of a topic, as in Cilium.
 const MAX_TOPIC_LEN: usize = 255;
 
-/// Reads a list of one kind.
+/// Parses a list of HTTP rules, Kafka rules or TLS server names.
 pub(super) type Reader = fn(&FieldPath, &[Value], &mut Warnings) -> Result<Layer7Rules, FieldError>;
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -67,6 +68,8 @@ pub(super) fn http(
     let rules = read_list(path, list, false, warnings, |path, rule| {
         parse::<Http>(path, rule)?.read(path)
     })?;
+
+    // Each expression is valid on its own, but the expressions of a field must also compile together.
     let fields: [fn(&HttpRule) -> Option<&str>; 3] = [
         |rule| rule.method.as_deref(),
         |rule| rule.path.as_deref(),
@@ -107,15 +110,15 @@ pub(super) fn server_names(
     ))
 }
 
-/// As in Cilium, an empty field is a missing one.
-fn present(text: String) -> Option<String> {
+/// Treats an empty field as missing, as Cilium does.
+fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
 impl Http {
     fn read(self, path: &FieldPath) -> Result<HttpRule, FieldError> {
         let expression = |field: &str, text: String| match HttpRule::check(&text) {
-            Ok(()) => Ok(present(text)),
+            Ok(()) => Ok(non_empty(text)),
             Err(error) => {
                 let reason = error.to_string();
                 let reason = reason
@@ -128,23 +131,25 @@ impl Http {
                     .error(format!("invalid regular expression {text:?}: {reason}")))
             }
         };
-        let plain = self.headers.iter().enumerate().map(|(at, header)| {
+
+        let plain_headers = self.headers.iter().enumerate().map(|(index, header)| {
             let (name, value) = header.split_once([' ', ':']).unwrap_or((header, ""));
             Header {
                 name: name.to_owned(),
                 value: value.trim().to_owned(),
                 mismatch: None,
             }
-            .read(&path.field("headers").index(at))
+            .read(&path.field("headers").index(index))
         });
         let matches = self.header_matches.into_iter().enumerate();
         let matches =
-            matches.map(|(at, header)| header.read(&path.field("headerMatches").index(at)));
+            matches.map(|(index, header)| header.read(&path.field("headerMatches").index(index)));
+
         Ok(HttpRule {
             method: expression("method", self.method)?,
             path: expression("path", self.path)?,
             host: expression("host", self.host)?,
-            headers: plain.chain(matches).collect::<Result<_, _>>()?,
+            headers: plain_headers.chain(matches).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -161,6 +166,7 @@ impl Header {
         if HeaderValue::try_from(&value).is_err() {
             return Err(path.error(format!("the value of header {name} has control characters")));
         }
+
         match mismatch {
             Some(Mismatch::Add | Mismatch::Replace) if value.is_empty() => {
                 Err(path.error(format!("ADD and REPLACE need a value for header {name}")))
@@ -172,7 +178,7 @@ impl Header {
             }
             _ => Ok(HeaderMatch {
                 name: name.to_string(),
-                value: present(value),
+                value: non_empty(value),
                 mismatch,
             }),
         }
@@ -196,6 +202,7 @@ impl Kafka {
                 );
             }
         };
+
         let api = KafkaApi::named(&self.api_key);
         if api.is_none() && !self.api_key.is_empty() {
             return invalid(
@@ -206,24 +213,25 @@ impl Kafka {
                 ),
             );
         }
-        let version = self.api_version.map(|value| {
+
+        let version_text = self.api_version.map(|value| {
             value
                 .as_str()
                 .map_or_else(|| value.to_string(), str::to_owned)
         });
-        let version = match version
-            .filter(|text| !["", "*"].contains(&text.as_str()))
-            .map(|text| (text.parse(), text))
-        {
-            None => None,
-            Some((Ok(number @ 0..), _)) => Some(number),
-            Some((_, text)) => {
-                return invalid(
-                    "apiVersion",
-                    format!("invalid version {text:?}, use a number or \"*\""),
-                );
+        let version = match version_text.as_deref() {
+            None | Some("" | "*") => None,
+            Some(text) => {
+                let Ok(number @ 0..) = text.parse() else {
+                    return invalid(
+                        "apiVersion",
+                        format!("invalid version {text:?}, use a number or \"*\""),
+                    );
+                };
+                Some(number)
             }
         };
+
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if self.topic.len() > MAX_TOPIC_LEN || !self.topic.bytes().all(is_allowed) {
             return invalid(
@@ -234,12 +242,13 @@ impl Kafka {
                 ),
             );
         }
+
         Ok(KafkaRule {
             role,
             api,
             version,
-            topic: present(self.topic),
-            client_id: present(self.client_id),
+            topic: non_empty(self.topic),
+            client_id: non_empty(self.client_id),
         })
     }
 }
