@@ -40,27 +40,28 @@ pub struct Service {
     /// Whether other clusters may use its backends. Only global services are shared.
     pub shared: bool,
     pub affinity: Affinity,
-    /// Without the values in `failover`.
+    /// The load balancing settings, except for the settings in `failover`.
     pub balance: LoadBalancing,
-    /// What its annotations declare. A `GlobalServicePolicy` may declare the rest.
+    /// The failover settings from annotations. A `GlobalServicePolicy` may supply the unset values.
     pub failover: FailoverSettings,
-    /// For connections to the cluster IP (`internalTrafficPolicy`).
+    /// The traffic policy for connections to the cluster IP (`internalTrafficPolicy`).
     pub traffic: TrafficPolicy,
     pub distribution: TrafficDistribution,
-    /// Access from outside of the cluster.
+    /// The settings for external traffic.
     pub external: ExternalAccess,
     /// The external addresses that no load balancer has confirmed: anyone who may create a service can claim them
     /// (`externalIPs`).
     pub external_ips: BTreeSet<IpAddr>,
-    /// Addresses and names of its load balancers, for clients outside of the cluster.
+    /// The IPs and hostnames of the service's load balancers, for external clients.
     pub load_balancers: Vec<String>,
-    /// `None` unless the service needs a load balancer, or has given one up.
+    /// The load balancer state. `None` unless the service needs a load balancer or used to have one.
     pub load_balancer: Option<Box<LoadBalancer>>,
     /// Whether Kubernetes gets endpoint slices with the backends of other clusters.
     pub syncs_slices: bool,
-    /// What an export of it says. The IP families are those of `spec.ipFamilies`.
+    /// The properties that are published if the service is exported. The IP families come from
+    /// `spec.ipFamilies`.
     pub properties: Box<ServiceProperties>,
-    /// For an import: the export by this cluster.
+    /// If the service represents a `ServiceImport`, this cluster's own export of the service.
     pub export: Option<Box<ExportedService>>,
 }
 
@@ -82,7 +83,7 @@ pub enum TrafficDistribution {
     #[default]
     Any,
     SameZone,
-    /// On the same node, otherwise in the same zone.
+    /// Prefer endpoints on the client's node, then endpoints in the client's zone.
     SameNode,
 }
 
@@ -91,7 +92,8 @@ pub enum TrafficDistribution {
 pub struct ClusterIps {
     pub ipv4: RequestedAddress<Ipv4Addr>,
     pub ipv6: RequestedAddress<Ipv6Addr>,
-    /// The service requests no family: IPv4 changes places with IPv6 if the cluster has no IPv4 addresses.
+    /// Whether the service requests no specific family. In an IPv6-only cluster, the requests in `ipv4`
+    /// and `ipv6` are then swapped.
     pub has_default_family: bool,
 }
 
@@ -112,7 +114,7 @@ impl ClusterIps {
         }
     }
 
-    /// Returns the request as a cluster without IPv4 addresses reads it.
+    /// Returns the request as it applies in an IPv6-only cluster.
     #[must_use]
     pub fn in_ipv6_cluster(self) -> Self {
         if !self.has_default_family {
@@ -161,7 +163,7 @@ impl<A: Copy> RequestedAddress<A> {
         }
     }
 
-    /// Returns the same request for the other address family. An address cannot be requested there.
+    /// Converts the request to the other address family. A specific address becomes `Any`.
     const fn for_other_family<B>(self) -> RequestedAddress<B> {
         match self {
             Self::None => RequestedAddress::None,
@@ -174,7 +176,7 @@ impl<A: Copy> RequestedAddress<A> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServicePort {
-    /// May be empty.
+    /// The port name, which may be empty.
     pub name: String,
     pub protocol: Protocol,
     /// Port number at the cluster IP.

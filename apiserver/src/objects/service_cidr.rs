@@ -10,7 +10,7 @@ use super::fields::{FieldError, FieldPath, Warnings, addresses, object_name};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceCidr {
     pub name: ObjectName,
-    /// One or two, of different families.
+    /// The ranges, at most one per address family.
     pub cidrs: Vec<IpPrefix>,
 }
 
@@ -22,11 +22,11 @@ impl ServiceCidr {
         _: &mut Warnings,
     ) -> Result<Option<Self>, FieldError> {
         let path = FieldPath::of(&["spec", "cidrs"]);
-        let declared = object.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
-        let cidrs = declared
+        let texts = object.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
+        let cidrs = texts
             .iter()
             .enumerate()
-            .map(|(at, text)| addresses(&path.index(at), text));
+            .map(|(index, text)| addresses(&path.index(index), text));
         Ok(Some(Self {
             name: object_name(&object.metadata)?,
             cidrs: cidrs.collect::<Result<_, _>>()?,

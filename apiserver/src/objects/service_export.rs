@@ -13,12 +13,13 @@ use super::fields::{FieldError, FieldPath, Warnings, namespaced_name};
 use super::policy::parse;
 use super::{ClusterIps, Objects, RequestedAddress, Service};
 
-/// The start of the year 9000. A manifest needs no `creationTimestamp`, and then is younger than all that have one.
+/// The creation time of an export without a `creationTimestamp`, relative to the Unix epoch. It is
+/// the start of the year 9000, so such an export is younger than any export with a timestamp.
 const WITHOUT_TIMESTAMP: Duration = Duration::from_hours(61_623_720);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceExport {
-    /// That of its Service, too.
+    /// The name of the export and of its Service.
     pub name: NamespacedName,
     pub uid: Option<String>,
     pub generation: Option<i64>,
@@ -51,7 +52,7 @@ pub enum InvalidExport {
 }
 
 impl InvalidExport {
-    /// For the condition `Valid`.
+    /// Returns the reason for the export's `Valid` condition.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::NoService => "NoService",
@@ -72,6 +73,7 @@ impl ServiceExport {
             .creation_timestamp
             .as_ref()
             .and_then(|time| u64::try_from(time.0.as_second()).ok());
+
         Ok(Self {
             name: namespaced_name(&metadata)?,
             uid: metadata.uid,
@@ -103,6 +105,7 @@ impl ServiceExport {
         if !objects.is_global(&self.name.namespace) {
             return Err(InvalidExport::NamespaceNotGlobal);
         }
+
         let mut record = ExportedService {
             name: self.name.clone(),
             created: self.created,
@@ -113,23 +116,28 @@ impl ServiceExport {
         if !objects.has_control_plane {
             record.properties.ip_families = assigned_families(service, cidrs);
         }
-        // All clusters have to merge the same exports.
-        let as_read = ExportedService::decode(keyspace, &self.name, &record.encode(keyspace));
-        as_read.map_err(|error| InvalidExport::InvalidService(error.rejection.to_string()))
+
+        // Decode the record as a peer would, because all clusters have to merge the same exports.
+        let decoded_record =
+            ExportedService::decode(keyspace, &self.name, &record.encode(keyspace));
+        decoded_record.map_err(|error| InvalidExport::InvalidService(error.rejection.to_string()))
     }
 }
 
-/// Returns the families of the cluster IPs that a service of a manifest gets.
+/// Returns the IP families for which a service in a standalone cluster gets a cluster IP.
 fn assigned_families(service: &Service, cidrs: &ClusterCidrs) -> Vec<IpFamily> {
     let ips = if cidrs.services.is_some() {
         service.cluster_ips
     } else {
         service.cluster_ips.in_ipv6_cluster()
     };
-    let ipv4 = ips.ipv4 != RequestedAddress::None && cidrs.services.is_some();
-    let ipv6 = ips.ipv6 != RequestedAddress::None && cidrs.services6.is_some();
-    [ipv4.then_some(IpFamily::V4), ipv6.then_some(IpFamily::V6)]
-        .into_iter()
-        .flatten()
-        .collect()
+
+    let mut families = Vec::new();
+    if ips.ipv4 != RequestedAddress::None && cidrs.services.is_some() {
+        families.push(IpFamily::V4);
+    }
+    if ips.ipv6 != RequestedAddress::None && cidrs.services6.is_some() {
+        families.push(IpFamily::V6);
+    }
+    families
 }

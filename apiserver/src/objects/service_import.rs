@@ -6,8 +6,8 @@
 //! ```
 //!
 //! - The oldest export decides in a conflict. Ports are the union of all exports, and IP families their intersection.
-//! - Each cluster merges for itself, with the exports of the clusters that it is connected to.
-//! - A peer can only create an import in a namespace that exists here, and is global.
+//! - Each cluster merges independently, using the exports of the clusters that it is connected to.
+//! - A peer's export only creates an import if its namespace exists in this cluster and is global.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,18 +28,19 @@ pub type Exports = BTreeMap<NamespacedName, BTreeMap<ClusterName, Arc<ExportedSe
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceImport {
-    /// The oldest export, with the ports and IP families of all.
+    /// The oldest export, with its ports and IP families merged with all other exports.
     pub merged: ExportedService,
-    /// The oldest one first. Never empty.
+    /// The exports with their clusters, oldest first. The list is never empty.
     pub exports: Vec<(ClusterName, Arc<ExportedService>)>,
-    /// A Service of a user that has the name of its derived Service. That stays as it is, and the import has no address.
+    /// A user's Service that already has the name of the import's derived Service. The user's Service
+    /// is left unchanged, and the import gets no address.
     pub blocked_by: Option<NamespacedName>,
 }
 
 /// A difference between exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// As in the condition `Conflict`.
+    /// The reason for the `Conflict` condition.
     pub reason: &'static str,
     pub message: String,
 }
@@ -49,28 +50,34 @@ pub fn imports(
     objects: &Objects,
     keyspace: &Keyspace,
     cidrs: &ClusterCidrs,
-    of_peers: &Exports,
+    peer_exports: &Exports,
 ) -> BTreeMap<NamespacedName, ServiceImport> {
-    let mut all = Exports::new();
+    let mut all_exports = Exports::new();
     for export in objects.service_exports.values() {
         if let Ok(record) = export.record(objects, keyspace, cidrs) {
-            all.insert(
+            all_exports.insert(
                 export.name.clone(),
                 [(keyspace.cluster.clone(), Arc::new(record))].into(),
             );
         }
     }
-    for (name, exports) in of_peers {
-        if all.contains_key(name)
+
+    for (name, exports) in peer_exports {
+        if all_exports.contains_key(name)
             || objects
                 .namespaces
                 .get(&name.namespace)
                 .is_some_and(|namespace| namespace.global)
         {
-            all.entry(name.clone()).or_default().extend(exports.clone());
+            all_exports
+                .entry(name.clone())
+                .or_default()
+                .extend(exports.clone());
         }
     }
-    all.into_iter()
+
+    all_exports
+        .into_iter()
         .filter_map(|(name, exports)| Some((name, ServiceImport::merge(exports, objects)?)))
         .collect()
 }
@@ -81,44 +88,25 @@ impl ServiceImport {
         objects: &Objects,
     ) -> Option<Self> {
         let mut exports = Vec::from_iter(exports);
-        // Exports of the same age stay in the order of their clusters.
+        // The sort is stable, so exports of the same age stay ordered by cluster name.
         exports.sort_by_key(|(_, export)| export.created);
         let mut merged = ExportedService::clone(&exports.first()?.1);
-        let ServiceProperties {
-            ports, ip_families, ..
-        } = &mut merged.properties;
-        for ServiceProperties {
-            ports: more,
-            ip_families: others,
-            ..
-        } in exports.iter().map(|(_, export)| &export.properties)
-        {
-            for port in more {
-                if !ports.iter().any(|known| {
-                    known.name == port.name
-                        || (known.protocol, known.port) == (port.protocol, port.port)
-                }) {
-                    ports.push(port.clone());
-                }
-            }
-            if ip_families.is_empty() {
-                ip_families.clone_from(others);
-            } else if ip_families.iter().any(|family| others.contains(family)) {
-                ip_families.retain(|family| others.contains(family));
-            }
+        for (_, export) in &exports {
+            merge_properties(&mut merged.properties, &export.properties);
         }
-        let holder = objects
+
+        let existing_service = objects
             .services
             .get(&*merged.name.import_name()?.shared_name());
-        // Cilium gives its derived Services the same label.
-        let holder = holder.filter(|service| {
+        // A Service with a matching import label is the derived Service. Cilium uses the same label.
+        let blocking_service = existing_service.filter(|service| {
             service
                 .labels
                 .get(IMPORT_LABEL)
                 .is_none_or(|name| name != merged.name.name.as_str())
         });
         Some(Self {
-            blocked_by: holder.map(|service| service.name.clone()),
+            blocked_by: blocking_service.map(|service| service.name.clone()),
             merged,
             exports,
         })
@@ -142,97 +130,62 @@ impl ServiceImport {
 
     /// Returns each property in which an export differs from the import, with the first such export.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        type Differs = fn(&ExportedService, &ExportedService) -> bool;
-        const PROPERTIES: [(&str, &str, Differs); 9] = [
-            ("TypeConflict", "type", |a, b| {
-                a.properties.import_type != b.properties.import_type
-            }),
-            ("PortConflict", "ports", |a, b| {
-                let [a, b] = [a, b].map(|export| &export.properties.ports);
-                a.len() != b.len() || a.iter().any(|port| !b.contains(port))
-            }),
-            ("SessionAffinityConflict", "sessionAffinity", |a, b| {
-                a.properties.session_affinity != b.properties.session_affinity
-            }),
-            (
-                "SessionAffinityConfigConflict",
-                "sessionAffinityConfig",
-                |a, b| a.properties.session_affinity_config != b.properties.session_affinity_config,
-            ),
-            ("LabelsConflict", "exportedLabels", |a, b| {
-                a.labels != b.labels
-            }),
-            ("AnnotationsConflict", "exportedAnnotations", |a, b| {
-                a.annotations != b.annotations
-            }),
-            (
-                "InternalTrafficPolicyConflict",
-                "internalTrafficPolicy",
-                |a, b| {
-                    let [a, b] = [a, b].map(|export| {
-                        export.properties.internal_traffic_policy.as_deref() == Some("Local")
-                    });
-                    a != b
-                },
-            ),
-            (
-                "TrafficDistributionConflict",
-                "trafficDistribution",
-                |a, b| a.properties.traffic_distribution != b.properties.traffic_distribution,
-            ),
-            ("IPFamilyConflict", "ipFamilies", |a, b| {
-                let [a, b] = [a, b].map(|export| &export.properties.ip_families);
-                !a.is_empty() && !b.is_empty() && !a.iter().any(|family| b.contains(family))
-            }),
-        ];
-        let Some(((oldest, first), others)) = self.exports.split_first() else {
+        let Some(((oldest_cluster, oldest_export), newer_exports)) = self.exports.split_first()
+        else {
             return Vec::new();
         };
-        let conflict = |(reason, field, differs): (_, _, Differs)| {
-            let (other, _) = others
-                .iter()
-                .find(|(_, export)| differs(export, first) || differs(export, &self.merged))?;
-            let outcome = if field == "ports" {
-                "the import has all ports; for the same name or number,"
+
+        let mut conflicts = Vec::new();
+        for ConflictCheck {
+            reason,
+            field,
+            differs,
+        } in CONFLICT_CHECKS
+        {
+            let conflicting_export = newer_exports.iter().find(|(_, export)| {
+                differs(export, oldest_export) || differs(export, &self.merged)
+            });
+            let Some((cluster, _)) = conflicting_export else {
+                continue;
+            };
+
+            let ports_note = if field == "ports" {
+                "the import has all ports; for the same name or number, "
             } else {
                 ""
             };
-            let outcome = format!("{outcome} the older export of {oldest} wins");
-            let message = format!(
-                "clusters {oldest} and {other} differ in {field}: {}",
-                outcome.trim_start()
-            );
-            Some(Conflict { reason, message })
-        };
-        PROPERTIES.into_iter().filter_map(conflict).collect()
+            let outcome = format!("{ports_note}the older export of {oldest_cluster} wins");
+            let message =
+                format!("clusters {oldest_cluster} and {cluster} differ in {field}: {outcome}");
+            conflicts.push(Conflict { reason, message });
+        }
+        conflicts
     }
 
-    /// Returns the global service for it. On Kubernetes, it has the addresses of the derived Service among `objects`.
-    /// `warnings` gets its invalid annotations.
+    /// Returns the global service that implements this import. On Kubernetes, the service has the
+    /// cluster IPs of the derived Service in `objects`. Invalid annotations are added to `warnings`.
     pub fn service(
         &self,
         objects: &Objects,
-        own: &ClusterName,
+        local_cluster: &ClusterName,
         warnings: &mut Warnings,
     ) -> Option<Service> {
         if self.blocked_by.is_some() {
             return None;
         }
-        let (
-            ExportedService {
-                name,
-                annotations,
-                properties,
-                ..
-            },
-            export,
-        ) = (&self.merged, self.export_of(own));
+        let ExportedService {
+            name,
+            annotations,
+            properties,
+            ..
+        } = &self.merged;
+        let export = self.export_of(local_cluster);
+
+        // Build a Service manifest, so that the import is validated like any other service.
         let mut annotations = annotations.clone();
         annotations.remove(SYNC_SLICES);
-        annotations.extend(
-            [(GLOBAL[0], true), (SHARED[0], export.is_some())]
-                .map(|(key, value)| (key.to_owned(), value.to_string())),
-        );
+        annotations.insert(GLOBAL[0].to_owned(), "true".to_owned());
+        annotations.insert(SHARED[0].to_owned(), export.is_some().to_string());
         let metadata =
             json!({"name": name.name, "namespace": name.namespace, "annotations": annotations});
         let mut spec = json!(ServiceProperties {
@@ -245,6 +198,8 @@ impl ServiceImport {
         let mut service = Service::from_kubernetes(object, warnings)
             .map_err(|error| warnings.push(error))
             .ok()??;
+
+        // Restore the empty port name that `named_ports` may have replaced for validation.
         for (port, merged) in service.ports.iter_mut().zip(&properties.ports) {
             port.name.clone_from(&merged.name);
         }
@@ -254,41 +209,136 @@ impl ServiceImport {
             .map(|export| export.labels.clone())
             .unwrap_or_default();
         service.export = export.cloned().map(Box::new);
-        let derived = objects
-            .services
-            .get(&*service.name.shared_name())
-            .map(|derived| derived.cluster_ips);
-        let derived = derived.filter(|_| objects.has_control_plane);
+
+        let derived_ips = if objects.has_control_plane {
+            objects
+                .services
+                .get(&*service.name.shared_name())
+                .map(|derived_service| derived_service.cluster_ips)
+        } else {
+            None
+        };
         service.cluster_ips = ClusterIps {
-            ipv4: self.request(IpFamily::V4, derived.and_then(|ips| ips.ipv4.given())),
-            ipv6: self.request(IpFamily::V6, derived.and_then(|ips| ips.ipv6.given())),
+            ipv4: self.request(IpFamily::V4, derived_ips.and_then(|ips| ips.ipv4.given())),
+            ipv6: self.request(IpFamily::V6, derived_ips.and_then(|ips| ips.ipv6.given())),
             has_default_family: false,
         };
         Some(service)
     }
 
-    /// Returns the ports as a Service can have them: only a single one may lack a name.
+    /// Returns the ports in a form that is valid for a Service. If there are several ports, an unnamed
+    /// port gets a generated name.
     pub fn named_ports(&self) -> Vec<ExportedPort> {
         let mut ports = self.merged.properties.ports.clone();
-        let taken: Vec<String> = ports.iter().map(|port| port.name.clone()).collect();
+        let used_names: Vec<String> = ports.iter().map(|port| port.name.clone()).collect();
         if let Some(port) = ports
             .iter_mut()
-            .find(|port| port.name.is_empty() && taken.len() > 1)
+            .find(|port| port.name.is_empty() && used_names.len() > 1)
         {
-            port.name = (0..=taken.len())
+            port.name = (0..=used_names.len())
                 .map(|number| format!("port-{number}"))
-                .find(|name| !taken.contains(name))
+                .find(|name| !used_names.contains(name))
                 .unwrap_or_default();
         }
         ports
     }
 
-    fn request<A>(&self, family: IpFamily, derived: Option<A>) -> RequestedAddress<A> {
-        match derived {
+    fn request<A>(&self, family: IpFamily, derived_ip: Option<A>) -> RequestedAddress<A> {
+        match derived_ip {
             _ if !self.has_family(family) => RequestedAddress::None,
             _ if self.is_headless() => RequestedAddress::Headless,
             Some(address) => RequestedAddress::Given(address),
             None => RequestedAddress::AnyIfPossible,
         }
     }
+}
+
+/// Merges the ports (union) and IP families (intersection) of `export` into `merged`. In a conflict,
+/// `merged` keeps its values.
+fn merge_properties(merged: &mut ServiceProperties, export: &ServiceProperties) {
+    for port in &export.ports {
+        let is_taken = merged.ports.iter().any(|other| {
+            other.name == port.name || (other.protocol == port.protocol && other.port == port.port)
+        });
+        if !is_taken {
+            merged.ports.push(port.clone());
+        }
+    }
+
+    let is_exported = |family: &IpFamily| export.ip_families.contains(family);
+    if merged.ip_families.is_empty() {
+        merged.ip_families.clone_from(&export.ip_families);
+    } else if merged.ip_families.iter().any(is_exported) {
+        merged.ip_families.retain(is_exported);
+    }
+}
+
+/// A property on which all exports of a service should agree.
+struct ConflictCheck {
+    reason: &'static str,
+    field: &'static str,
+    differs: fn(&ExportedService, &ExportedService) -> bool,
+}
+
+const CONFLICT_CHECKS: [ConflictCheck; 9] = [
+    ConflictCheck {
+        reason: "TypeConflict",
+        field: "type",
+        differs: |a, b| a.properties.import_type != b.properties.import_type,
+    },
+    ConflictCheck {
+        reason: "PortConflict",
+        field: "ports",
+        differs: |a, b| ports_differ(&a.properties.ports, &b.properties.ports),
+    },
+    ConflictCheck {
+        reason: "SessionAffinityConflict",
+        field: "sessionAffinity",
+        differs: |a, b| a.properties.session_affinity != b.properties.session_affinity,
+    },
+    ConflictCheck {
+        reason: "SessionAffinityConfigConflict",
+        field: "sessionAffinityConfig",
+        differs: |a, b| {
+            a.properties.session_affinity_config != b.properties.session_affinity_config
+        },
+    },
+    ConflictCheck {
+        reason: "LabelsConflict",
+        field: "exportedLabels",
+        differs: |a, b| a.labels != b.labels,
+    },
+    ConflictCheck {
+        reason: "AnnotationsConflict",
+        field: "exportedAnnotations",
+        differs: |a, b| a.annotations != b.annotations,
+    },
+    ConflictCheck {
+        reason: "InternalTrafficPolicyConflict",
+        field: "internalTrafficPolicy",
+        differs: |a, b| has_local_traffic_policy(a) != has_local_traffic_policy(b),
+    },
+    ConflictCheck {
+        reason: "TrafficDistributionConflict",
+        field: "trafficDistribution",
+        differs: |a, b| a.properties.traffic_distribution != b.properties.traffic_distribution,
+    },
+    ConflictCheck {
+        reason: "IPFamilyConflict",
+        field: "ipFamilies",
+        differs: |a, b| families_are_disjoint(&a.properties.ip_families, &b.properties.ip_families),
+    },
+];
+
+fn ports_differ(a: &[ExportedPort], b: &[ExportedPort]) -> bool {
+    a.len() != b.len() || a.iter().any(|port| !b.contains(port))
+}
+
+fn has_local_traffic_policy(export: &ExportedService) -> bool {
+    export.properties.internal_traffic_policy.as_deref() == Some("Local")
+}
+
+/// Whether two exports have no IP family in common. An empty list stands for all families.
+fn families_are_disjoint(a: &[IpFamily], b: &[IpFamily]) -> bool {
+    !a.is_empty() && !b.is_empty() && !a.iter().any(|family| b.contains(family))
 }

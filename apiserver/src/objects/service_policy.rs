@@ -17,14 +17,14 @@ pub use crd::{GlobalServicePolicy, GlobalServicePolicyStatus, PolicyCondition};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServicePolicy {
     pub name: NamespacedName,
-    /// Names of services.
+    /// The names of the services that the policy selects.
     pub services: BTreeSet<ObjectName>,
-    /// Labels of services.
+    /// Selects additional services by their labels.
     pub selector: Option<Selector>,
     pub failover: FailoverSettings,
 }
 
-/// How a policy selects a service. The most specific one comes first.
+/// How a policy selects a service. The variants are ordered from most to least specific.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SelectedBy {
     Name,
@@ -42,20 +42,23 @@ impl ServicePolicy {
         {
             return Some(SelectedBy::Name);
         }
+
         self.selector
             .as_ref()?
             .matches(&service.labels)
             .then_some(SelectedBy::Labels)
     }
 
-    /// Whether it selects the service and the import with this name. Without names and labels, its own name counts.
+    /// Whether the policy selects the service and the import with this name. A policy with neither
+    /// service names nor a selector selects the service that has the policy's own name.
     pub fn names(&self, name: &ObjectName) -> bool {
-        self.services.contains(name)
-            || self.services.is_empty() && self.selector.is_none() && self.name.name == *name
+        let selects_own_name = self.services.is_empty() && self.selector.is_none();
+        self.services.contains(name) || (selects_own_name && self.name.name == *name)
     }
 }
 
-/// What one source declares. The values of a policy win over the annotations of a Service.
+/// The failover settings from either a policy or the annotations of a Service. Values from a policy
+/// take precedence over annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailoverSettings {
     pub weights: Option<BTreeMap<ClusterName, u32>>,
@@ -71,13 +74,14 @@ pub struct FailoverSettings {
 }
 
 impl FailoverSettings {
-    /// Replaces the declared values in `balance`.
+    /// Overwrites the values in `balance` with the settings that are set here.
     pub fn apply_to(&self, balance: &mut LoadBalancing) {
         fn set<T: Clone>(value: &mut T, declared: Option<&T>) {
             if let Some(declared) = declared {
                 value.clone_from(declared);
             }
         }
+
         set(&mut balance.weights, self.weights.as_ref());
         let Failover {
             order,
@@ -103,7 +107,7 @@ impl FailoverSettings {
     }
 }
 
-/// Reads an order of clusters.
+/// Parses a list of cluster names in order of preference.
 ///
 /// # Errors
 /// A message that names the invalid cluster.
@@ -151,7 +155,7 @@ pub(super) fn count(text: &str) -> Result<u32, String> {
     })
 }
 
-/// Checks the number of backends that a connection tries.
+/// Validates the maximum number of connection attempts.
 ///
 /// # Errors
 /// A message with the invalid value.
@@ -167,7 +171,7 @@ pub(super) fn tries(count: u32) -> Result<u8, String> {
     })
 }
 
-/// Reads a duration such as `30s`.
+/// Parses a duration such as `30s` into whole seconds.
 ///
 /// # Errors
 /// A message with the invalid value.

@@ -1,4 +1,4 @@
-//! Access to a service from outside of the cluster.
+//! Validates the settings of a service for external traffic.
 //!
 //! Values that the Kubernetes API refuses (`ValidateService`) are errors here. Values that kube-proxy ignores
 //! are ignored, with a warning.
@@ -75,21 +75,22 @@ pub(super) fn external(
     warnings: &mut Warnings,
 ) -> Result<ExternalAccess, FieldError> {
     let path = FieldPath::of(&["spec"]);
-    let list = path.field("externalIPs");
-    let declared = spec.external_ips.iter().flatten().enumerate();
-    let declared: Vec<_> = declared
-        .map(|(at, text)| (list.index(at), text.as_str()))
+    let list_path = path.field("externalIPs");
+    let declared_ips = spec.external_ips.iter().flatten().enumerate();
+    let declared_ips: Vec<_> = declared_ips
+        .map(|(index, text)| (list_path.index(index), text.as_str()))
         .collect();
     let has_policy = spec
         .external_traffic_policy
         .as_deref()
         .is_some_and(|policy| !policy.is_empty());
-    if has_policy && !service_type.has_node_ports() && declared.is_empty() {
+    if has_policy && !service_type.has_node_ports() && declared_ips.is_empty() {
         return Err(path.field("externalTrafficPolicy").error(
             "the service is not accessible from outside, omit the policy, or use externalIPs or type \
              NodePort or LoadBalancer",
         ));
     }
+
     // Kubernetes ignores the load balancer's addresses if the service has another type.
     let has_load_balancer = service_type == ServiceType::LoadBalancer;
     let balancer_addresses = if has_load_balancer {
@@ -113,7 +114,8 @@ pub(super) fn external(
             warnings,
         )?,
     };
-    for (path, text) in declared.into_iter().chain(balancer_addresses) {
+
+    for (path, text) in declared_ips.into_iter().chain(balancer_addresses) {
         let address = ip(&path, text)?;
         if !is_reachable(address) {
             let message =
@@ -133,7 +135,7 @@ pub(super) fn external(
     Ok(external)
 }
 
-/// Returns the addresses in `externalIPs`, without those of the load balancer.
+/// Returns the addresses in `externalIPs` that are not also load balancer addresses.
 pub(super) fn external_ips(
     object: &types::Service,
     spec: &types::ServiceSpec,
@@ -145,16 +147,19 @@ pub(super) fn external_ips(
     } else {
         Vec::new()
     };
-    let declared = spec.external_ips.iter().flatten();
-    let declared =
-        declared.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
-    // An address that is missing here counts as assigned by a load balancer. So both read it in the same way.
-    declared
+
+    let declared_ips = spec.external_ips.iter().flatten();
+    let declared_ips =
+        declared_ips.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
+    // Parse the addresses exactly as `external` does, because an external address that is missing
+    // from this set is trusted as assigned by a load balancer.
+    declared_ips
         .map(|text| ip(&FieldPath::of(&["spec", "externalIPs"]), text))
         .collect()
 }
 
-/// `is_needed`: the load balancer must know which nodes have backends.
+/// Validates `healthCheckNodePort`. `is_needed` says whether the load balancer has to find out which
+/// nodes have backends.
 fn health_check_port(
     spec: &types::ServiceSpec,
     is_needed: bool,
@@ -179,9 +184,9 @@ fn health_check_port(
     }
 }
 
-/// Returns the addresses that packets from the load balancer have as destination.
+/// Returns the load balancer IPs that arrive at the nodes as the destination of packets.
 ///
-/// With `ipMode: Proxy` packets have a node address instead (KEP-1860).
+/// Entries with `ipMode: Proxy` are skipped, because their packets are sent to a node IP (KEP-1860).
 fn load_balancer_addresses(object: &types::Service) -> Result<Vec<(FieldPath, &str)>, FieldError> {
     let status = object
         .status
@@ -192,15 +197,16 @@ fn load_balancer_addresses(object: &types::Service) -> Result<Vec<(FieldPath, &s
         .into_iter()
         .flatten()
         .enumerate();
-    let list = FieldPath::of(&["status", "loadBalancer", "ingress"]);
-    let mut found = Vec::new();
-    for (at, ingress) in ingress {
-        let path = list.index(at);
+
+    let list_path = FieldPath::of(&["status", "loadBalancer", "ingress"]);
+    let mut vips = Vec::new();
+    for (index, ingress) in ingress {
+        let path = list_path.index(index);
         let Some(address) = ingress.ip.as_deref().filter(|ip| !ip.is_empty()) else {
             continue;
         };
         match ingress.ip_mode.as_deref() {
-            None | Some("VIP") => found.push((path.field("ip"), address)),
+            None | Some("VIP") => vips.push((path.field("ip"), address)),
             Some("Proxy") => {}
             Some(other) => {
                 return Err(path
@@ -209,7 +215,7 @@ fn load_balancer_addresses(object: &types::Service) -> Result<Vec<(FieldPath, &s
             }
         }
     }
-    Ok(found)
+    Ok(vips)
 }
 
 /// Returns the addresses and names of the load balancers of a service.
@@ -259,45 +265,47 @@ fn source_ranges(
     service_type: ServiceType,
 ) -> Result<BTreeSet<IpPrefix>, FieldError> {
     let path = FieldPath::of(&["spec", "loadBalancerSourceRanges"]);
-    let declared = spec
+    let declared_ranges = spec
         .load_balancer_source_ranges
         .iter()
         .flatten()
         .enumerate();
-    let mut declared: Vec<_> = declared
-        .map(|(at, text)| (path.index(at), text.as_str()))
+    let mut declared_ranges: Vec<_> = declared_ranges
+        .map(|(index, text)| (path.index(index), text.as_str()))
         .collect();
-    if declared.is_empty() {
+    if declared_ranges.is_empty() {
         let path = FieldPath::of(&["metadata", "annotations", SOURCE_RANGES]);
         let annotation = object
             .metadata
             .annotations
             .as_ref()
-            .and_then(|all| all.get(SOURCE_RANGES));
+            .and_then(|annotations| annotations.get(SOURCE_RANGES));
         let texts = annotation.into_iter().flat_map(|text| text.split(','));
-        declared.extend(
+        declared_ranges.extend(
             texts
                 .filter(|text| !text.trim().is_empty())
                 .map(|text| (path.clone(), text)),
         );
     }
-    if let Some((path, _)) = declared
-        .first()
-        .filter(|_| service_type != ServiceType::LoadBalancer)
+
+    if service_type != ServiceType::LoadBalancer
+        && let Some((path, _)) = declared_ranges.first()
     {
         return Err(path.error("source ranges need type LoadBalancer"));
     }
-    let ranges = declared
+
+    let ranges = declared_ranges
         .into_iter()
         .map(|(path, text)| addresses(&path, text.trim()));
     let mut ranges = ranges.collect::<Result<BTreeSet<_>, _>>()?;
+
     // If a range contains all addresses of a family, other ranges of this family have no effect.
-    let unrestricted: Vec<bool> = ranges
+    let unrestricted_families: Vec<bool> = ranges
         .iter()
         .filter(|range| range.len() == 0)
         .map(is_ipv4)
         .collect();
-    ranges.retain(|range| !unrestricted.contains(&is_ipv4(range)));
+    ranges.retain(|range| !unrestricted_families.contains(&is_ipv4(range)));
     Ok(ranges)
 }
 

@@ -1,4 +1,4 @@
-//! What a service asks of a load balancer, and what it got.
+//! The load balancer addresses that a service requests and that it has been assigned.
 
 pub(super) mod validation;
 
@@ -10,7 +10,8 @@ use crate::objects::addresses::comma_separated;
 /// The load balancer of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadBalancer {
-    /// Whether the service has the type `LoadBalancer`. If not, its status is left over from that time.
+    /// Whether the service has the type `LoadBalancer`. If not, it had that type earlier and its
+    /// status is stale.
     pub is_needed: bool,
     /// `spec.loadBalancerClass`
     pub class: Option<String>,
@@ -20,7 +21,7 @@ pub struct LoadBalancer {
     pub assigned: BTreeSet<IpAddr>,
     /// Whether the service has an address of another load balancer.
     pub is_foreign: bool,
-    /// What this cluster has written into the status of the service.
+    /// The condition that this cluster has written to the service's status.
     pub condition: Option<AddressCondition>,
 }
 
@@ -34,8 +35,8 @@ pub struct AddressCondition {
 impl AddressCondition {
     pub const TYPE: &str = "landbridge.io/LoadBalancerAddress";
 
-    /// The condition of a service with addresses. It names them: if another load balancer replaces them, they do not match
-    /// any more.
+    /// Returns the condition for a service that was assigned `addresses`. The message lists the
+    /// addresses, so a mismatch reveals that another load balancer has replaced them.
     pub fn assigned(addresses: &BTreeSet<IpAddr>) -> Self {
         Self {
             is_assigned: true,

@@ -19,7 +19,9 @@ use crate::objects::service_policy::{self, FailoverSettings};
 /// Default and maximum timeout of Kubernetes (`SessionAffinityConfig`).
 const DEFAULT_TIMEOUT_SECONDS: i32 = 10_800;
 const MAX_TIMEOUT_SECONDS: i32 = 86_400;
-/// The values of `appProtocol` for HTTP without TLS: those of Kubernetes (KEP-3726), and those that Istio has made common.
+/// The largest valid value of the [`MAX_REQUESTS`] annotation.
+const MAX_REQUEST_LIMIT: u32 = 4096;
+/// The `appProtocol` values for plaintext HTTP, from Kubernetes (KEP-3726) and Istio's conventions.
 const HTTP_PROTOCOLS: [&str; 6] = [
     "http",
     "http2",
@@ -46,32 +48,14 @@ pub(super) fn load_balancing(
     annotations: &BTreeMap<String, String>,
     warnings: &mut Warnings,
 ) -> Result<LoadBalancing, FieldError> {
-    let mut warn = |name: &str, message: String| {
-        warnings.push(
-            FieldPath::of(&["metadata", "annotations"])
-                .field(name)
-                .error(message),
-        );
-    };
-    let declared = annotations
-        .get(ALGORITHM)
-        .map(|value| value.to_ascii_lowercase());
-    let algorithm = match declared.as_deref() {
-        None | Some("random" | "") => BalanceAlgorithm::Random,
-        Some("maglev") => BalanceAlgorithm::Maglev,
-        Some("round-robin") => BalanceAlgorithm::RoundRobin,
-        Some(other) => {
-            warn(
-                ALGORITHM,
-                format!("invalid algorithm {other:?}, use random, round-robin or maglev"),
-            );
-            BalanceAlgorithm::Random
-        }
-    };
+    let algorithm = annotation(annotations, warnings, ALGORITHM, balance_algorithm)
+        .unwrap_or(BalanceAlgorithm::Random);
+
     let session_affinity_seconds = session_affinity_seconds(spec)?;
     let forwarding_mode = annotation(annotations, warnings, FORWARDING_MODE, str::parse);
     let per_request =
         request_balancing(spec, session_affinity_seconds > 0, annotations, warnings).map(Box::new);
+
     Ok(LoadBalancing {
         algorithm,
         session_affinity_seconds,
@@ -81,7 +65,7 @@ pub(super) fn load_balancing(
     })
 }
 
-/// Returns the settings for balancing per request, if the service asks for it and can have it.
+/// Returns the L7 load balancing settings, if the service enables the feature and can use it.
 fn request_balancing(
     spec: &types::ServiceSpec,
     has_affinity: bool,
@@ -102,38 +86,29 @@ fn request_balancing(
             _ => Err(format!("invalid value {text:?}, use enabled or disabled")),
         }
     });
-    for name in REQUEST_SETTINGS
-        .into_iter()
-        .filter(|_| !annotations.contains_key(PER_REQUEST))
-    {
-        annotation::<()>(annotations, warnings, name, |_| {
-            Err(format!("it needs {PER_REQUEST}: enabled"))
-        });
+    if !annotations.contains_key(PER_REQUEST) {
+        for name in REQUEST_SETTINGS {
+            if annotations.contains_key(name) {
+                warnings.push(annotation_error(
+                    name,
+                    format!("it needs {PER_REQUEST}: enabled"),
+                ));
+            }
+        }
     }
-    is_enabled.filter(|is_enabled| *is_enabled)?;
-    let algorithm = |text: &str| match &*text.to_ascii_lowercase().replace('-', "_") {
-        "round_robin" => Ok(RequestAlgorithm::RoundRobin),
-        "least_request" => Ok(RequestAlgorithm::LeastRequest),
-        "random" => Ok(RequestAlgorithm::Random),
-        _ => Err(format!(
-            "invalid algorithm {text:?}, use round_robin, least_request or random"
-        )),
-    };
-    let limit = |text: &str| {
-        let limit = text
-            .trim()
-            .parse()
-            .ok()
-            .filter(|limit| (1..=4096).contains(limit));
-        limit.ok_or_else(|| format!("invalid value {text:?}, use 1 to 4096"))
-    };
+    if is_enabled != Some(true) {
+        return None;
+    }
+
+    // An opaque port is a TCP port whose `appProtocol` is something other than plaintext HTTP.
     let is_opaque = |port: &&types::ServicePort| {
         matches!(port.protocol.as_deref(), None | Some("TCP"))
             && !port.app_protocol.as_deref().is_none_or(is_http)
     };
     let opaque_ports = spec.ports.iter().flatten().filter(is_opaque);
+
     Some(RequestBalancing {
-        algorithm: annotation(annotations, warnings, REQUEST_ALGORITHM, algorithm)
+        algorithm: annotation(annotations, warnings, REQUEST_ALGORITHM, request_algorithm)
             .unwrap_or_default(),
         opaque_ports: opaque_ports
             .filter_map(|port| port.port?.try_into().ok())
@@ -143,9 +118,40 @@ fn request_balancing(
         try_timeout_millis: annotation(annotations, warnings, TRY_TIMEOUT, millis)
             .unwrap_or_default(),
         retry_codes: annotation(annotations, warnings, RETRY_CODES, statuses).unwrap_or_default(),
-        max_requests: annotation(annotations, warnings, MAX_REQUESTS, limit)
+        max_requests: annotation(annotations, warnings, MAX_REQUESTS, request_limit)
             .unwrap_or(RequestBalancing::default().max_requests),
     })
+}
+
+fn balance_algorithm(text: &str) -> Result<BalanceAlgorithm, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "random" | "" => Ok(BalanceAlgorithm::Random),
+        "maglev" => Ok(BalanceAlgorithm::Maglev),
+        "round-robin" => Ok(BalanceAlgorithm::RoundRobin),
+        other => Err(format!(
+            "invalid algorithm {other:?}, use random, round-robin or maglev"
+        )),
+    }
+}
+
+fn request_algorithm(text: &str) -> Result<RequestAlgorithm, String> {
+    match text.to_ascii_lowercase().replace('-', "_").as_str() {
+        "round_robin" => Ok(RequestAlgorithm::RoundRobin),
+        "least_request" => Ok(RequestAlgorithm::LeastRequest),
+        "random" => Ok(RequestAlgorithm::Random),
+        _ => Err(format!(
+            "invalid algorithm {text:?}, use round_robin, least_request or random"
+        )),
+    }
+}
+
+fn request_limit(text: &str) -> Result<u32, String> {
+    match text.trim().parse() {
+        Ok(limit @ 1..=MAX_REQUEST_LIMIT) => Ok(limit),
+        _ => Err(format!(
+            "invalid value {text:?}, use 1 to {MAX_REQUEST_LIMIT}"
+        )),
+    }
 }
 
 fn millis(text: &str) -> Result<u32, String> {
@@ -178,7 +184,7 @@ fn statuses(text: &str) -> Result<BTreeSet<u16>, String> {
         .collect()
 }
 
-/// Reads the annotations for failover between clusters. Invalid ones are ignored with a warning.
+/// Reads the annotations for failover between clusters. Invalid values are ignored with a warning.
 pub(super) fn failover_settings(
     annotations: &BTreeMap<String, String>,
     warnings: &mut Warnings,
@@ -226,21 +232,25 @@ pub(super) fn failover_settings(
     }
 }
 
+/// Parses an annotation with `read`. Returns `None` if it is missing or invalid, and warns about an
+/// invalid value.
 fn annotation<T>(
     annotations: &BTreeMap<String, String>,
     warnings: &mut Warnings,
     name: &str,
     read: impl Fn(&str) -> Result<T, String>,
 ) -> Option<T> {
-    let read = read(annotations.get(name)?);
-    let warn = |message| {
-        warnings.push(
-            FieldPath::of(&["metadata", "annotations"])
-                .field(name)
-                .error(message),
-        );
-    };
-    read.map_err(warn).ok()
+    match read(annotations.get(name)?) {
+        Ok(value) => Some(value),
+        Err(message) => {
+            warnings.push(annotation_error(name, message));
+            None
+        }
+    }
+}
+
+fn annotation_error(name: &str, message: String) -> FieldError {
+    FieldPath::of(&["metadata", "annotations", name]).error(message)
 }
 
 fn weights(text: &str) -> Result<BTreeMap<ClusterName, u32>, String> {
@@ -257,6 +267,7 @@ fn weights(text: &str) -> Result<BTreeMap<ClusterName, u32>, String> {
                  commas"
             )
         };
+
         let (cluster, weight) = pair.split_once('=').ok_or_else(invalid)?;
         let cluster: ClusterName = cluster
             .trim()
@@ -285,6 +296,7 @@ fn session_affinity_seconds(spec: &types::ServiceSpec) -> Result<u32, FieldError
             return Err(path.field("sessionAffinity").error(message));
         }
     }
+
     let client_ip = spec
         .session_affinity_config
         .as_ref()
@@ -292,18 +304,16 @@ fn session_affinity_seconds(spec: &types::ServiceSpec) -> Result<u32, FieldError
     let seconds = client_ip
         .and_then(|client_ip| client_ip.timeout_seconds)
         .unwrap_or(DEFAULT_TIMEOUT_SECONDS);
-    let valid = u32::try_from(seconds)
-        .ok()
-        .filter(|_| (1..=MAX_TIMEOUT_SECONDS).contains(&seconds));
-    valid.ok_or_else(|| {
+    if !(1..=MAX_TIMEOUT_SECONDS).contains(&seconds) {
         let path = path
             .field("sessionAffinityConfig")
             .field("clientIP")
             .field("timeoutSeconds");
-        path.error(format!(
+        return Err(path.error(format!(
             "invalid timeout {seconds}, use 1 to {MAX_TIMEOUT_SECONDS} seconds"
-        ))
-    })
+        )));
+    }
+    Ok(seconds.unsigned_abs())
 }
 
 /// Whether an `appProtocol` stands for HTTP without TLS.
@@ -320,10 +330,8 @@ mod tests {
     use super::*;
 
     fn read(spec: Value, annotations: Value) -> (Option<RequestBalancing>, Vec<String>) {
-        let (spec, annotations) = (
-            serde_json::from_value(spec).unwrap(),
-            serde_json::from_value(annotations).unwrap(),
-        );
+        let spec = serde_json::from_value(spec).unwrap();
+        let annotations = serde_json::from_value(annotations).unwrap();
         let mut warnings = Warnings::new();
         let found = load_balancing(&spec, &annotations, &mut warnings)
             .unwrap()

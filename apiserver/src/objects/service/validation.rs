@@ -1,6 +1,6 @@
 //! Validates services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use landbridge_kvstore_schema::{
@@ -25,7 +25,7 @@ use crate::objects::fields::{
 };
 use crate::objects::{RequestedNodePort, Service, ServicePort, TargetPort, TrafficDistribution};
 
-/// Label of services for another proxy (KEP-2447).
+/// Marks services that another service proxy handles (KEP-2447).
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
 impl Service {
@@ -46,6 +46,7 @@ impl Service {
         {
             return Ok(None);
         }
+
         let path = FieldPath::of(&["spec"]);
         let spec = object
             .spec
@@ -54,59 +55,23 @@ impl Service {
         let service_type = ServiceType::of(spec)?;
         let cluster_ips = cluster_ips(spec, service_type)?;
         let external = external(&object, spec, service_type, &cluster_ips, warnings)?;
+
         let annotations = object.metadata.annotations.clone().unwrap_or_default();
-        let known = [
-            AFFINITY[0],
-            AFFINITY[1],
-            ALGORITHM,
-            WEIGHTS,
-            ORDER,
-            MIN_HEALTHY,
-            SLOW_START,
-            CONNECT_TRIES,
-            EJECT_AFTER,
-            EJECTION_TIME,
-            MAX_CONNECTIONS,
-            MAX_EJECTED,
-            MAX_ERRORS,
-            PER_REQUEST,
-        ];
-        check_annotations(
-            &annotations,
-            &[&known[..], &REQUEST_SETTINGS].concat(),
-            &[GLOBAL[0], GLOBAL[1], SHARED[0], SHARED[1], SYNC_SLICES],
-            warnings,
-        );
-        let found = |names: [&'static str; 2]| {
-            names
-                .into_iter()
-                .find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))
-        };
-        let global = found(GLOBAL).is_some_and(|(_, value)| value == "true");
-        let affinity = match found(AFFINITY)
-            .as_ref()
-            .map(|(name, value)| (*name, value.as_str()))
-        {
-            None | Some((_, "none" | "")) => Affinity::None,
-            Some((_, "local")) => Affinity::Local,
-            Some((_, "remote")) => Affinity::Remote,
-            Some((name, other)) => {
-                let field = FieldPath::of(&["metadata", "annotations"]).field(name);
-                warnings.push(field.error(format!(
-                    "invalid affinity {other:?}, use local, remote or none"
-                )));
-                Affinity::None
-            }
-        };
+        check_service_annotations(&annotations, warnings);
+        let global =
+            find_annotation(&annotations, GLOBAL).is_some_and(|(_, value)| value == "true");
+        let allows_sharing =
+            find_annotation(&annotations, SHARED).is_none_or(|(_, value)| value == "true");
+        let affinity = affinity(&annotations, warnings);
         let balance = load_balancing(spec, &annotations, warnings)?;
-        let (name, ports) = (
-            namespaced_name(&object.metadata)?,
-            ports(spec, service_type)?,
-        );
+
+        let name = namespaced_name(&object.metadata)?;
+        let ports = ports(spec, service_type)?;
         if name.exported_name().is_some() {
             return Err(FieldPath::of(&["metadata", "name"])
                 .error("only imports end in .clusterset, use a name without dots"));
         }
+
         Ok(Some(Self {
             name,
             syncs_slices: global
@@ -127,23 +92,13 @@ impl Service {
             selector: spec.selector.clone().unwrap_or_default(),
             publish_not_ready: spec.publish_not_ready_addresses.unwrap_or(false),
             global,
-            shared: global && found(SHARED).is_none_or(|(_, value)| value == "true"),
+            shared: global && allows_sharing,
             affinity: if global { affinity } else { Affinity::None },
             traffic: traffic_policy(
                 &path.field("internalTrafficPolicy"),
                 spec.internal_traffic_policy.as_deref(),
             )?,
-            distribution: match spec.traffic_distribution.as_deref() {
-                None | Some("") => TrafficDistribution::Any,
-                Some("PreferClose" | "PreferSameZone") => TrafficDistribution::SameZone,
-                Some("PreferSameNode") => TrafficDistribution::SameNode,
-                Some(other) => {
-                    let message =
-                        format!("unknown value {other:?}, use PreferSameZone or PreferSameNode");
-                    warnings.push(path.field("trafficDistribution").error(message));
-                    TrafficDistribution::Any
-                }
-            },
+            distribution: traffic_distribution(spec, warnings),
             external_ips: external_ips(&object, spec, service_type)?,
             // As in kube-proxy: a headless service has no external addresses.
             external: if cluster_ips.is_headless() {
@@ -159,6 +114,69 @@ impl Service {
     }
 }
 
+/// Warns about misspelled annotation names and invalid boolean values.
+fn check_service_annotations(annotations: &BTreeMap<String, String>, warnings: &mut Warnings) {
+    let settings = [
+        ALGORITHM,
+        WEIGHTS,
+        ORDER,
+        MIN_HEALTHY,
+        SLOW_START,
+        CONNECT_TRIES,
+        EJECT_AFTER,
+        EJECTION_TIME,
+        MAX_CONNECTIONS,
+        MAX_EJECTED,
+        MAX_ERRORS,
+        PER_REQUEST,
+    ];
+    let known_names = [&AFFINITY[..], &settings[..], &REQUEST_SETTINGS[..]].concat();
+    let switches = [GLOBAL[0], GLOBAL[1], SHARED[0], SHARED[1], SYNC_SLICES];
+    check_annotations(annotations, &known_names, &switches, warnings);
+}
+
+/// Looks up an annotation that has two names. Returns the first name that is set, and its value in
+/// lower case.
+fn find_annotation(
+    annotations: &BTreeMap<String, String>,
+    names: [&'static str; 2],
+) -> Option<(&'static str, String)> {
+    names
+        .into_iter()
+        .find_map(|name| Some((name, annotations.get(name)?.to_ascii_lowercase())))
+}
+
+fn affinity(annotations: &BTreeMap<String, String>, warnings: &mut Warnings) -> Affinity {
+    let Some((name, value)) = find_annotation(annotations, AFFINITY) else {
+        return Affinity::None;
+    };
+    match value.as_str() {
+        "none" | "" => Affinity::None,
+        "local" => Affinity::Local,
+        "remote" => Affinity::Remote,
+        other => {
+            let message = format!("invalid affinity {other:?}, use local, remote or none");
+            warnings.push(FieldPath::of(&["metadata", "annotations", name]).error(message));
+            Affinity::None
+        }
+    }
+}
+
+fn traffic_distribution(spec: &types::ServiceSpec, warnings: &mut Warnings) -> TrafficDistribution {
+    match spec.traffic_distribution.as_deref() {
+        None | Some("") => TrafficDistribution::Any,
+        Some("PreferClose" | "PreferSameZone") => TrafficDistribution::SameZone,
+        Some("PreferSameNode") => TrafficDistribution::SameNode,
+        Some(other) => {
+            let message = format!("unknown value {other:?}, use PreferSameZone or PreferSameNode");
+            warnings.push(FieldPath::of(&["spec", "trafficDistribution"]).error(message));
+            TrafficDistribution::Any
+        }
+    }
+}
+
+/// Returns the properties that an export of the service publishes. `timeout_seconds` is the session
+/// affinity timeout, or 0 without session affinity.
 fn properties(
     spec: &types::ServiceSpec,
     ports: &[ServicePort],
@@ -181,6 +199,7 @@ fn properties(
         .internal_traffic_policy
         .clone()
         .filter(|policy| !policy.is_empty());
+
     ServiceProperties {
         ports: ports
             .iter()
@@ -206,7 +225,7 @@ fn properties(
             .filter_map(family)
             .collect(),
         internal_traffic_policy: policy.or_else(|| Some("Cluster".to_owned())),
-        // Cilium refuses an export with another value.
+        // Drop unknown values, because Cilium would refuse the export.
         traffic_distribution: (spec.traffic_distribution.clone()).filter(|value| {
             ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&value.as_str())
         }),
@@ -217,15 +236,16 @@ fn ports(
     spec: &types::ServiceSpec,
     service_type: ServiceType,
 ) -> Result<Vec<ServicePort>, FieldError> {
-    let declared = spec.ports.as_deref().unwrap_or_default();
+    let declared_ports = spec.ports.as_deref().unwrap_or_default();
     let path = FieldPath::of(&["spec", "ports"]);
     let mut names = BTreeSet::new();
     let mut node_ports = BTreeSet::new();
-    let is_only_one = declared.len() == 1;
-    let read = |(at, declared): (usize, &types::ServicePort)| {
-        let path = path.index(at);
+    let mut ports = Vec::new();
+
+    for (index, declared) in declared_ports.iter().enumerate() {
+        let path = path.index(index);
         let name = declared.name.clone().unwrap_or_default();
-        if name.is_empty() && !is_only_one {
+        if name.is_empty() && declared_ports.len() > 1 {
             return Err(path.error("each port needs a name if the service has several"));
         }
         if !names.insert(name.clone()) {
@@ -233,6 +253,7 @@ fn ports(
                 .field("name")
                 .error(format!("duplicate port name {name:?}")));
         }
+
         let number = port(&path.field("port"), declared.port.unwrap_or_default())?;
         let target = match &declared.target_port {
             None | Some(IntOrString::Int(0)) => TargetPort::Number(number),
@@ -241,6 +262,7 @@ fn ports(
             }
             Some(IntOrString::String(name)) => TargetPort::Name(name.clone()),
         };
+
         let protocol = protocol(&path.field("protocol"), declared.protocol.as_deref())?;
         let node_path = path.field("nodePort");
         let node_port = node_port(&node_path, declared, spec, service_type)?;
@@ -249,13 +271,14 @@ fn ports(
         {
             return Err(node_path.error(format!("duplicate node port {number} for {protocol}")));
         }
-        Ok(ServicePort {
+
+        ports.push(ServicePort {
             name,
             protocol,
             port: number,
             target,
             node_port,
-        })
-    };
-    declared.iter().enumerate().map(read).collect()
+        });
+    }
+    Ok(ports)
 }

@@ -153,7 +153,7 @@ impl ServicePolicy {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
-        // An unreadable object must not affect others, so that the watch does not parse it.
+        // The policy is parsed here and not in the watch, so that a malformed policy affects no others.
         let object = GlobalServicePolicy::deserialize(object);
         let object = object.map_err(|error| FieldPath::default().error(error.to_string()))?;
         let GlobalServicePolicySpec {
@@ -170,14 +170,15 @@ impl ServicePolicy {
             max_connections,
             max_errors,
         } = object.spec;
+
         let path = FieldPath::of(&["spec"]);
-        let invalid = |field: &str| {
+        let error_in = |field: &str| {
             let path = path.field(field);
             move |message: String| path.error(message)
         };
-        let service = |(at, name): (usize, &String)| {
+        let service = |(index, name): (usize, &String)| {
             ObjectName::new(name)
-                .map_err(|error| path.field("services").index(at).error(error.to_string()))
+                .map_err(|error| path.field("services").index(index).error(error.to_string()))
         };
         let order = order.map(|order| service_policy::order(order.iter().map(String::as_str)));
         let weights =
@@ -185,13 +186,14 @@ impl ServicePolicy {
         let percentage = |text: Option<String>, field| {
             text.map(|text| service_policy::percentage(&text))
                 .transpose()
-                .map_err(invalid(field))
+                .map_err(error_in(field))
         };
         let duration = |text: Option<String>, field| {
             text.map(|text| service_policy::duration(&text))
                 .transpose()
-                .map_err(invalid(field))
+                .map_err(error_in(field))
         };
+
         Ok(Self {
             name: namespaced_name(&object.metadata)?,
             services: services
@@ -200,18 +202,18 @@ impl ServicePolicy {
                 .map(service)
                 .collect::<Result<_, _>>()?,
             selector: selector
-                .map(selector_of)
+                .map(convert_selector)
                 .transpose()
-                .map_err(invalid("selector"))?,
+                .map_err(error_in("selector"))?,
             failover: FailoverSettings {
-                weights: weights.transpose().map_err(invalid("weights"))?,
-                order: order.transpose().map_err(invalid("order"))?,
+                weights: weights.transpose().map_err(error_in("weights"))?,
+                order: order.transpose().map_err(error_in("order"))?,
                 min_healthy_percent: percentage(min_healthy, "minHealthy")?,
                 slow_start_seconds: duration(slow_start, "slowStart")?,
                 connect_tries: connect_tries
                     .map(service_policy::tries)
                     .transpose()
-                    .map_err(invalid("connectTries"))?,
+                    .map_err(error_in("connectTries"))?,
                 eject_after,
                 ejection_seconds: duration(ejection_time, "ejectionTime")?,
                 max_ejected_percent: percentage(max_ejected, "maxEjected")?,
@@ -235,19 +237,13 @@ fn weight((cluster, weight): (String, u32)) -> Result<(ClusterName, u32), String
     Ok((name, weight))
 }
 
-fn selector_of(selector: ServiceSelector) -> Result<Selector, String> {
-    let expression = |ServiceLabel {
-                          key,
-                          operator,
-                          values,
-                      }| {
-        let values = (!values.is_empty()).then_some(values);
-        LabelSelectorRequirement {
-            key,
-            operator,
-            values,
-        }
+fn convert_selector(selector: ServiceSelector) -> Result<Selector, String> {
+    let expression = |label: ServiceLabel| LabelSelectorRequirement {
+        key: label.key,
+        operator: label.operator,
+        values: (!label.values.is_empty()).then_some(label.values),
     };
+
     let selector = LabelSelector {
         match_labels: Some(selector.match_labels),
         match_expressions: Some(

@@ -1,4 +1,4 @@
-//! What a service asks of a load balancer.
+//! Reads the load balancer request and status of a service.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,26 +18,28 @@ pub(in crate::objects::service) fn load_balancer(
 ) -> Option<Box<LoadBalancer>> {
     let is_needed = service_type == ServiceType::LoadBalancer;
     let status = object.status.as_ref();
-    let conditions = status
+    let mut conditions = status
         .and_then(|status| status.conditions.as_ref())
         .into_iter()
         .flatten();
-    let mut ours =
-        conditions.filter(|found| found.condition_type.as_deref() == Some(AddressCondition::TYPE));
-    let condition = ours.next().map(|found| AddressCondition {
-        is_assigned: found.status.as_deref() == Some("True"),
-        message: found.message.clone().unwrap_or_default(),
-    });
+    let condition = conditions
+        .find(|condition| condition.condition_type.as_deref() == Some(AddressCondition::TYPE))
+        .map(|condition| AddressCondition {
+            is_assigned: condition.status.as_deref() == Some("True"),
+            message: condition.message.clone().unwrap_or_default(),
+        });
     if !is_needed && condition.is_none() {
         return None;
     }
+
     let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     let ingress = ingress.map(Vec::as_slice).unwrap_or_default();
     let addresses = ingress
         .iter()
         .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
-    let is_ours = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
+    let is_assigned_here = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
+
     Some(Box::new(LoadBalancer {
         is_needed,
         class: spec
@@ -45,18 +47,22 @@ pub(in crate::objects::service) fn load_balancer(
             .clone()
             .filter(|class| !class.is_empty()),
         requested: if is_needed {
-            requested(object, spec, warnings)
+            requested_addresses(object, spec, warnings)
         } else {
             BTreeSet::new()
         },
-        is_foreign: !ingress.is_empty() && !is_ours,
-        assigned: if is_ours { addresses } else { BTreeSet::new() },
+        is_foreign: !ingress.is_empty() && !is_assigned_here,
+        assigned: if is_assigned_here {
+            addresses
+        } else {
+            BTreeSet::new()
+        },
         condition,
     }))
 }
 
 /// Returns the requested addresses, at most one of each family.
-fn requested(
+fn requested_addresses(
     object: &types::Service,
     spec: &types::ServiceSpec,
     warnings: &mut Warnings,
@@ -70,7 +76,8 @@ fn requested(
         (None, Some(single)) => (FieldPath::of(&["spec", "loadBalancerIP"]), single),
         (None, None) => return BTreeSet::new(),
     };
-    let mut requested = BTreeSet::new();
+
+    let mut addresses = BTreeSet::new();
     for text in texts
         .split(',')
         .map(str::trim)
@@ -78,7 +85,7 @@ fn requested(
     {
         match ip(&path, text) {
             Ok(address)
-                if requested
+                if addresses
                     .iter()
                     .any(|other: &IpAddr| other.is_ipv4() == address.is_ipv4()) =>
             {
@@ -86,9 +93,9 @@ fn requested(
                     format!("{address} is ignored: a service gets one address of each IP family");
                 warnings.push(path.error(message));
             }
-            Ok(address) => drop(requested.insert(address)),
+            Ok(address) => drop(addresses.insert(address)),
             Err(error) => warnings.push(error),
         }
     }
-    requested
+    addresses
 }
