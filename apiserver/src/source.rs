@@ -55,11 +55,11 @@ pub use policies::{PolicyManifest, PolicyManifests, UnreadableManifest};
 pub use problem::{Position, Problem};
 pub use scan::DirectoryError;
 
-/// Read the directory after this time without a change. Programs write a file in several steps.
+/// How long the directory must be quiet before it is read. Programs write a file in several steps.
 const DEBOUNCE_TIME: Duration = Duration::from_millis(20);
-/// Read a directory that changes all the time after this time.
+/// The maximum delay before a directory that keeps changing is read anyway.
 const MAX_DEBOUNCE_TIME: Duration = Duration::from_millis(500);
-/// Read the directory this often, because not every file system reports changes.
+/// The interval of periodic scans, which are needed because not every file system reports changes.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Problems of manifests, sorted by file and line.
@@ -102,15 +102,17 @@ impl Source {
     /// # Errors
     /// [`DirectoryError`] if the directory cannot be read.
     pub async fn start(dir: PathBuf, stop: CancellationToken) -> Result<Self, DirectoryError> {
-        // Watch before the first read, so that no change is missed. A full queue drops changes: one entry is
-        // enough.
+        // Start watching before the first read, so that no change is missed. One queued notification
+        // is enough to trigger a scan, so further notifications are dropped.
         let (change, changes) = mpsc::channel(1);
         let watcher = watch_directory(&dir, change.clone());
+
         let mut manifests = ManifestDir::default();
         let first_dir = dir.clone();
         manifests.update(blocking(move || scan::scan(&first_dir)).await?);
         let (first_objects, first_problems) = manifests.objects();
         info!(dir = %dir.display(), problems = first_problems.len(), "read manifests");
+
         let (objects, objects_receiver) = watch::channel(Some(Arc::new(first_objects)));
         let (problems, problems_receiver) = watch::channel(Problems::from(first_problems));
         let prune = PruneRequests::default();
@@ -142,7 +144,7 @@ impl Source {
         self.problems.clone()
     }
 
-    /// Each request removes missing objects that are kept for a while.
+    /// Returns a handle for requesting the immediate removal of missing objects that are being held.
     pub fn prune_requests(&self) -> PruneRequests {
         self.prune.clone()
     }
@@ -155,7 +157,7 @@ impl Source {
     }
 }
 
-/// State of the task.
+/// The task that watches a manifest directory and publishes its objects and problems.
 struct DirectoryWatcher {
     dir: PathBuf,
     manifests: ManifestDir,
@@ -175,7 +177,7 @@ impl DirectoryWatcher {
                 biased;
                 () = stop.cancelled() => return,
                 Ok(()) = self.prune.changed() => {
-                    // The deletion may not have been seen yet.
+                    // Scan first, in case the deletion that is being confirmed has not been seen yet.
                     self.reload().await;
                     self.brake.release();
                 }
@@ -200,30 +202,36 @@ impl DirectoryWatcher {
                 (objects, problems)
             }
         };
-        if let Some(known) = &*self.objects.borrow()
-            && let Some(missing) = self
-                .brake
-                .hold(known, &mut objects, Instant::now().into_std())
+
+        if let Some(current_objects) = &*self.objects.borrow()
+            && let Some(missing_count) =
+                self.brake
+                    .hold(current_objects, &mut objects, Instant::now().into_std())
         {
             let message = format!(
-                "{missing} objects are missing all at once, the directory may be half copied"
+                "{missing_count} objects are missing all at once, the directory may be half copied"
             );
             problems.push(Problem::of_source(message, HELD));
         }
-        self.problems.send_if_modified(|known| {
-            let is_new = **known != *problems;
+
+        self.problems.send_if_modified(|current_problems| {
+            let is_new = **current_problems != *problems;
             if is_new {
-                for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+                for problem in problems
+                    .iter()
+                    .filter(|problem| !current_problems.contains(problem))
+                {
                     warn!(problem = %problem, "manifest problem");
                 }
-                *known = problems.into();
+                *current_problems = problems.into();
             }
             is_new
         });
-        self.objects.send_if_modified(|known| {
-            let is_new = known.as_deref() != Some(&objects);
+
+        self.objects.send_if_modified(|current_objects| {
+            let is_new = current_objects.as_deref() != Some(&objects);
             if is_new {
-                *known = Some(Arc::new(objects));
+                *current_objects = Some(Arc::new(objects));
             }
             is_new
         });
@@ -232,12 +240,12 @@ impl DirectoryWatcher {
 
 /// Waits until there were no changes for [`DEBOUNCE_TIME`].
 async fn debounce(changes: &mut mpsc::Receiver<()>) {
-    let latest = Instant::now() + MAX_DEBOUNCE_TIME;
+    let deadline = Instant::now() + MAX_DEBOUNCE_TIME;
     loop {
         tokio::select! {
             Some(()) = changes.recv() => {}
             () = sleep(DEBOUNCE_TIME) => return,
-            () = sleep_until(latest) => return,
+            () = sleep_until(deadline) => return,
         }
     }
 }

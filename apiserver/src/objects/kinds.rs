@@ -1,7 +1,8 @@
 //! The table of the Kubernetes kinds that Landbridge reads.
 //!
-//! To add a kind, give it a folder beside `node/`, and a row in the table. The row adds a map to [`Objects`], a watch, and the
-//! kind in manifests. A test names the line that the chart's `ClusterRole` lacks.
+//! To add a kind, create a module next to `node/` and add a row to the table. The row adds a map to
+//! [`Objects`], a watch, and support in manifests. A test prints the line to add to the chart's
+//! `ClusterRole`.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::Found::{Always, ForGateways, InManifests, InNewerApi, WithCrd};
+use self::Origin::{Always, ForGateways, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
 use super::gateway::{CertificateSource, types};
 use super::{
@@ -24,7 +25,7 @@ use super::{
 /// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
 macro_rules! kinds {
     ($($map:ident: $key:ty => $variant:ident($value:ty) {
-        $($kind:ident: $api_version:literal, $name:literal, $plural:literal, $scope:ident, $found:ident, $how:ident $read:expr;)+
+        $($kind:ident: $api_version:literal, $name:literal, $plural:literal, $scope:ident, $origin:ident, $method:ident $read:expr;)+
     })+) => {
         /// A kind of Kubernetes objects.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +39,7 @@ macro_rules! kinds {
             const fn row(self) -> Row {
                 match self {
                     $($(Self::$kind => Row {
-                        api_version: $api_version, name: $name, plural: $plural, scope: $scope, found: $found,
+                        api_version: $api_version, name: $name, plural: $plural, scope: $scope, origin: $origin,
                     },)+)+
                 }
             }
@@ -46,7 +47,7 @@ macro_rules! kinds {
             /// Gives `reader` the function that validates objects of this kind.
             pub(crate) fn read_with<R: Reader>(self, reader: R) -> R::Output {
                 match self {
-                    $($(Self::$kind => reader.$how($read, Object::$variant),)+)+
+                    $($(Self::$kind => reader.$method($read, Object::$variant),)+)+
                 }
             }
         }
@@ -74,13 +75,15 @@ macro_rules! kinds {
             /// `false` while a part of the source is unreadable and its earlier content is unknown. Then a missing
             /// object may still exist, and its records must not be deleted.
             pub is_complete: bool,
-            /// `false` while the exports of a connected cluster are unknown. A missing import then keeps its addresses.
+            /// `false` while the exports of a connected cluster are unknown. A missing
+            /// `ServiceImport` then keeps its addresses.
             pub has_all_imports: bool,
             /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
             /// slices. Otherwise, [`control_plane`](super::control_plane) does.
             pub has_control_plane: bool,
-            /// Policies with an invalid manifest, and no earlier valid version. A published record of them stays. If
-            /// there is none, all pods that the policy may select are isolated.
+            /// Policies with an invalid manifest and no earlier valid version. If such a policy has
+            /// a published record, the record stays. Otherwise, all pods that the policy may select
+            /// are isolated.
             pub unreadable_policies: std::collections::BTreeSet<PolicyName>,
             $(pub $map: ObjectMap<$key, $value>,)+
         }
@@ -122,20 +125,22 @@ macro_rules! kinds {
                 }
             }
 
-            /// Whether no object changed since `other` was cloned from the same objects. Cheap.
+            /// Whether `self` and `other` are unchanged clones of the same objects. The check is
+            /// cheap because it compares maps by pointer.
             pub fn is_same(&self, other: &Self) -> bool {
                 $(self.$map.ptr_eq(&other.$map))&&+
                     && self.unreadable_policies == other.unreadable_policies
-                    && (self.is_complete, self.has_control_plane) == (other.is_complete, other.has_control_plane)
+                    && self.is_complete == other.is_complete
+                    && self.has_control_plane == other.has_control_plane
             }
 
-            /// For each map: its first kind, the number of its objects, and how many of them `next` lacks.
-            pub(crate) fn missing_in(&self, next: &Self) -> Vec<(Kind, usize, usize)> {
-                vec![$((
-                    [$(Kind::$kind),+][0],
-                    self.$map.len(),
-                    self.$map.keys().filter(|key| !next.$map.contains_key(*key)).count(),
-                ),)+]
+            /// Counts, for each map, the objects that are missing from `next`.
+            pub(crate) fn missing_in(&self, next: &Self) -> Vec<MissingCount> {
+                vec![$(MissingCount {
+                    kind: [$(Kind::$kind),+][0],
+                    total: self.$map.len(),
+                    missing: self.$map.keys().filter(|key| !next.$map.contains_key(*key)).count(),
+                },)+]
             }
 
             /// Adds the objects that only `other` has.
@@ -231,12 +236,21 @@ kinds! {
     }
 }
 
+/// How many objects of one map are missing from a newer version of [`Objects`].
+pub(crate) struct MissingCount {
+    /// The kind of the objects. For a map that holds several kinds, this is the first kind.
+    pub(crate) kind: Kind,
+    /// The number of objects in the older version.
+    pub(crate) total: usize,
+    pub(crate) missing: usize,
+}
+
 struct Row {
     api_version: &'static str,
     name: &'static str,
     plural: &'static str,
     scope: Scope,
-    found: Found,
+    origin: Origin,
 }
 
 enum Scope {
@@ -245,16 +259,16 @@ enum Scope {
 }
 
 /// Where objects of a kind are read.
-enum Found {
-    /// In manifests, and in every Kubernetes API.
+enum Origin {
+    /// The kind is read from manifests and from every Kubernetes API.
     Always,
-    /// In manifests, and in a Kubernetes API that has the CRD.
+    /// The kind is read from manifests, and from the Kubernetes API if its CRD is installed.
     WithCrd,
-    /// Likewise, but the Kubernetes API is asked only if the Gateway API is enabled.
+    /// Like `WithCrd`, but the kind is only watched if the Gateway API is enabled.
     ForGateways,
-    /// Only in manifests.
+    /// The kind is only read from manifests.
     InManifests,
-    /// Only in the API of newer versions of Kubernetes.
+    /// The kind is only read from the API of newer Kubernetes versions.
     InNewerApi,
 }
 
@@ -269,7 +283,7 @@ impl Kind {
         Self::ALL
             .iter()
             .copied()
-            .filter(move |kind| match kind.row().found {
+            .filter(move |kind| match kind.row().origin {
                 InManifests => false,
                 ForGateways => has_gateway_api,
                 Always | WithCrd | InNewerApi => true,
@@ -303,19 +317,20 @@ impl Kind {
 
     /// Whether a Kubernetes API may lack this kind.
     pub const fn is_optional(self) -> bool {
-        matches!(self.row().found, WithCrd | ForGateways | InNewerApi)
+        matches!(self.row().origin, WithCrd | ForGateways | InNewerApi)
     }
 
     pub const fn is_in_manifests(self) -> bool {
-        !matches!(self.row().found, InNewerApi)
+        !matches!(self.row().origin, InNewerApi)
     }
 }
 
-/// A source of objects, which parses them into the type that the validation of their kind takes.
+/// A source of objects. It deserializes each object into the input type of the kind's validator.
 pub(crate) trait Reader {
     type Output;
 
-    /// For a kind with a type that has only the needed fields. `validate` returns `None` if the object is not needed.
+    /// Reads a kind into the type `K`, which has only the fields that Landbridge needs. `validate`
+    /// returns `None` for objects that should be ignored.
     fn typed<K, T: 'static>(
         self,
         validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
@@ -324,7 +339,8 @@ pub(crate) trait Reader {
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static;
 
-    /// For a kind without a fixed schema. `validate` parses each one, so that it affects no other.
+    /// Reads a kind without a fixed schema as JSON. `validate` parses each object separately, so a
+    /// malformed object does not affect other objects.
     fn untyped<T: 'static>(
         self,
         validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
@@ -336,7 +352,7 @@ pub(crate) trait Reader {
 trait Key: Sized {
     /// Returns `None` if the name is invalid.
     fn of(id: &ObjectId) -> Option<Self>;
-    /// `kind` is used if the name does not have one.
+    /// Returns the ID of the object. `kind` is used unless the key itself includes the kind.
     fn id(&self, kind: Kind) -> ObjectId;
 }
 

@@ -27,7 +27,7 @@ pub enum AnnotationError {
     Directory(#[from] DirectoryError),
     #[error("no manifest in {} has the {id}", dir.display())]
     Missing { id: ObjectId, dir: PathBuf },
-    /// Such as a manifest in JSON, or an empty map in the style of JSON.
+    /// The manifest's formatting cannot be edited safely, for example JSON or an empty `{}` map.
     #[error("the text of the {id} cannot be changed safely: add the annotation to {}:{line} yourself", path.display())]
     Style {
         id: ObjectId,
@@ -48,16 +48,17 @@ pub fn annotate(
 ) -> Result<AnnotatedFile, AnnotationError> {
     for (name, text) in scan::scan(dir)? {
         let Ok(before) = text else { continue };
-        let Some(changed) = annotated_text(&before, id, annotation, value) else {
+        let Some(result) = annotated_text(&before, id, annotation, value) else {
             continue;
         };
+
         let path = dir.join(name);
-        let refused = |line| AnnotationError::Style {
+        let style_error = |line| AnnotationError::Style {
             id: id.clone(),
             path: path.clone(),
             line,
         };
-        let (line, after) = changed.map_err(refused)?;
+        let (line, after) = result.map_err(style_error)?;
         return Ok(AnnotatedFile {
             path,
             line,
@@ -71,8 +72,10 @@ pub fn annotate(
     })
 }
 
-/// Returns the line of the change and the new text. `None` if the text does not have the object, and only the line if it cannot
-/// be changed.
+/// Sets an annotation in the text of a file. Returns `None` if the file does not contain the object.
+///
+/// On success, the result holds the number of the changed line and the new text. If the text cannot
+/// be changed safely, the error is the line number of the object's `metadata`.
 fn annotated_text(
     text: &str,
     id: &ObjectId,
@@ -85,9 +88,10 @@ fn annotated_text(
         .flat_map(manifest::declared_objects)
         .filter_map(Result::ok);
     let object = objects.find(|object| object.id() == *id)?;
+
     let metadata = FieldPath::of(&["metadata"]);
     let line_of = |path: &FieldPath| line(&object.document, path);
-    let place = line_of(&metadata)?;
+    let metadata_line = line_of(&metadata)?;
     let declared: Value = manifest::parse(&object.document).ok()?;
     let annotations = &declared["metadata"]["annotations"];
     if annotations[annotation] == value {
@@ -96,34 +100,43 @@ fn annotated_text(
             text.to_owned(),
         )));
     }
+
     let mut lines: Vec<String> = text.split_inclusive('\n').map(str::to_owned).collect();
-    let quoted = json!(value);
-    let changed = if annotations.get(annotation).is_some() {
+    let quoted_value = json!(value);
+    let changed_line = if annotations.get(annotation).is_some() {
+        // Replace the value of the existing annotation.
         let line = line_of(&metadata.field("annotations").field(annotation))?;
         let key_end = lines.get(line - 1)?.find(annotation)? + annotation.len();
         // The key may be quoted.
         let colon = key_end + lines[line - 1][key_end..].find(':')?;
-        lines[line - 1] = format!("{}: {quoted}\n", &lines[line - 1][..colon]);
+        lines[line - 1] = format!("{}: {quoted_value}\n", &lines[line - 1][..colon]);
         line
     } else if annotations.is_object() {
-        let parent = line_of(&metadata.field("annotations"))?;
-        let indent = child_indent(&lines, parent);
-        lines.insert(parent, format!("{indent}{annotation}: {quoted}\n"));
-        parent + 1
-    } else {
-        let indent = child_indent(&lines, place);
+        // Add an entry to the existing annotations.
+        let annotations_line = line_of(&metadata.field("annotations"))?;
+        let indent = child_indent(&lines, annotations_line);
         lines.insert(
-            place,
-            format!("{indent}annotations:\n{indent}  {annotation}: {quoted}\n"),
+            annotations_line,
+            format!("{indent}{annotation}: {quoted_value}\n"),
         );
-        place + 1
-    };
-    let after = lines.concat();
-    let is_safe = has_only_changed(text, &after, id, annotation, value);
-    Some(if is_safe {
-        Ok((changed, after))
+        annotations_line + 1
     } else {
-        Err(place)
+        // The object has no annotations yet.
+        let indent = child_indent(&lines, metadata_line);
+        lines.insert(
+            metadata_line,
+            format!("{indent}annotations:\n{indent}  {annotation}: {quoted_value}\n"),
+        );
+        metadata_line + 1
+    };
+
+    // Editing lines only works for block-style YAML, so verify the result by parsing it.
+    let new_text = lines.concat();
+    let is_safe = has_only_changed(text, &new_text, id, annotation, value);
+    Some(if is_safe {
+        Ok((changed_line, new_text))
+    } else {
+        Err(metadata_line)
     })
 }
 
@@ -135,16 +148,17 @@ fn line(document: &Document, path: &FieldPath) -> Option<usize> {
 
 /// Returns the indentation of the first line after `parent` that has content.
 fn child_indent(lines: &[String], parent: usize) -> String {
-    let content = |line: &&String| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    let child = lines[parent..].iter().find(content);
+    let has_content =
+        |line: &&String| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+    let child = lines[parent..].iter().find(has_content);
     let indent = child.map(|line| line.chars().take_while(|char| *char == ' ').collect());
     indent.unwrap_or_default()
 }
 
 /// Whether both texts have the same objects, except for the annotation.
 fn has_only_changed(
-    before: &str,
-    after: &str,
+    old_text: &str,
+    new_text: &str,
     id: &ObjectId,
     annotation: &str,
     value: &str,
@@ -161,16 +175,20 @@ fn has_only_changed(
         });
         objects.collect::<Option<Vec<_>>>()
     };
-    let (Some(mut expected), Some(found)) = (objects(before), objects(after)) else {
+    let Some(mut expected_objects) = objects(old_text) else {
         return false;
     };
-    if let Some((_, object)) = expected.iter_mut().find(|(declared, _)| declared == id) {
+
+    if let Some((_, object)) = expected_objects
+        .iter_mut()
+        .find(|(object_id, _)| object_id == id)
+    {
         if !object["metadata"]["annotations"].is_object() {
             object["metadata"]["annotations"] = json!({});
         }
         object["metadata"]["annotations"][annotation] = json!(value);
     }
-    expected == found
+    objects(new_text) == Some(expected_objects)
 }
 
 #[cfg(test)]

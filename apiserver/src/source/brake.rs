@@ -1,4 +1,5 @@
-//! Delays the removal of many objects at once: a directory may be half copied, and a list of the API incomplete.
+//! Delays the removal of many objects at once, in case a manifest directory is only partly copied or
+//! a list from the Kubernetes API is incomplete.
 //! `clusterctl prune` ends the delay.
 
 use std::time::{Duration, Instant};
@@ -12,25 +13,29 @@ use tracing::info;
 
 /// How long missing objects are kept.
 pub(crate) const HOLD_TIME: Duration = Duration::from_secs(30);
+/// The minimum number of missing objects of one kind that counts as a mass removal.
 const MIN_OBJECTS: usize = 10;
-/// A cluster has few nodes, and without their records none of their pods can be reached. To keep the record of a dead node for a
-/// moment costs nothing: no traffic goes there. A single node is removed at once, as administrators do.
+/// The minimum number of missing nodes that counts as a mass removal.
+///
+/// The threshold is low because a cluster has few nodes, and the pods of a node without a record are
+/// unreachable. Briefly keeping a dead node is harmless, because no traffic goes there. Removing a
+/// single node is routine administration, so it takes effect immediately.
 const MIN_NODES: usize = 2;
-/// A replica that does not see the request within this time ignores it.
+/// The lifetime of a prune request. A replica that does not see the request in time ignores it.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
 
 /// Objects of one kind that are gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Removal {
     pub(crate) missing: usize,
-    /// Number of objects before.
+    /// The number of objects before the removal.
     pub(crate) known: usize,
     pub(crate) are_nodes: bool,
 }
 
 impl Removal {
-    /// Whether it is suspicious: many objects, and more than a fifth of them.
-    const fn is_of_many(&self) -> bool {
+    /// Whether the removal reaches the minimum count and affects more than a fifth of the objects.
+    const fn is_mass_removal(&self) -> bool {
         let min = if self.are_nodes {
             MIN_NODES
         } else {
@@ -40,12 +45,12 @@ impl Removal {
     }
 }
 
-/// Holds missing objects back. Pure.
+/// Decides whether missing objects are kept for now. It does no I/O.
 #[derive(Debug, Default)]
 pub(crate) struct Brake {
-    /// When many objects were first missing.
+    /// When the current mass removal was first seen.
     since: Option<Instant>,
-    /// Whether an administrator wants to remove them now.
+    /// Whether an administrator has confirmed the removal.
     is_released: bool,
 }
 
@@ -56,7 +61,10 @@ impl Brake {
         removals: impl IntoIterator<Item = Removal>,
         now: Instant,
     ) -> bool {
-        if removals.into_iter().any(|removal| removal.is_of_many()) {
+        if removals
+            .into_iter()
+            .any(|removal| removal.is_mass_removal())
+        {
             let since = *self.since.get_or_insert(now);
             if !self.is_released && now.saturating_duration_since(since) < HOLD_TIME {
                 return true;
@@ -99,7 +107,7 @@ pub(crate) async fn request_prune(store: &KvClient) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Passes the requests of all replicas on, until the future is dropped.
+/// Forwards prune requests from the store to `requests`, until the future is dropped.
 pub(crate) async fn follow_prune_requests(
     store: KvClient,
     requests: PruneRequests,
@@ -107,7 +115,7 @@ pub(crate) async fn follow_prune_requests(
     let mut feed = store.feed(&prune_key());
     while let Some(event) = feed.next().await {
         match event {
-            // The lease does not expire while the store is stopped.
+            // Check the age of the request, because its lease does not expire while the store is stopped.
             FeedEvent::Upsert(request) if is_recent(&request.value) => {
                 info!("an administrator has confirmed that missing objects are deleted");
                 requests.send_modify(|count| *count += 1);

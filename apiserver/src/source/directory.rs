@@ -1,4 +1,4 @@
-//! The last valid objects of each file in a directory. Pure: the content of the files is an argument.
+//! Tracks the last valid objects of each file in a directory. The caller reads the files.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +27,12 @@ pub(super) struct ManifestDir {
 
 #[derive(Debug, Default)]
 struct File {
-    /// Checksum of its content.
+    /// The SHA-256 checksum of the file's content, or of its read error.
     checksum: Option<[u8; 32]>,
     objects: BTreeMap<ObjectId, Object>,
     problems: Vec<Problem>,
-    /// Whether the file may contain published objects that were never read since the start.
+    /// Whether the file may contain objects that were published earlier, but that this process has
+    /// never read successfully.
     may_have_unknown_objects: bool,
     /// Invalid policies without an earlier valid version.
     unreadable_policies: BTreeSet<PolicyName>,
@@ -44,12 +45,13 @@ impl ManifestDir {
         if self.is_empty_dir {
             return;
         }
+
         self.files.retain(|path, _| files.contains_key(path));
-        let is_first = !std::mem::replace(&mut self.had_manifests, true);
+        let is_first_scan = !std::mem::replace(&mut self.had_manifests, true);
         for (path, content) in files {
             let file = self.files.entry(path.clone());
             let file = file.or_insert_with(|| File {
-                may_have_unknown_objects: is_first,
+                may_have_unknown_objects: is_first_scan,
                 ..File::default()
             });
             let checksum = Some(checksum(&content));
@@ -69,12 +71,14 @@ impl ManifestDir {
             objects.is_complete = self.had_manifests;
             problems.push(self.empty_dir_problem());
         }
+
         for (path, file) in &self.files {
             problems.extend(file.problems.iter().cloned());
             objects.is_complete &= !file.may_have_unknown_objects;
             objects
                 .unreadable_policies
                 .extend(file.unreadable_policies.iter().cloned());
+
             for (id, object) in &file.objects {
                 if let Some(owner) = owners.get(id) {
                     problems.push(Problem {
@@ -109,38 +113,40 @@ impl ManifestDir {
 }
 
 impl File {
+    /// Replaces the file's objects. An unreadable, malformed or empty file keeps its previous objects.
     fn update(&mut self, path: &Path, content: &Result<String, String>) {
-        let before = std::mem::take(self);
-        let keep_all = |error: ManifestError| {
-            let hint = match before.objects.len() {
-                0 if before.may_have_unknown_objects => DELETES_NOTHING.to_owned(),
+        let previous_file = std::mem::take(self);
+        let keep_previous_objects = |error: ManifestError| {
+            let hint = match previous_file.objects.len() {
+                0 if previous_file.may_have_unknown_objects => DELETES_NOTHING.to_owned(),
                 0 => "no object of the file is in use".to_owned(),
                 count => format!("its {count} earlier objects stay in use"),
             };
             Self {
                 checksum: None,
-                objects: before.objects.clone(),
+                objects: previous_file.objects.clone(),
                 problems: vec![problem(path, None, error, hint)],
-                may_have_unknown_objects: before.may_have_unknown_objects,
-                unreadable_policies: before.unreadable_policies.clone(),
+                may_have_unknown_objects: previous_file.may_have_unknown_objects,
+                unreadable_policies: previous_file.unreadable_policies.clone(),
             }
         };
+
         *self = match content {
-            Err(error) => keep_all(ManifestError {
+            Err(error) => keep_previous_objects(ManifestError {
                 position: None,
                 message: format!("cannot read the file: {error}"),
             }),
-            Ok(text) => match Self::read(path, text, &before) {
-                Ok(file) if file.is_empty() && !before.objects.is_empty() => {
+            Ok(text) => match Self::read(path, text, &previous_file) {
+                Ok(file) if file.is_empty() && !previous_file.objects.is_empty() => {
                     let message =
                         "the file is empty, delete the file to delete its objects".to_owned();
-                    keep_all(ManifestError {
+                    keep_previous_objects(ManifestError {
                         position: None,
                         message,
                     })
                 }
                 Ok(file) => file,
-                Err(error) => keep_all(error),
+                Err(error) => keep_previous_objects(error),
             },
         };
     }
@@ -150,7 +156,7 @@ impl File {
     }
 
     /// Parses a file. Invalid objects keep their last valid version.
-    fn read(path: &Path, text: &str, before: &Self) -> Result<Self, ManifestError> {
+    fn read(path: &Path, text: &str, previous_file: &Self) -> Result<Self, ManifestError> {
         let mut file = Self::default();
         for manifest in document::split(text).iter().flat_map(manifest::read) {
             match manifest {
@@ -171,7 +177,7 @@ impl File {
                     }
                 }
                 Manifest::Invalid(id, error) => {
-                    let hint = file.keep(&id, before);
+                    let hint = file.keep(&id, previous_file);
                     file.problems
                         .push(problem(path, Some(&id), error, hint.to_owned()));
                 }
@@ -180,9 +186,10 @@ impl File {
         Ok(file)
     }
 
-    /// Keeps what is known of an invalid object. Returns the consequence.
-    fn keep(&mut self, id: &ObjectId, before: &Self) -> &'static str {
-        if let Some(last_valid) = before.objects.get(id) {
+    /// Keeps the last valid version of an invalid object, if there is one. Returns a hint that tells
+    /// the user what is in effect.
+    fn keep(&mut self, id: &ObjectId, previous_file: &Self) -> &'static str {
+        if let Some(last_valid) = previous_file.objects.get(id) {
             self.objects.insert(id.clone(), last_valid.clone());
             return "its last valid version stays in use";
         }
@@ -190,7 +197,7 @@ impl File {
             self.unreadable_policies.insert(policy);
             return UNREADABLE_POLICY;
         }
-        if before.may_have_unknown_objects && id.is_cluster_scoped() {
+        if previous_file.may_have_unknown_objects && id.is_cluster_scoped() {
             // Many pods depend on a node or namespace, and only administrators write them.
             self.may_have_unknown_objects = true;
             return DELETES_NOTHING;
@@ -200,17 +207,17 @@ impl File {
 
     fn insert(&mut self, path: &Path, id: ObjectId, object: Object) {
         match self.objects.entry(id) {
-            Entry::Vacant(free) => {
-                free.insert(object);
+            Entry::Vacant(entry) => {
+                entry.insert(object);
             }
-            Entry::Occupied(taken) => {
+            Entry::Occupied(entry) => {
                 let error = ManifestError {
                     position: None,
                     message: "duplicate in this file".to_owned(),
                 };
                 let hint = "the first one is used; remove one of them".to_owned();
                 self.problems
-                    .push(problem(path, Some(taken.key()), error, hint));
+                    .push(problem(path, Some(entry.key()), error, hint));
             }
         }
     }

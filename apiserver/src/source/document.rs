@@ -1,4 +1,4 @@
-//! Splits a YAML file into its documents, and a list of objects into one document for each.
+//! Splits a YAML file into documents, and a list of objects into one document per object.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -10,7 +10,7 @@ use super::problem::Position;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Document {
     pub(super) text: String,
-    /// Number of lines before it in the file.
+    /// The number of lines that precede the document in its file.
     lines_before: usize,
 }
 
@@ -33,12 +33,13 @@ impl Document {
     /// Returns the objects in the field `items`.
     ///
     /// # Errors
-    /// The parser's, if the field is not a list.
+    /// The parser's error, if the field is not a list.
     pub(super) fn items(&self) -> Result<Vec<Self>, serde_saphyr::Error> {
         #[derive(Deserialize)]
         struct List {
             items: Option<Vec<Spanned<IgnoredAny>>>,
         }
+
         let list: List = self.parse()?;
         let items = list.items.into_iter().flatten();
         Ok(items.filter_map(|item| self.item(item.defined)).collect())
@@ -55,7 +56,8 @@ impl Document {
         } else {
             block_len(text, indent)
         };
-        // Keep the columns.
+
+        // Restore the indentation of the first line, so that column numbers match the file.
         let text = " ".repeat(indent) + text.get(..len)?;
         Some(Self {
             text,
@@ -79,17 +81,20 @@ fn block_len(text: &str, indent: usize) -> usize {
     len
 }
 
-/// Returns the length of a mapping or list in JSON style. It ends at the bracket that closes the first one.
+/// Returns the length of a JSON-style mapping or list, up to and including its closing bracket.
 fn flow_len(text: &str) -> usize {
-    let (mut depth, mut quote, mut is_escaped) = (0_usize, None, false);
-    for (at, char) in text.char_indices() {
+    let mut depth = 0_usize;
+    let mut quote = None;
+    let mut is_escaped = false;
+
+    for (offset, char) in text.char_indices() {
         match (quote, char) {
             _ if is_escaped => is_escaped = false,
             (Some('"'), '\\') => is_escaped = true,
             (Some(open), _) if open == char => quote = None,
             (None, '"' | '\'') => quote = Some(char),
             (None, '{' | '[') => depth += 1,
-            (None, '}' | ']') if depth <= 1 => return at + 1,
+            (None, '}' | ']') if depth <= 1 => return offset + 1,
             (None, '}' | ']') => depth -= 1,
             _ => {}
         }
@@ -106,20 +111,25 @@ pub(super) fn split(text: &str) -> Vec<Document> {
     let mut documents = Vec::new();
     let mut current = Document::default();
     let mut has_content = false;
-    for (line_at, line) in text.split_inclusive('\n').enumerate() {
+
+    for (line_index, line) in text.split_inclusive('\n').enumerate() {
         if is_marker(line) {
             let next = Document {
                 text: String::new(),
-                lines_before: line_at,
+                lines_before: line_index,
             };
             let finished = std::mem::replace(&mut current, next);
-            documents.extend(has_content.then_some(finished));
+            if has_content {
+                documents.push(finished);
+            }
             has_content = false;
         }
         has_content |= is_content(line);
         current.text.push_str(line);
     }
-    documents.extend(has_content.then_some(current));
+    if has_content {
+        documents.push(current);
+    }
     documents
 }
 

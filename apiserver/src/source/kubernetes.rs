@@ -6,8 +6,8 @@
 //!  └──── Events about unusable objects ◄─ event_reporter ┘
 //! ```
 //!
-//! - The objects are published when all kinds were listed once. From then on they stay, also while the API is
-//!   unavailable.
+//! - The objects are published once every kind has been listed. After that, they remain in use even
+//!   while the API is unavailable.
 //! - An object that cannot be used affects no other object.
 
 mod availability;
@@ -40,7 +40,8 @@ pub use connection::{addresses, connect};
 pub(crate) use event_reporter::event_note;
 pub(super) use kinds::list_policy_objects;
 
-/// Shortest time between two versions of the objects. A single change does not wait, and those of a rollout are written together.
+/// The minimum time between two published versions of the objects. An isolated change is published
+/// immediately, while the changes of a rollout are batched.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
 /// How often old errors are removed from the problems.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 impl Source {
     /// Watches the objects of a Kubernetes cluster until `stop` is cancelled.
     ///
-    /// It returns at once. An unavailable API is not an error but a problem.
+    /// Returns immediately. If the API is unavailable, that is reported in [`Source::problems`].
     pub fn watch_kubernetes(
         client: Client,
         ipam: Ipam,
@@ -60,11 +61,12 @@ impl Source {
         let watcher = KubernetesWatcher {
             observed: ObservedObjects::new(has_gateway_api),
             ipam,
-            of_crds: Vec::new(),
+            crd_problems: Vec::new(),
             objects,
             problems,
             events: EventReporter::start(client.clone(), stop.clone()),
         };
+
         let prune = PruneRequests::default();
         let requests = prune.subscribe();
         let task = tokio::spawn(async move {
@@ -80,11 +82,11 @@ impl Source {
     }
 }
 
-/// State of the task.
+/// The task that watches the Kubernetes API and publishes its objects and problems.
 struct KubernetesWatcher {
     observed: ObservedObjects,
     ipam: Ipam,
-    of_crds: Vec<super::Problem>,
+    crd_problems: Vec<super::Problem>,
     objects: watch::Sender<Option<Arc<Objects>>>,
     problems: watch::Sender<Problems>,
     events: EventReporter,
@@ -96,19 +98,22 @@ impl KubernetesWatcher {
         let mut crds = Box::pin(crds::watch_crds(client));
         let mut expiry = interval(EXPIRY_INTERVAL);
         expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut next_version, mut is_waiting) = (Instant::now(), false);
+        let mut next_publish_at = Instant::now();
+        let mut is_waiting = false;
+
         loop {
             tokio::select! {
                 Some(event) = events.next() => self.observe(event),
-                Some(problems) = crds.next() => self.of_crds = problems,
+                Some(problems) = crds.next() => self.crd_problems = problems,
                 Ok(()) = prune.changed() => self.observed.prune(Instant::now()),
                 _ = expiry.tick() => self.observed.expire(Instant::now()),
-                () = sleep_until(next_version.into()), if is_waiting => {}
+                () = sleep_until(next_publish_at.into()), if is_waiting => {}
             }
-            is_waiting = Instant::now() < next_version;
+
+            is_waiting = Instant::now() < next_publish_at;
             if !is_waiting {
                 self.publish();
-                next_version = Instant::now() + PUBLISH_INTERVAL;
+                next_publish_at = Instant::now() + PUBLISH_INTERVAL;
             }
         }
     }
@@ -126,33 +131,41 @@ impl KubernetesWatcher {
     }
 
     fn publish(&self) {
-        self.problems.send_if_modified(|known| {
-            let problems = [&self.observed.problems()[..], &self.of_crds].concat();
-            let is_new = **known != *problems;
+        self.problems.send_if_modified(|current_problems| {
+            let problems = [&self.observed.problems()[..], &self.crd_problems].concat();
+            let is_new = **current_problems != *problems;
             if is_new {
-                let earlier: HashSet<_> = known.iter().collect();
-                for problem in problems.iter().filter(|problem| !earlier.contains(problem)) {
+                let logged_problems: HashSet<_> = current_problems.iter().collect();
+                for problem in problems
+                    .iter()
+                    .filter(|problem| !logged_problems.contains(problem))
+                {
                     warn!(problem = %problem, "Kubernetes API problem");
                 }
-                *known = problems.into();
+                *current_problems = problems.into();
             }
             is_new
         });
-        self.objects.send_if_modified(|known| {
+
+        self.objects.send_if_modified(|current_objects| {
             let Some(objects) = self.observed.objects() else {
                 return false;
             };
-            if known.as_deref().is_some_and(|known| known.is_same(objects)) {
+            if current_objects
+                .as_deref()
+                .is_some_and(|current_objects| current_objects.is_same(objects))
+            {
                 return false;
             }
-            if known.is_none() {
+
+            if current_objects.is_none() {
                 info!(
                     nodes = objects.nodes.len(),
                     pods = objects.pods.len(),
                     "read all objects"
                 );
             }
-            *known = Some(Arc::new(objects.clone()));
+            *current_objects = Some(Arc::new(objects.clone()));
             true
         });
     }

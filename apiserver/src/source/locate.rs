@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_saphyr::Spanned;
+use serde_saphyr::{Location, Spanned};
 
 use super::document::Document;
 use super::problem::Position;
@@ -13,40 +13,17 @@ use crate::objects::FieldPath;
 /// Returns the position of the field, or of its innermost existing parent.
 pub(super) fn locate(document: &Document, path: &FieldPath) -> Option<Position> {
     let root: Spanned<Tree> = document.parse().ok()?;
-    let mut found = root.referenced;
+    let mut location = root.referenced;
     let mut tree = root.value;
+
     for segment in path.segments() {
-        let child = match tree {
-            Tree::Map(entries) => {
-                entries
-                    .into_iter()
-                    .find(|(key, _)| key.value == segment)
-                    .map(|(key, value)| {
-                        // For a scalar, return the position of the value. For maps and lists, return that of the
-                        // key.
-                        let position = if matches!(value.value, Tree::Scalar) {
-                            value.referenced
-                        } else {
-                            key.referenced
-                        };
-                        (position, value.value)
-                    })
-            }
-            Tree::Seq(mut elements) => segment
-                .parse::<usize>()
-                .ok()
-                .filter(|at| *at < elements.len())
-                .map(|at| elements.swap_remove(at))
-                .map(|element| (element.referenced, element.value)),
-            Tree::Scalar => None,
-        };
-        let Some((position, value)) = child else {
+        let Some((child_location, child)) = tree.into_child(segment) else {
             break;
         };
-        found = position;
-        tree = value;
+        location = child_location;
+        tree = child;
     }
-    document.position(found)
+    document.position(location)
 }
 
 /// The structure of a document, without its scalars.
@@ -54,6 +31,30 @@ enum Tree {
     Map(Vec<(Spanned<String>, Spanned<Tree>)>),
     Seq(Vec<Spanned<Tree>>),
     Scalar,
+}
+
+impl Tree {
+    /// Returns the map entry or list element that `segment` names, with its location.
+    fn into_child(self, segment: &str) -> Option<(Location, Self)> {
+        match self {
+            Self::Map(entries) => {
+                let (key, value) = entries.into_iter().find(|(key, _)| key.value == segment)?;
+                // Point at the value of a scalar, but at the key of a nested map or list.
+                let location = if matches!(value.value, Self::Scalar) {
+                    value.referenced
+                } else {
+                    key.referenced
+                };
+                Some((location, value.value))
+            }
+            Self::Seq(elements) => {
+                let index: usize = segment.parse().ok()?;
+                let element = elements.into_iter().nth(index)?;
+                Some((element.referenced, element.value))
+            }
+            Self::Scalar => None,
+        }
+    }
 }
 
 impl<'de> Deserialize<'de> for Tree {

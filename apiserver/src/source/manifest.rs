@@ -16,7 +16,7 @@ use crate::objects::{FieldError, FieldPath, Kind, Object, ObjectId, Reader, Warn
 /// The content of a document.
 #[derive(Debug)]
 pub(super) enum Manifest {
-    /// A valid object, with warnings. `None` if it is not needed.
+    /// A valid object and its warnings. The object is `None` if Landbridge does not use it.
     Valid(ObjectId, Option<Box<Object>>, Vec<ManifestError>),
     /// An invalid object.
     Invalid(ObjectId, ManifestError),
@@ -44,8 +44,8 @@ struct Header {
 }
 
 impl Header {
-    /// Whether it is from a file of Helm or Kustomize, and not from an incomplete object.
-    fn is_of_other_tool(&self) -> bool {
+    /// Whether the document is a Helm or Kustomize file rather than an incomplete object.
+    fn belongs_to_other_tool(&self) -> bool {
         let has_name = self
             .metadata
             .as_ref()
@@ -74,7 +74,7 @@ struct TypeMeta {
 
 /// An object as its document declares it.
 pub(super) struct DeclaredObject<'a> {
-    /// Only this object.
+    /// A document that contains only this object, even if the object was an item of a list.
     pub(super) document: Cow<'a, Document>,
     object_type: TypeMeta,
     metadata: Metadata,
@@ -91,7 +91,8 @@ pub(super) fn read(document: &Document) -> Vec<Manifest> {
         .collect()
 }
 
-/// Returns the objects of a document. It has several if it is a list, and none if it has values for Helm or a kustomization.
+/// Returns the objects in a document. A list has several objects, and Helm values or a kustomization
+/// have no objects.
 pub(super) fn declared_objects(
     document: &Document,
 ) -> Vec<Result<DeclaredObject<'_>, ManifestError>> {
@@ -107,16 +108,18 @@ fn declared_as<'a>(
         Ok(header) => header,
         Err(error) => return vec![Err(error)],
     };
-    if default.is_none() && header.is_of_other_tool() {
+    if default.is_none() && header.belongs_to_other_tool() {
         return Vec::new();
     }
+
     let metadata = header.metadata.unwrap_or_default();
-    let declared = header.api_version.zip(header.kind);
-    let declared = declared.map(|(api_version, kind)| TypeMeta { api_version, kind });
-    let Some(object_type) = declared.or_else(|| default.cloned()) else {
+    let declared_type = header.api_version.zip(header.kind);
+    let declared_type = declared_type.map(|(api_version, kind)| TypeMeta { api_version, kind });
+    let Some(object_type) = declared_type.or_else(|| default.cloned()) else {
         let error = FieldPath::default().error("the object has no apiVersion and kind");
         return vec![Err(located_error(&document, &error))];
     };
+
     match object_type.kind.strip_suffix("List") {
         Some(kind) if kind.is_empty() || supported(kind).is_some() => {
             declared_in_list(&document, kind, object_type.api_version.clone())
@@ -163,13 +166,14 @@ impl DeclaredObject<'_> {
     /// Returns the kind of the object, or `None` if it is not supported.
     ///
     /// # Errors
-    /// If only another version of the kind is, or if the kind is misspelled.
+    /// If the API version of a supported kind is unsupported, or if the kind is misspelled.
     pub(super) fn kind(&self) -> Result<Option<Kind>, ManifestError> {
         let TypeMeta { api_version, kind } = &self.object_type;
-        let Some(known) = supported(kind) else {
+        let Some(supported_kind) = supported(kind) else {
             return self.check_spelling().map(|()| None);
         };
-        let version = known.api_version();
+
+        let version = supported_kind.api_version();
         let group = |version: &str| {
             version
                 .rsplit_once('/')
@@ -178,14 +182,15 @@ impl DeclaredObject<'_> {
         if group(version) != group(api_version) {
             return Ok(None); // a kind of another project with the same name
         }
-        // They differ only in the name of the version.
-        let earlier = [
+
+        // These older API versions have the same schema as the supported versions.
+        let compatible_versions = [
             (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
             (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
         ];
         if version != api_version
             && group(version) != gateway::GROUP
-            && !earlier.contains(&(known, api_version.as_str()))
+            && !compatible_versions.contains(&(supported_kind, api_version.as_str()))
         {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError {
@@ -193,24 +198,33 @@ impl DeclaredObject<'_> {
                 message,
             });
         }
-        Ok(Some(known))
+        Ok(Some(supported_kind))
     }
 
-    /// Kinds that we do not read are ignored, but a typo must not switch a policy off in silence.
+    /// Rejects misspelled kinds. Unsupported kinds are ignored, so a typo would otherwise silently
+    /// disable a policy.
     ///
     /// # Errors
-    /// If the kind differs from a supported one of its API version by case, or by one letter; two if it is long.
+    /// If the kind differs from a supported kind of the same API version only by case or by one edit.
+    /// For names of 10 or more characters, two edits also count as a typo.
     pub(super) fn check_spelling(&self) -> Result<(), ManifestError> {
         let TypeMeta { api_version, kind } = &self.object_type;
-        let meant = Kind::ALL.iter().find(|known| {
-            known.is_in_manifests()
-                && known.api_version() == api_version
-                && known.name() != kind
-                && strsim::osa_distance(&known.name().to_lowercase(), &kind.to_lowercase())
-                    <= if known.name().len() < 10 { 1 } else { 2 }
+        let intended_kind = Kind::ALL.iter().find(|candidate| {
+            let name = candidate.name();
+            let max_edits = if name.len() < 10 { 1 } else { 2 };
+            candidate.is_in_manifests()
+                && candidate.api_version() == api_version
+                && name != kind
+                && strsim::osa_distance(&name.to_lowercase(), &kind.to_lowercase()) <= max_edits
         });
-        let Some(meant) = meant else { return Ok(()) };
-        let message = format!("{api_version} has no kind {kind}, use {}", meant.name());
+        let Some(intended_kind) = intended_kind else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "{api_version} has no kind {kind}, use {}",
+            intended_kind.name()
+        );
         Err(ManifestError {
             position: None,
             message,
@@ -227,7 +241,7 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
     let id = object.id();
     let kind = match object.kind() {
         Ok(Some(kind)) => kind,
-        // Its author expects it to protect pods.
+        // Warn about an unsupported kind of policy, because its author expects it to protect pods.
         Ok(None) if kind.ends_with("NetworkPolicy") => {
             let message = format!(
                 "{kind} of {api_version} is not supported and has no effect, use NetworkPolicy of networking.k8s.io/v1"
@@ -244,8 +258,13 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
         }
         Err(error) => return Manifest::Invalid(id, error),
     };
+
     let mut warnings = Warnings::new();
-    match kind.read_with(ReadDocument(document, &mut warnings)) {
+    let reader = ReadDocument {
+        document,
+        warnings: &mut warnings,
+    };
+    match kind.read_with(reader) {
         Ok(object) => {
             let warnings = warnings
                 .into_iter()
@@ -270,7 +289,10 @@ impl Metadata {
 }
 
 /// Reads the object of a document.
-struct ReadDocument<'a>(&'a Document, &'a mut Warnings);
+struct ReadDocument<'a> {
+    document: &'a Document,
+    warnings: &'a mut Warnings,
+}
 
 impl Reader for ReadDocument<'_> {
     type Output = Result<Option<Object>, ManifestError>;
@@ -280,7 +302,7 @@ impl Reader for ReadDocument<'_> {
         validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
         wrap: fn(Arc<T>) -> Object,
     ) -> Self::Output {
-        let Self(document, warnings) = self;
+        let Self { document, warnings } = self;
         let object = validate(parse(document)?, warnings)
             .map_err(|error| located_error(document, &error))?;
         Ok(object.map(Arc::new).map(wrap))
@@ -291,7 +313,7 @@ impl Reader for ReadDocument<'_> {
         validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
         wrap: fn(Arc<T>) -> Object,
     ) -> Self::Output {
-        let Self(document, warnings) = self;
+        let Self { document, warnings } = self;
         let object = validate(&parse(document)?, warnings)
             .map_err(|error| located_error(document, &error))?;
         Ok(Some(wrap(Arc::new(object))))

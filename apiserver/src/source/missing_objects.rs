@@ -1,4 +1,4 @@
-//! Objects that the last read lacks, which stay in use for a while. Pure.
+//! Keeps objects in use for a while after many of them vanish from the source at once.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -8,23 +8,31 @@ use std::time::{Duration, Instant};
 use crate::objects::{Kind, Objects, Pod};
 use crate::source::brake::{Brake, Removal};
 
-/// The hint of a problem about them.
+/// The hint for a problem that reports missing objects which are being held.
 pub(super) const HELD: &str =
     "they stay in use for 30 seconds; run `clusterctl prune` to remove them now";
 
-/// Removals within this time count together: a checkout deletes files one by one.
+/// Removals within this time are added up, because a checkout deletes files one by one.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The brake for a directory.
+/// Delays mass removals from a manifest directory, even if they are spread over several scans.
 #[derive(Debug, Default)]
 pub(super) struct DirectoryBrake {
     brake: Brake,
-    /// The time of the first removal in the window, and the objects before it.
-    earlier: Option<(Instant, Arc<Objects>)>,
+    window: Option<RemovalWindow>,
+}
+
+/// A period in which removals are added up. It starts with the first removal.
+#[derive(Debug)]
+struct RemovalWindow {
+    started_at: Instant,
+    /// The objects before the first removal.
+    initial_objects: Arc<Objects>,
 }
 
 impl DirectoryBrake {
-    /// Keeps in `next` what it lacks of `known`, if too much is missing. Then it returns the number of these objects.
+    /// If too many of the `known` objects are missing from `next`, copies them back into `next` and
+    /// returns their number.
     pub(super) fn hold(
         &mut self,
         known: &Arc<Objects>,
@@ -32,31 +40,42 @@ impl DirectoryBrake {
         now: Instant,
     ) -> Option<usize> {
         let was_holding = self.brake.is_holding();
-        let earlier = self
-            .earlier
+        let window = self
+            .window
             .take()
-            .filter(|(since, _)| was_holding || now.duration_since(*since) < WINDOW);
-        let last = removals(known, next);
-        let in_window = earlier
-            .as_ref()
-            .map_or_else(|| last.clone(), |(_, earlier)| removals(earlier, next));
-        // Administrators remove nodes one after the other.
-        let continued = in_window
+            .filter(|window| was_holding || now.duration_since(window.started_at) < WINDOW);
+        let latest_removals = removals(known, next);
+        let window_removals = match &window {
+            Some(window) => removals(&window.initial_objects, next),
+            None => latest_removals.clone(),
+        };
+
+        // For each kind that is still shrinking, also check the total for the window. The lower
+        // threshold for nodes does not apply to it, because administrators remove nodes one by one.
+        let ongoing_removals = window_removals
             .iter()
-            .zip(&last)
-            .filter(|(_, last)| last.missing > 0);
-        let continued = continued.map(|(all, _)| Removal {
-            are_nodes: false,
-            ..*all
-        });
-        let holds = self.brake.holds(last.iter().copied().chain(continued), now);
-        if holds || (!was_holding && in_window.iter().any(|removal| removal.missing > 0)) {
-            self.earlier = earlier.or_else(|| Some((now, Arc::clone(known))));
+            .zip(&latest_removals)
+            .filter(|(_, latest)| latest.missing > 0)
+            .map(|(total, _)| Removal {
+                are_nodes: false,
+                ..*total
+            });
+        let all_removals = latest_removals.iter().copied().chain(ongoing_removals);
+        let is_holding = self.brake.holds(all_removals, now);
+
+        let has_removals = window_removals.iter().any(|removal| removal.missing > 0);
+        if is_holding || (!was_holding && has_removals) {
+            self.window = Some(window.unwrap_or_else(|| RemovalWindow {
+                started_at: now,
+                initial_objects: Arc::clone(known),
+            }));
         }
-        holds.then(|| {
-            keep_missing(known, next);
-            last.iter().map(|removal| removal.missing).sum()
-        })
+        if !is_holding {
+            return None;
+        }
+
+        keep_missing(known, next);
+        Some(latest_removals.iter().map(|removal| removal.missing).sum())
     }
 
     /// See [`Brake::release`].
@@ -71,20 +90,27 @@ pub(super) fn addresses<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> HashSet<
         .collect()
 }
 
-/// Returns the objects of each kind that are in `known` but not in `next`.
+/// Counts the objects of each kind that are in `known` but not in `next`.
 fn removals(known: &Objects, next: &Objects) -> Vec<Removal> {
-    let of_kind = |(kind, known, missing)| Removal {
-        missing,
-        known,
-        are_nodes: kind == Kind::Node,
-    };
-    known.missing_in(next).into_iter().map(of_kind).collect()
+    known
+        .missing_in(next)
+        .into_iter()
+        .map(|count| Removal {
+            missing: count.missing,
+            known: count.total,
+            are_nodes: count.kind == Kind::Node,
+        })
+        .collect()
 }
 
 /// Copies objects from `known` that `next` lacks. Leaves out a pod if another pod has its address now.
 fn keep_missing(known: &Objects, next: &mut Objects) {
-    let taken = addresses(next.pods.values().map(Arc::as_ref));
-    let is_free = |pod: &Pod| pod.addresses.iter().all(|address| !taken.contains(address));
+    let used_addresses = addresses(next.pods.values().map(Arc::as_ref));
+    let is_free = |pod: &Pod| {
+        pod.addresses
+            .iter()
+            .all(|address| !used_addresses.contains(address))
+    };
     let pods = known.pods.iter().filter(|(_, pod)| is_free(pod));
     let pods = pods
         .map(|(name, pod)| (name.clone(), Arc::clone(pod)))
@@ -117,11 +143,9 @@ mod tests {
 
     /// Starts with 50 pods, of which the directory has fewer at each second. Returns how many stay in use.
     fn pods_in_use(steps: &[(u64, usize)]) -> Vec<usize> {
-        let (mut brake, mut known, start) = (
-            DirectoryBrake::default(),
-            Arc::new(with_pods(50)),
-            Instant::now(),
-        );
+        let mut brake = DirectoryBrake::default();
+        let mut known = Arc::new(with_pods(50));
+        let start = Instant::now();
         let step = |(second, pods): &(u64, usize)| {
             let mut next = with_pods(*pods);
             brake.hold(&known, &mut next, start + Duration::from_secs(*second));

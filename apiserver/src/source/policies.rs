@@ -20,7 +20,7 @@ pub struct PolicyManifest {
     kind: PolicyKind,
     /// The whole object.
     pub object: Value,
-    /// `None` if it comes from the API.
+    /// Where the policy is declared, or `None` if it comes from the Kubernetes API.
     place: Option<Place>,
 }
 
@@ -35,7 +35,7 @@ struct Place {
 pub struct UnreadableManifest {
     pub file: String,
     pub position: Option<Position>,
-    /// `None` if the part is no object.
+    /// The ID of the object, or `None` if the text could not be identified as an object.
     pub id: Option<ObjectId>,
     pub message: String,
 }
@@ -54,10 +54,10 @@ impl PolicyManifest {
         Some((&place.file, locate(&place.document, path)))
     }
 
-    /// Reads the policy, or another version of it, as the source does.
+    /// Validates `object`, which is this policy or an edited version of it, exactly as the source does.
     ///
     /// # Errors
-    /// [`FieldError`] if it is unknown to which pods it applies.
+    /// [`FieldError`] if the pods that the policy selects cannot be determined.
     pub fn read(&self, object: &Value, warnings: &mut Warnings) -> Result<NamedPolicy, FieldError> {
         match self.kind {
             PolicyKind::Kubernetes => NamedPolicy::from_network_policy(object, warnings),
@@ -76,11 +76,11 @@ impl PolicyManifests {
     pub fn add_file(&mut self, file: &str, text: &str) {
         for document in &document::split(text) {
             for object in manifest::declared_objects(document) {
-                let found = match object {
+                let result = match object {
                     Ok(object) => declared_policy(file, object),
                     Err(error) => Err((None, error)),
                 };
-                match found {
+                match result {
                     Ok(policy) => self.policies.extend(policy),
                     Err((id, ManifestError { position, message })) => {
                         let file = file.to_owned();
@@ -120,7 +120,7 @@ impl PolicyManifests {
     /// Reads all policies in the Kubernetes API.
     ///
     /// # Errors
-    /// If the API refuses.
+    /// If a request to the Kubernetes API fails.
     pub async fn of_kubernetes(client: &Client) -> Result<Self, kube::Error> {
         let policies = list_policy_objects(client).await?.into_iter();
         let policies = policies.map(|(kind, object)| {
@@ -144,24 +144,26 @@ impl PolicyManifests {
     }
 }
 
-/// Returns the policy that an object is, or `None` if it is another object.
+/// Returns the object as a policy manifest, or `None` if it is not a supported kind of policy.
 fn declared_policy(
     file: &str,
     declared: DeclaredObject<'_>,
 ) -> Result<Option<PolicyManifest>, (Option<ObjectId>, ManifestError)> {
     let id = declared.id();
-    let named = |error| (Some(id.clone()), error);
-    declared.check_spelling().map_err(named)?;
+    let with_id = |error| (Some(id.clone()), error);
+    declared.check_spelling().map_err(with_id)?;
+
     let Some(kind) = PolicyKind::ALL
         .into_iter()
         .find(|kind| kind.as_str() == id.kind())
     else {
         return Ok(None);
     };
-    if declared.kind().map_err(named)?.is_none() {
+    if declared.kind().map_err(with_id)?.is_none() {
         return Ok(None);
     }
-    let object = manifest::parse(&declared.document).map_err(named)?;
+
+    let object = manifest::parse(&declared.document).map_err(with_id)?;
     let place = Place {
         file: file.to_owned(),
         document: declared.document.into_owned(),

@@ -12,14 +12,14 @@ pub(super) const UNREADABLE_POLICY: &str =
 /// One problem of a manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Problem {
-    /// Relative to the directory. Empty for the directory itself.
+    /// The path relative to the manifest directory. It is empty if the problem is not about a file.
     pub file: PathBuf,
     /// `None` if the problem has no position.
     pub position: Option<Position>,
     pub object: Option<ObjectId>,
     /// Describes the problem and the value.
     pub message: String,
-    /// Which objects are used meanwhile, or what to do.
+    /// Tells the user what stays in effect until the problem is fixed, or how to fix it.
     pub hint: String,
 }
 
@@ -40,7 +40,7 @@ impl Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     pub line: u64,
-    /// In characters.
+    /// The column, counted in characters.
     pub column: u64,
 }
 

@@ -38,17 +38,19 @@ impl From<DirectoryError> for Problem {
 pub(super) fn scan(dir: &Path) -> Result<Files, DirectoryError> {
     let mut files = Files::new();
     let mut pending = vec![(dir.to_path_buf(), 0)];
+
     while let Some((parent, depth)) = pending.pop() {
-        let failed = |source| DirectoryError {
+        let directory_error = |source| DirectoryError {
             dir: parent.clone(),
             source,
         };
-        for entry in fs::read_dir(&parent).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        for entry in fs::read_dir(&parent).map_err(directory_error)? {
+            let entry = entry.map_err(directory_error)?;
             if entry.file_name().to_string_lossy().starts_with('.') {
                 continue;
             }
-            if entry.file_type().map_err(failed)?.is_dir() {
+
+            if entry.file_type().map_err(directory_error)?.is_dir() {
                 if depth < MAX_DEPTH {
                     pending.push((entry.path(), depth + 1));
                 }

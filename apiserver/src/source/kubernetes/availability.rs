@@ -21,13 +21,16 @@ pub async fn check_availability(
     loop {
         let request = Request::get("/readyz").body(Vec::new())?;
         let response = timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
-        // An API server without its store responds with status 500. One that forbids the request works.
+
+        // An API server that has lost its store responds with status 500. A client error such as 403
+        // still shows that the server works.
         let responds = match response {
             Ok(Ok(_)) => true,
             Ok(Err(Error::Api(status))) => status.code < 500,
             Ok(Err(_)) | Err(_) => false,
         };
-        is_available.send_if_modified(|known| std::mem::replace(known, responds) != responds);
+
+        is_available.send_if_modified(|value| std::mem::replace(value, responds) != responds);
         sleep(INTERVAL).await;
     }
 }

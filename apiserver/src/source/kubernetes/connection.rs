@@ -12,13 +12,13 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for data of a response. The API server ends watches after 290 s.
+/// The read timeout for responses. It exceeds the 290 s after which the API server ends a watch.
 const READ_TIMEOUT: Duration = Duration::from_secs(295);
 
 /// Creates a client with the settings of `kubeconfig`, or with the service account of this pod.
 ///
 /// # Errors
-/// If the settings are missing or invalid. It does not connect yet.
+/// If the settings are missing or invalid. No connection is made yet.
 pub async fn connect(kubeconfig: Option<&Path>) -> anyhow::Result<Client> {
     Client::try_from(config(kubeconfig).await?)
         .context("cannot create a client of the Kubernetes API")

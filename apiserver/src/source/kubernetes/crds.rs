@@ -14,39 +14,37 @@ use crate::source::Problem;
 
 const INTERVAL: Duration = Duration::from_mins(1);
 
-/// Returns the problems now, and then once a minute. A CRD that cannot be read has none.
+/// Checks the installed CRDs immediately and then once a minute, and yields their problems.
 pub(super) fn watch_crds(client: Client) -> impl Stream<Item = Vec<Problem>> {
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
         "apiextensions.k8s.io",
         "v1",
         "CustomResourceDefinition",
     ));
-    stream::unfold(
-        (
-            Api::<DynamicObject>::all_with(client, &kind),
-            Duration::ZERO,
-        ),
-        async |(api, pause)| {
-            sleep(pause).await;
-            let mut problems = Vec::new();
-            for ours in POLICY_CRDS
-                .into_iter()
-                .filter_map(|text| serde_saphyr::from_str::<Value>(text).ok())
-            {
-                let found = api
-                    .get(ours["metadata"]["name"].as_str().unwrap_or_default())
-                    .await;
-                let lacking = found
-                    .ok()
-                    .and_then(|found| lacking_fields(&ours, &found.data));
-                problems.extend(lacking.map(|message| {
-                    Problem::of_source(
-                        message,
-                        "apply the one in deploy/crds, or that of a newer Cilium",
-                    )
-                }));
-            }
-            Some((problems, (api, INTERVAL)))
-        },
-    )
+    let api = Api::<DynamicObject>::all_with(client, &kind);
+
+    stream::unfold((api, Duration::ZERO), async |(api, pause)| {
+        sleep(pause).await;
+        let problems = check_crds(&api).await;
+        Some((problems, (api, INTERVAL)))
+    })
+}
+
+/// Returns a problem for each installed CRD that lacks fields. Unreadable CRDs are skipped.
+async fn check_crds(api: &Api<DynamicObject>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for text in POLICY_CRDS {
+        let Ok(bundled_crd) = serde_saphyr::from_str::<Value>(text) else {
+            continue;
+        };
+
+        let name = bundled_crd["metadata"]["name"].as_str().unwrap_or_default();
+        if let Ok(installed_crd) = api.get(name).await
+            && let Some(message) = lacking_fields(&bundled_crd, &installed_crd.data)
+        {
+            let hint = "apply the one in deploy/crds, or that of a newer Cilium";
+            problems.push(Problem::of_source(message, hint));
+        }
+    }
+    problems
 }

@@ -9,7 +9,8 @@ use tracing::warn;
 
 use super::observed_objects::ObjectProblem;
 
-/// Maximum number of waiting Events. Further ones are dropped: `clusterctl status` shows all problems.
+/// The maximum number of queued Events. Further Events are dropped, but `clusterctl status` still
+/// shows all problems.
 const MAX_WAITING: usize = 100;
 /// Maximum length of the text of an Event (Kubernetes, `events.k8s.io/v1`).
 const MAX_NOTE_BYTES: usize = 1024;

@@ -46,14 +46,14 @@ pub(super) struct Applied {
     /// `None` if the object is valid but not needed.
     pub(super) object: Result<Option<Object>, FieldError>,
     pub(super) warnings: Warnings,
-    /// For Events about the object.
+    /// The reference that Kubernetes Events about the object point to.
     pub(super) reference: ObjectReference,
 }
 
-/// Reads all policies once, as their authors wrote them. A cluster without Cilium's kinds has none of them.
+/// Lists all policies once, without validating them. Kinds whose CRD is not installed are skipped.
 ///
 /// # Errors
-/// If the API refuses.
+/// If a request to the Kubernetes API fails.
 pub(in super::super) async fn list_policy_objects(
     client: &Client,
 ) -> Result<Vec<(PolicyKind, Value)>, kube::Error> {
@@ -147,7 +147,8 @@ where
         Ok(Event::Init) => Change::ListStarted,
         Ok(Event::InitDone) => Change::ListEnded,
         Ok(Event::InitApply(object) | Event::Apply(object)) => {
-            let (id, reference) = (id_of(&object, &resource), object.object_ref(&resource));
+            let id = id_of(&object, &resource);
+            let reference = object.object_ref(&resource);
             let mut warnings = Warnings::new();
             let object = convert(object, &mut warnings);
             Change::Applied(Box::new(Applied {
@@ -161,6 +162,7 @@ where
         Err(error) if kind.is_optional() && status_code(&error) == Some(404) => Change::Missing,
         Err(error) => Change::Failed(failure(kind, &error)),
     };
+
     events(api, kind)
         .map(move |event| KindEvent {
             kind,
@@ -178,47 +180,48 @@ fn id_of<K: Resource>(object: &K, resource: &K::DynamicType) -> ObjectId {
     )
 }
 
-/// Shortest time between two lists. The longest is twice as long.
+/// The minimum time between two full lists of a kind. Random jitter makes it up to twice as long.
 const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Watches a kind forever, with increasing pauses after errors.
+/// Watches a kind forever, with backoff after errors.
 ///
-/// It lists by a watch, which saves memory here and in the API server (KEP-3157). API servers that cannot do
-/// this refuse the request, and get a list request instead.
+/// The initial list is streamed through a watch, which saves memory here and in the API server
+/// (KEP-3157). If the API server rejects streaming lists, a regular list request is used instead.
 ///
-/// From time to time, it lists again: after Kubernetes was restored from a backup, a watch continues without an error and
-/// leaves out changes.
+/// The kind is relisted periodically, because after Kubernetes is restored from a backup, a watch
+/// continues without an error but misses changes.
 fn events<K>(api: Api<K>, kind: Kind) -> BoxStream<'static, watcher::Result<Event<K>>>
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
     let start = move |streams_lists: bool| {
-        let config = Config::default();
-        let config = if kind == Kind::Secret {
-            config.fields("type=kubernetes.io/tls")
-        } else {
-            config
-        };
-        let config = if streams_lists {
-            config.streaming_lists()
-        } else {
-            config
-        };
+        let mut config = Config::default();
+        if kind == Kind::Secret {
+            config = config.fields("type=kubernetes.io/tls");
+        }
+        if streams_lists {
+            config = config.streaming_lists();
+        }
         StreamBackoff::new(watcher(api.clone(), config), DefaultBackoff::default()).boxed()
     };
-    let relist_after = || Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + fastrand::f64());
-    let stream = start(true);
+    let next_relist_time = || Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + fastrand::f64());
+
+    let streams_lists = true;
+    let stream = start(streams_lists);
     unfold(
-        (stream, true, relist_after(), start),
+        (stream, streams_lists, next_relist_time(), start),
         move |(mut stream, mut streams_lists, mut relist_at, start)| async move {
             loop {
                 let event = tokio::select! {
                     event = stream.next() => event?,
                     () = sleep_until(relist_at) => {
-                        (stream, relist_at) = (start(streams_lists), relist_after());
+                        stream = start(streams_lists);
+                        relist_at = next_relist_time();
                         continue;
                     }
                 };
+
+                // An API server without streaming lists rejects the request as invalid.
                 if streams_lists
                     && event
                         .as_ref()
@@ -246,7 +249,7 @@ fn status_code(error: &watcher::Error) -> Option<u16> {
     }
 }
 
-/// Describes an error, with the next step if there is one.
+/// Describes a watch error for the user, with advice on how to fix it where possible.
 fn failure(kind: Kind, error: &watcher::Error) -> String {
     let ApiResource { plural, group, .. } = kind.resource();
     let resource = if group.is_empty() {

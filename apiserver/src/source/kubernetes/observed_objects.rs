@@ -1,4 +1,4 @@
-//! The objects of all kinds, as far as their watches have reported them. Pure.
+//! Builds the current set of objects from the events of all watches. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -15,11 +15,11 @@ use crate::source::brake::{Brake, Removal};
 use crate::source::missing_objects::{HELD, addresses};
 use crate::source::problem::UNREADABLE_POLICY;
 
-/// An error is shown for this time if the watch does not fail again. A watch that works again does not say
-/// so. The longest pause between two attempts is a minute.
+/// How long a watch error is shown unless it recurs. A watch does not report that it has recovered,
+/// so this is longer than the maximum backoff of one minute.
 const ERROR_LIFETIME: Duration = Duration::from_secs(70);
 
-/// Maximum number of warnings for an object. Any tenant can cause them.
+/// The maximum number of warnings per object. They are limited because any tenant can cause them.
 const MAX_WARNINGS: usize = 10;
 
 /// A problem of an object, to be reported as an Event about it.
@@ -43,10 +43,17 @@ struct KindState {
     is_synced: bool,
     /// Objects that were known when the current list started, and are not in it so far.
     unlisted: BTreeSet<ObjectId>,
-    /// Objects that the last list does not have. They are removed later.
+    /// Objects that were missing from the last list, and whose removal the brake is delaying.
     held: BTreeSet<ObjectId>,
     brake: Brake,
-    error: Option<(Instant, String)>,
+    error: Option<WatchError>,
+}
+
+/// The most recent failure of a watch.
+#[derive(Debug)]
+struct WatchError {
+    failed_at: Instant,
+    message: String,
 }
 
 impl ObservedObjects {
@@ -63,7 +70,7 @@ impl ObservedObjects {
         }
     }
 
-    /// Returns the kinds that it expects.
+    /// Returns the kinds that have to be watched.
     pub(super) fn kinds(&self) -> Vec<Kind> {
         self.kinds.keys().copied().collect()
     }
@@ -74,15 +81,19 @@ impl ObservedObjects {
         KindEvent { kind, change }: KindEvent,
         now: Instant,
     ) -> Option<ObjectProblem> {
-        if let Change::Failed(error) = change {
-            self.kind(kind).error = Some((now, error));
+        if let Change::Failed(message) = change {
+            self.kind(kind).error = Some(WatchError {
+                failed_at: now,
+                message,
+            });
             return None;
         }
         self.kind(kind).error = None;
+
         match change {
             Change::ListStarted => {
-                let known = self.ids(kind);
-                self.kind(kind).unlisted = known;
+                let known_ids = self.ids(kind);
+                self.kind(kind).unlisted = known_ids;
             }
             Change::ListEnded => {
                 let state = self.kind(kind);
@@ -109,7 +120,7 @@ impl ObservedObjects {
         None
     }
 
-    /// Removes the objects that are missing in the last list of a kind, unless they are suspiciously many.
+    /// Removes the objects that were missing from the last list of a kind, unless the brake holds them.
     fn remove_missing(&mut self, kind: Kind, now: Instant) {
         let known = self.ids(kind).len();
         let state = self.kind(kind);
@@ -118,12 +129,13 @@ impl ObservedObjects {
             known,
             are_nodes: kind == Kind::Node,
         };
+
         if !state.brake.holds([removal], now) {
             for id in std::mem::take(&mut state.held) {
                 self.remove(&id);
             }
         } else if kind == Kind::Pod {
-            let held: BTreeSet<_> = state
+            let held_pods: BTreeSet<_> = state
                 .held
                 .iter()
                 .filter_map(ObjectId::namespaced_name)
@@ -132,27 +144,32 @@ impl ObservedObjects {
                 .objects
                 .pods
                 .values()
-                .filter(|pod| !held.contains(&pod.name));
-            let taken = addresses(pods.map(Arc::as_ref));
-            self.release_addresses(&taken);
+                .filter(|pod| !held_pods.contains(&pod.name));
+            let used_addresses = addresses(pods.map(Arc::as_ref));
+            self.release_addresses(&used_addresses);
         }
     }
 
     /// Removes held pods whose address belongs to another pod now.
-    fn release_addresses(&mut self, taken: &HashSet<IpAddr>) {
+    fn release_addresses(&mut self, used_addresses: &HashSet<IpAddr>) {
         let pods = &self.objects.pods;
-        let has_taken = |id: &&ObjectId| {
+        let has_reused_address = |id: &&ObjectId| {
             let pod = id.namespaced_name().and_then(|name| pods.get(&name));
-            pod.is_some_and(|pod| pod.addresses.iter().any(|address| taken.contains(address)))
+            pod.is_some_and(|pod| {
+                pod.addresses
+                    .iter()
+                    .any(|address| used_addresses.contains(address))
+            })
         };
-        let held = self.kinds.get(&Kind::Pod).map(|state| &state.held);
-        let released: Vec<_> = held
+        let held_pods = self.kinds.get(&Kind::Pod).map(|state| &state.held);
+        let stale_pods: Vec<_> = held_pods
             .into_iter()
             .flatten()
-            .filter(has_taken)
+            .filter(has_reused_address)
             .cloned()
             .collect();
-        for id in released {
+
+        for id in stale_pods {
             self.kind(Kind::Pod).held.remove(&id);
             self.remove(&id);
         }
@@ -162,6 +179,7 @@ impl ObservedObjects {
         self.kinds.entry(kind).or_default()
     }
 
+    /// Stores a new or changed object and its problems. Returns the last problem, for an Event.
     fn insert(&mut self, applied: Applied) -> Option<ObjectProblem> {
         let Applied {
             id,
@@ -177,18 +195,20 @@ impl ObservedObjects {
             message,
             hint: hint.to_owned(),
         };
-        let more = warnings.len().saturating_sub(MAX_WARNINGS);
+
+        let omitted_count = warnings.len().saturating_sub(MAX_WARNINGS);
         let mut problems: Vec<_> = warnings
             .iter()
             .take(MAX_WARNINGS)
             .map(|warning| problem(warning.to_string(), "the rest of the object is used"))
             .collect();
-        if more > 0 {
+        if omitted_count > 0 {
             problems.push(problem(
-                format!("{more} more warnings"),
+                format!("{omitted_count} more warnings"),
                 "correct the others first",
             ));
         }
+
         match object {
             Ok(object) => {
                 if let Some(policy) = &policy {
@@ -215,7 +235,8 @@ impl ObservedObjects {
                 problems.push(problem(error.to_string(), hint));
             }
         }
-        let reported = problems.last().map(|last| ObjectProblem {
+
+        let event_problem = problems.last().map(|last| ObjectProblem {
             reference,
             message: format!("{} ({})", last.message, last.hint),
         });
@@ -224,7 +245,7 @@ impl ObservedObjects {
         } else {
             self.problems.insert(id, problems);
         }
-        reported
+        event_problem
     }
 
     fn remove(&mut self, id: &ObjectId) {
@@ -235,7 +256,7 @@ impl ObservedObjects {
         }
     }
 
-    /// Returns the IDs of all objects of a kind, also of those that cannot be used.
+    /// Returns the IDs of all objects of a kind, including invalid objects.
     fn ids(&self, kind: Kind) -> BTreeSet<ObjectId> {
         let is_kind = |id: &ObjectId| id.kind() == kind.name();
         let unusable = self.problems.keys().filter(|id| is_kind(id)).cloned();
@@ -259,10 +280,11 @@ impl ObservedObjects {
                 self.remove_missing(kind, now);
             }
         }
+
         for state in self.kinds.values_mut() {
             state
                 .error
-                .take_if(|(since, _)| now.duration_since(*since) >= ERROR_LIFETIME);
+                .take_if(|error| now.duration_since(error.failed_at) >= ERROR_LIFETIME);
         }
     }
 
@@ -281,18 +303,20 @@ impl ObservedObjects {
             "nothing is published until all objects are known"
         };
         let errors = self.kinds.values().filter_map(|kind| kind.error.as_ref());
-        let errors = errors.map(|(_, error)| Problem::of_source(error.clone(), hint));
-        let held = self
+        let errors = errors.map(|error| Problem::of_source(error.message.clone(), hint));
+        let held_removals = self
             .kinds
             .iter()
             .filter(|(_, state)| !state.held.is_empty())
             .map(|(kind, state)| {
-                let (missing, kind) = (state.held.len(), kind.name());
+                let missing = state.held.len();
+                let kind = kind.name();
                 let message = format!("{missing} objects of kind {kind} are missing all at once");
                 Problem::of_source(message, HELD)
             });
+
         errors
-            .chain(held)
+            .chain(held_removals)
             .chain(self.problems.values().flatten().cloned())
             .collect()
     }
