@@ -68,21 +68,21 @@ pub use service_policy::{
 
 /// Objects of one kind by name.
 ///
-/// A clone shares its content with the original. So a new version of a large map is cheap to create, and to
-/// compare with the version before.
+/// A clone shares its content with the original, so a new version of a large map is cheap to create
+/// and to compare with the previous version.
 pub type ObjectMap<K, T> = OrdMap<K, Arc<T>>;
 
-/// The latest objects. `None` until all were read once.
+/// Receives the latest objects. The value is `None` until the initial read is complete.
 pub type LatestObjects = watch::Receiver<Option<Arc<Objects>>>;
 
 impl Objects {
-    /// Lets a new object use the memory of equal parts of known objects.
+    /// Saves memory by letting a new object share names and other equal values with existing objects.
     fn share_memory(&self, object: &mut Object) {
         if let Object::EndpointSlice(slice) = object
-            && let Some(new) = Arc::get_mut(slice)
+            && let Some(new_slice) = Arc::get_mut(slice)
         {
-            new.share_zones();
-            for node in new
+            new_slice.share_zones();
+            for node in new_slice
                 .endpoints
                 .iter_mut()
                 .filter_map(|endpoint| endpoint.node.as_mut())
@@ -90,53 +90,61 @@ impl Objects {
                 share_name(&self.nodes, node);
             }
         } else if let Object::Pod(pod) = object
-            && let Some(new) = Arc::get_mut(pod)
+            && let Some(new_pod) = Arc::get_mut(pod)
         {
-            if let Some(node) = &mut new.node {
+            if let Some(node) = &mut new_pod.node {
                 share_name(&self.nodes, node);
             }
-            // Replicas have similar names.
-            let name = new.name.clone();
-            let (before, after) = (
-                self.pods.range::<_, NamespacedName>(..&name),
-                self.pods.range::<_, NamespacedName>(&name..),
-            );
-            let similar = before
+
+            // Replicas of a workload have similar names, so they are neighbors in the map.
+            let name = new_pod.name.clone();
+            let preceding_pods = self.pods.range::<_, NamespacedName>(..&name);
+            let following_pods = self.pods.range::<_, NamespacedName>(&name..);
+            let neighbors = preceding_pods
                 .rev()
                 .take(SIMILAR_PODS)
-                .chain(after.take(SIMILAR_PODS));
-            similar.for_each(|(_, other)| new.share(other));
+                .chain(following_pods.take(SIMILAR_PODS));
+            for (_, neighbor) in neighbors {
+                new_pod.share(neighbor);
+            }
         }
     }
 
-    /// Whether other clusters see what is in a namespace.
+    /// Whether the objects in a namespace are visible to other clusters.
     pub fn is_global(&self, namespace: &ObjectName) -> bool {
         self.namespaces
             .get(namespace)
             .is_none_or(|namespace| namespace.global)
     }
 
-    /// Returns the policy that applies to a service, and one that is equally specific but not used.
+    /// Returns the policy that applies to a global service, and a second policy that is equally
+    /// specific but ignored, if there is such a conflict.
     pub fn service_policy<'a>(
         &'a self,
         service: &'a Service,
     ) -> Option<(&'a ServicePolicy, Option<&'a ServicePolicy>)> {
-        let policies = in_namespace(&self.service_policies, &service.name.namespace);
-        let selecting = policies.filter_map(|policy| Some((policy.selects(service)?, &**policy)));
-        let mut selecting: Vec<_> = selecting.filter(|_| service.global).collect();
-        // Policies that select alike stay in the order of their names.
-        selecting.sort_by_key(|(selected_by, _)| *selected_by);
-        let (selected_by, first) = *selecting.first()?;
-        let second = selecting.get(1).filter(|(other, _)| *other == selected_by);
-        Some((first, second.map(|(_, policy)| *policy)))
+        if !service.global {
+            return None;
+        }
+
+        let mut candidates: Vec<_> = in_namespace(&self.service_policies, &service.name.namespace)
+            .filter_map(|policy| Some((policy.selects(service)?, &**policy)))
+            .collect();
+        // The sort is stable, so equally specific policies stay ordered by name.
+        candidates.sort_by_key(|(selected_by, _)| *selected_by);
+
+        let (selected_by, applied_policy) = *candidates.first()?;
+        let conflict = candidates.get(1).filter(|(other, _)| *other == selected_by);
+        Some((applied_policy, conflict.map(|(_, policy)| *policy)))
     }
 
-    /// Returns the labels of a namespace. An undeclared namespace has the label that Kubernetes adds to each.
+    /// Returns the labels of a namespace. They include `kubernetes.io/metadata.name` even if the
+    /// namespace is not declared.
     pub fn namespace_labels(&self, namespace: &ObjectName) -> BTreeMap<String, String> {
         let mut labels = self
             .namespaces
             .get(namespace)
-            .map(|found| found.labels.clone())
+            .map(|namespace| namespace.labels.clone())
             .unwrap_or_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), namespace.to_string());
         labels
@@ -151,14 +159,14 @@ impl FromIterator<Object> for Objects {
     }
 }
 
-/// Uses the memory of an object's name for a reference to the object.
+/// Makes `reference` share the allocation of the equal key in `objects`, if there is such a key.
 fn share_name<T>(objects: &ObjectMap<ObjectName, T>, reference: &mut ObjectName) {
     if let Some((name, _)) = objects.get_key_value(reference) {
         reference.clone_from(name);
     }
 }
 
-/// Applies `change` to all objects. Those that it does not change stay shared.
+/// Applies `change` to all objects. Unchanged objects stay shared with clones of the map.
 pub(crate) fn update_all<K: Clone + Ord, T: Clone + Eq>(
     objects: &mut ObjectMap<K, T>,
     mut change: impl FnMut(&K, &mut T),
@@ -189,14 +197,14 @@ pub fn in_namespace<'a, T>(
         .map(|(_, object)| object)
 }
 
-/// Number of pods before and after a new one that may have equal parts. The replicas of a workload differ by
-/// zone.
+/// How many pods on each side of a new pod, in name order, are searched for values to share. One
+/// neighbor is not enough because the replicas of a workload differ by zone.
 const SIMILAR_PODS: usize = 4;
 
 /// The label that Kubernetes adds to each namespace (KEP-2161).
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// Kind, namespace and name of an object, which may be invalid otherwise.
+/// Identifies an object by kind, namespace and name, even if the object fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectId {
     kind: String,
@@ -222,7 +230,7 @@ impl ObjectId {
         &self.kind
     }
 
-    /// Returns its name, if it is valid and has a namespace.
+    /// Returns the namespaced name, or `None` if the name is invalid or the object has no namespace.
     pub fn namespaced_name(&self) -> Option<NamespacedName> {
         NamespacedName::new(self.namespace.as_deref()?, &self.name).ok()
     }

@@ -1,4 +1,4 @@
-//! Addresses of clusters, and checks that no two clusters share one.
+//! The address ranges of clusters, and checks that they do not overlap.
 
 use std::collections::BTreeSet;
 
@@ -12,24 +12,27 @@ use landbridge_kvstore_schema::{
 use crate::objects::Objects;
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 
-/// Which addresses in `externalIPs` services get. Anyone who may create a service can write them.
+/// Restricts the addresses that services may use in `externalIPs`, a field that anyone who can
+/// create a service can set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalIps {
     pub is_enabled: bool,
-    /// Empty allows all addresses.
+    /// The allowed ranges. An empty list allows all addresses.
     pub cidrs: Vec<IpPrefix>,
-    /// Where this apiserver reaches the Kubernetes API. Without it, it would never hear that such a service is gone.
+    /// The addresses at which this apiserver reaches the Kubernetes API. If a service took over such
+    /// an address, the apiserver would never learn that the service was deleted.
     pub kubernetes_api: BTreeSet<std::net::SocketAddr>,
 }
 
 /// CIDRs from which this cluster assigns addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterCidrs {
-    /// Nodes get parts of the first IPv4 range, or of the first IPv6 range without one.
+    /// The pod ranges. Node pod CIDRs come from the first IPv4 range, or from the first IPv6 range in
+    /// an IPv6-only cluster.
     pub pods: Vec<IpPrefix>,
-    /// Without it, services have no IPv4 address.
+    /// The IPv4 service CIDR. If it is `None`, services get no IPv4 address.
     pub services: Option<Ipv4Prefix>,
-    /// Without it, services have no IPv6 address.
+    /// The IPv6 service CIDR. If it is `None`, services get no IPv6 address.
     pub services6: Option<Ipv6Prefix>,
     pub load_balancers: LoadBalancerPool,
     pub node_ports: NodePortRange,
@@ -60,7 +63,7 @@ impl ClusterCidrs {
     }
 }
 
-/// Addresses of this cluster. Includes CIDRs that its nodes declare outside of the configured ones.
+/// Returns the addresses of this cluster, including node pod CIDRs outside the configured ranges.
 pub fn local_addresses<'a>(
     cidrs: &ClusterCidrs,
     objects: Option<&Objects>,
@@ -73,6 +76,7 @@ pub fn local_addresses<'a>(
         service_cidrs: service_cidrs(cidrs, objects),
         nodes: BTreeSet::new(),
     };
+
     for node in nodes {
         local.nodes.extend(
             node.addresses
@@ -80,15 +84,17 @@ pub fn local_addresses<'a>(
                 .filter(is_underlay)
                 .map(|address| address.ip),
         );
-        let outside = node
+
+        let extra_cidrs = node
             .pod_cidrs()
             .filter(|cidr| !cidrs.pods.iter().any(|pods| contains(pods, cidr)));
-        local.pod_cidrs.extend(outside);
+        local.pod_cidrs.extend(extra_cidrs);
     }
     local
 }
 
-/// Returns the service CIDRs of this cluster: those of the Kubernetes control plane, if `objects` have any.
+/// Returns the service CIDRs of this cluster. `ServiceCIDR` objects take precedence over the
+/// configured CIDRs.
 pub fn service_cidrs(cidrs: &ClusterCidrs, objects: Option<&Objects>) -> Vec<IpPrefix> {
     let declared = objects
         .into_iter()
@@ -114,6 +120,7 @@ pub(crate) fn url_host(url: &str) -> Option<&str> {
     } else {
         host
     };
+
     let is_valid =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-') || (is_ipv6 && c == ':');
     (!host.is_empty() && host.chars().all(is_valid)).then_some(host)

@@ -1,7 +1,8 @@
 //! Limits what the objects of one namespace can make each node allocate.
 //!
-//! The objects of a namespace are charged from the oldest on, and an object that does not fit is refused. The entries of BPF maps are
-//! not counted here: they depend on the pods of a node, so each agent shares them out among the namespaces.
+//! The objects of a namespace are charged oldest first, and an object that exceeds the budget is
+//! refused. BPF map entries are not counted here: they depend on the pods of a node, so each agent
+//! divides them among the namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,29 +11,31 @@ use landbridge_kvstore_schema::ObjectName;
 /// The reason in the status of a refused object.
 pub const OVER_BUDGET: &str = "NamespaceBudgetExceeded";
 
+/// A resource for which each namespace has a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// Each costs the proxy four file descriptors and 180 KB.
+    /// Each port with DNS rules costs the proxy four file descriptors and 180 KB.
     DnsPorts,
-    /// Each takes a map entry for every peer, and may also be in the configuration of the proxy.
+    /// Each port in a policy takes a map entry per peer, and may also be in the proxy configuration.
     PolicyPorts,
     PolicyBytes,
     /// The memory of the compiled expressions in HTTP rules.
     RegexBytes,
-    /// Each takes a pod address and an interface.
+    /// Each Gateway takes a pod address and an interface.
     Gateways,
     Listeners,
-    /// Each has sockets and buffers of its own.
+    /// Each UDP listener has its own sockets and buffers.
     UdpListeners,
     CertificateBytes,
     RouteBytes,
-    /// A match is in the routing tables once for each host name or port of its parents.
+    /// A route match takes one routing table entry per host name or port of the route's parents.
     RouteMatches,
-    /// The regular expressions in those matches.
+    /// The regular expressions in route matches.
     RoutePatterns,
-    /// Each takes a map entry for every pod of the namespace.
+    /// Each routed port of a service in another namespace takes a map entry for every pod in the
+    /// route's namespace.
     ConsumerPorts,
-    /// Each is a listening socket of the agent.
+    /// Each health check node port is a listening socket of the agent.
     HealthCheckPorts,
     ExternalAddresses,
     Identities,
@@ -58,7 +61,7 @@ impl Resource {
         }
     }
 
-    /// Returns what is counted, in the plural.
+    /// Returns the plural name of the resource, for use in messages.
     pub const fn name(self) -> &'static str {
         match self {
             Self::DnsPorts => "ports with DNS rules",
@@ -80,11 +83,11 @@ impl Resource {
     }
 }
 
-/// What one object needs.
+/// The resources that one object consumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    own: BTreeMap<Resource, usize>,
-    /// Named things that the namespace pays for only once.
+    exclusive: BTreeMap<Resource, usize>,
+    /// Named resources that the namespace pays for only once, however many objects use them.
     shared: BTreeMap<(Resource, String), usize>,
 }
 
@@ -96,7 +99,7 @@ impl Cost {
     }
 
     pub fn add(&mut self, resource: Resource, amount: usize) {
-        let sum = self.own.entry(resource).or_default();
+        let sum = self.exclusive.entry(resource).or_default();
         *sum = sum.saturating_add(amount);
     }
 
@@ -118,7 +121,7 @@ pub struct OverBudget {
     pub needed: usize,
 }
 
-/// What each namespace has used.
+/// Tracks the resource usage of each namespace.
 #[derive(Debug, Default)]
 pub struct Budgets(BTreeMap<ObjectName, Usage>);
 
@@ -142,7 +145,7 @@ impl Budgets {
             .map(|((resource, _), amount)| (resource, amount));
 
         let mut amounts = usage.amounts.clone();
-        for (resource, amount) in cost.own.iter().chain(newly_shared) {
+        for (resource, amount) in cost.exclusive.iter().chain(newly_shared) {
             let sum = amounts.entry(*resource).or_default();
             *sum = sum.saturating_add(*amount);
         }

@@ -1,4 +1,4 @@
-//! Endpoint slices, and endpoints of the older API.
+//! `EndpointSlice` objects, and the older `Endpoints` objects.
 
 pub mod types;
 mod validation;
@@ -17,17 +17,17 @@ use super::Objects;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointSlice {
     pub name: NamespacedName,
-    /// In the namespace of the slice.
+    /// The name of the service, which is in the same namespace as the slice.
     pub service: ObjectName,
-    /// Whether only headless services use it.
+    /// Whether the slice belongs to a headless service.
     pub is_headless: bool,
-    /// By the name of the service port.
+    /// The endpoint ports, keyed by service port name.
     pub ports: BTreeMap<String, (Protocol, NonZeroU16)>,
     pub endpoints: Box<[Endpoint]>,
 }
 
 impl EndpointSlice {
-    /// Endpoints in the same zone share its name.
+    /// Makes endpoints in the same zone share one allocation for the zone name.
     pub(super) fn share_zones(&mut self) {
         let mut zones = BTreeSet::new();
         for zone in self
@@ -44,7 +44,8 @@ impl EndpointSlice {
 
     /// Returns the slice without the endpoints whose pod no longer has their address.
     ///
-    /// Slices stay as they are while the controller manager is down, but nodes give the addresses of deleted pods to new ones.
+    /// Slices are not updated while the controller manager is down, but nodes keep reusing the
+    /// addresses of deleted pods for new pods.
     pub(crate) fn without_stale_endpoints(&self, objects: &Objects) -> Cow<'_, Self> {
         let is_current = |endpoint: &Endpoint| {
             let Some(name) = &endpoint.pod else {
@@ -79,33 +80,35 @@ impl EndpointSlice {
     }
 }
 
-/// Endpoints of a service in the older API, which does not need slices.
+/// The endpoints of a service in the `v1 Endpoints` API, which predates endpoint slices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints {
-    /// Name of the service, too.
+    /// The name of this object and of its service.
     pub name: NamespacedName,
     pub subsets: Vec<EndpointSubset>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointSubset {
-    /// By the name of the service port.
+    /// The endpoint ports, keyed by service port name.
     pub ports: BTreeMap<String, (Protocol, NonZeroU16)>,
     pub endpoints: Vec<Endpoint>,
 }
 
-/// One endpoint. A cluster has as many as pods, so that it takes little memory.
+/// One backend of a service. The type is kept small because a cluster has about as many endpoints
+/// as pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// All of them belong to the same endpoint.
+    /// The addresses of this one backend.
     pub addresses: Box<[IpAddr]>,
-    /// Accepts new connections.
+    /// Whether the endpoint accepts new connections.
     pub ready: bool,
-    /// Responds, although it may be terminating.
+    /// Whether the endpoint responds, even if it is terminating.
     pub serving: bool,
     pub terminating: bool,
     pub node: Option<ObjectName>,
-    /// The pod, in the namespace of the slice, if Kubernetes' own controller has made this endpoint from one.
+    /// The name of the backing pod, in the slice's namespace. It is only set for slices that are
+    /// managed by the Kubernetes endpoint slice controller.
     pub pod: Option<ObjectName>,
     /// Host name in a headless service.
     pub hostname: Option<Box<str>>,

@@ -1,6 +1,6 @@
 //! Validates the fields that several kinds have. An error names the invalid field.
 //!
-//! In the `types` of a kind, a field that is missing, `null` or not listed never makes an object unreadable.
+//! In the `types` module of each kind, missing, `null` and unknown fields never fail to deserialize.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use landbridge_kvstore_schema::{
 };
 use serde::{Deserialize, Deserializer};
 
-/// Path of a field in its object. Elements of lists are numbers, from 0.
+/// The path of a field within an object. List elements are identified by their zero-based index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldPath(Vec<String>);
 
@@ -22,7 +22,7 @@ impl FieldPath {
         Self(fields.iter().map(|field| (*field).to_owned()).collect())
     }
 
-    /// Returns the path of a field in this one.
+    /// Returns the path of a child field.
     #[must_use]
     pub fn field(&self, field: &str) -> Self {
         Self(self.0.iter().cloned().chain([field.to_owned()]).collect())
@@ -34,7 +34,7 @@ impl FieldPath {
         self.field(&index.to_string())
     }
 
-    /// Whether this is the field `parent`, or one in it.
+    /// Whether this path is `parent` or lies below it.
     pub fn starts_with(&self, parent: &Self) -> bool {
         self.0.starts_with(&parent.0)
     }
@@ -57,10 +57,10 @@ impl fmt::Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.segments()
             .enumerate()
-            .try_for_each(|(at, segment)| match segment {
+            .try_for_each(|(index, segment)| match segment {
                 _ if segment.bytes().all(|byte| byte.is_ascii_digit()) => write!(f, "[{segment}]"),
                 _ if segment.contains('.') => write!(f, "[{segment:?}]"),
-                _ if at == 0 => f.write_str(segment),
+                _ if index == 0 => f.write_str(segment),
                 _ => write!(f, ".{segment}"),
             })
     }
@@ -80,7 +80,7 @@ fn separator(path: &FieldPath) -> &'static str {
     if path.0.is_empty() { "" } else { ": " }
 }
 
-/// Problems of an object that is valid otherwise.
+/// Problems that do not make an object invalid.
 pub type Warnings = Vec<FieldError>;
 
 /// Maximum length of a namespace name, which is a DNS label without dots (RFC 1123).
@@ -153,14 +153,19 @@ pub(super) fn ip(path: &FieldPath, text: &str) -> Result<IpAddr, FieldError> {
             .ok()
             .map(IpAddr::V4)
     };
+
     let address = text.parse().ok().or_else(decimal);
     let address = address.ok_or_else(|| path.error(format!("{text:?} is not an IP address")))?;
     Ok(address.to_canonical())
 }
 
-/// Warns of each annotation that nearly has one of the `known` names, and of a value of `switches` that is neither true nor false.
+/// The maximum edit distance at which an annotation counts as a misspelling of a known annotation.
+const MAX_TYPO_DISTANCE: usize = 2;
+
+/// Warns about annotations that look like misspellings of the names in `known` or `switches`, and
+/// about switches whose value is neither true nor false.
 ///
-/// Other programs have annotations, too, so that an unknown one is no mistake.
+/// Other unknown annotations are accepted, because they may belong to other programs.
 pub(super) fn check_annotations(
     annotations: &BTreeMap<String, String>,
     known: &[&str],
@@ -170,10 +175,12 @@ pub(super) fn check_annotations(
     for (name, value) in annotations {
         let field = || FieldPath::of(&["metadata", "annotations"]).field(name);
         let names = || known.iter().chain(switches);
-        // The distance takes quadratic time.
+        // Compare the lengths first, because computing the edit distance takes quadratic time.
         let is_near = |known: &&&str| {
-            known.len().abs_diff(name.len()) <= 2 && strsim::osa_distance(known, name) <= 2
+            known.len().abs_diff(name.len()) <= MAX_TYPO_DISTANCE
+                && strsim::osa_distance(known, name) <= MAX_TYPO_DISTANCE
         };
+
         if switches.contains(&name.as_str()) {
             if !["true", "false"]
                 .iter()
@@ -183,11 +190,10 @@ pub(super) fn check_annotations(
                     "{value:?} counts as false, use \"true\" or \"false\""
                 )));
             }
-        } else if let Some(meant) = names()
-            .find(is_near)
-            .filter(|_| !known.contains(&name.as_str()))
+        } else if !known.contains(&name.as_str())
+            && let Some(suggestion) = names().find(is_near)
         {
-            warnings.push(field().error(format!("unknown annotation, use {meant}")));
+            warnings.push(field().error(format!("unknown annotation, use {suggestion}")));
         }
     }
 }
@@ -215,7 +221,7 @@ pub(super) fn end_port(
     Ok(last)
 }
 
-/// The default is TCP.
+/// Parses a protocol name. A missing protocol means TCP.
 pub(super) fn protocol(path: &FieldPath, text: Option<&str>) -> Result<Protocol, FieldError> {
     match text.unwrap_or("TCP") {
         "TCP" => Ok(Protocol::Tcp),
@@ -238,15 +244,16 @@ pub(super) fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Obj
         labels: Option<BTreeMap<String, String>>,
         annotations: Option<BTreeMap<String, String>>,
     }
-    let read = Option::<Metadata>::deserialize(deserializer)?.unwrap_or_default();
+
+    let metadata = Option::<Metadata>::deserialize(deserializer)?.unwrap_or_default();
     Ok(ObjectMeta {
-        name: read.name,
-        namespace: read.namespace,
-        uid: read.uid,
-        resource_version: read.resource_version,
-        deletion_timestamp: read.deletion_timestamp,
-        labels: read.labels,
-        annotations: read.annotations,
+        name: metadata.name,
+        namespace: metadata.namespace,
+        uid: metadata.uid,
+        resource_version: metadata.resource_version,
+        deletion_timestamp: metadata.deletion_timestamp,
+        labels: metadata.labels,
+        annotations: metadata.annotations,
         ..ObjectMeta::default()
     })
 }
@@ -257,11 +264,9 @@ pub(super) fn addresses(path: &FieldPath, text: &str) -> Result<IpPrefix, FieldE
     let Some((address, len)) = text.split_once('/') else {
         return text.parse().map(IpPrefix::host).map_err(|_| invalid());
     };
-    let (address, len) = address
-        .parse::<IpAddr>()
-        .ok()
-        .zip(len.parse::<u8>().ok())
-        .ok_or_else(invalid)?;
+    let address = address.parse::<IpAddr>().map_err(|_| invalid())?;
+    let len = len.parse::<u8>().map_err(|_| invalid())?;
+
     let range = match address {
         IpAddr::V4(address) => Ipv4Prefix::containing(address, len).map(IpPrefix::V4),
         IpAddr::V6(address) => Ipv6Prefix::containing(address, len).map(IpPrefix::V6),

@@ -6,10 +6,12 @@ pub(crate) const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 pub(crate) const NAMESPACE_LABELS_PREFIX: &str = "io.cilium.k8s.namespace.labels.";
 /// Service account of the pod.
 pub(crate) const SERVICE_ACCOUNT_LABEL: &str = "io.cilium.k8s.policy.serviceaccount";
-/// Of slices that service proxies leave alone (Kubernetes, "Well-Known Labels").
+/// Marks the slices of headless services, which service proxies ignore (Kubernetes, "Well-Known
+/// Labels").
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
-/// The controller of a slice, and its value for those of Landbridge.
+/// Names the controller that manages a slice.
 pub(crate) const SLICE_MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
+/// The value of the `managed-by` label on the slices that Landbridge manages.
 pub(crate) const SLICE_MANAGER: &str = "endpointslice-controller.landbridge.io";
 /// The name of the `ServiceImport` that a slice or a derived Service belongs to (KEP-1645).
 pub(crate) const IMPORT_LABEL: &str = "multicluster.kubernetes.io/service-name";

@@ -1,4 +1,4 @@
-//! The addresses that services of type `LoadBalancer` get from this cluster. Pure.
+//! The pool from which this cluster assigns addresses to services of type `LoadBalancer`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,21 +7,21 @@ use landbridge_kvstore_schema::AddressRange;
 
 use crate::objects::LoadBalancer;
 
-/// Values of `spec.loadBalancerClass` for services that get addresses from the pool, also if the pool is not for services
-/// without a class. The second one is Cilium's.
+/// The values of `spec.loadBalancerClass` that select the pool, even if it is not the default for
+/// services without a class. The second value is Cilium's.
 pub const CLASSES: [&str; 2] = ["landbridge.io/l2-announcer", "io.cilium/l2-announcer"];
 
 /// Addresses for services of type `LoadBalancer`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadBalancerPool {
-    /// Empty if the cluster assigns no such addresses.
+    /// The address ranges. The list is empty if the cluster assigns no load balancer addresses.
     pub ranges: Vec<AddressRange>,
     /// Whether services without a class get addresses, too.
     pub is_default: bool,
 }
 
 impl LoadBalancerPool {
-    /// Whether a service gets its addresses from this pool. Those of other load balancers do not.
+    /// Whether a service gets its addresses from this pool rather than from another load balancer.
     pub fn serves(&self, service: &LoadBalancer) -> bool {
         let is_ours = match service.class.as_deref() {
             None => self.is_default,

@@ -12,10 +12,10 @@ use super::fields::{FieldError, Warnings, check_annotations, labels, namespace_n
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
     pub name: ObjectName,
-    /// Part of the identity of its pods.
+    /// The namespace labels, which are part of the identity of the pods in the namespace.
     pub labels: BTreeMap<String, String>,
-    /// Whether other clusters see its services, identities and addresses. The annotation
-    /// `clustermesh.cilium.io/global` decides; without it, they do.
+    /// Whether other clusters see the namespace's services, identities and addresses. This is set by
+    /// the annotation `clustermesh.cilium.io/global`, and defaults to true.
     pub global: bool,
 }
 

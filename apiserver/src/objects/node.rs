@@ -19,17 +19,17 @@ pub struct Node {
     /// `None` until a CIDR is assigned.
     pub pod_cidr: Option<Ipv4Prefix>,
     pub pod_cidr6: Option<Ipv6Prefix>,
-    /// Those of its annotation, which the apiserver has assigned.
+    /// The pod CIDRs that the apiserver has assigned and recorded in the node's annotation.
     pub assigned_cidrs: (Option<Ipv4Prefix>, Option<Ipv6Prefix>),
-    /// Those of its `spec`, after [`Node::ignore_declared_cidrs`].
+    /// The pod CIDRs from the node's `spec` that [`Node::ignore_declared_cidrs`] has set aside.
     pub ignored_cidrs: Vec<IpPrefix>,
     /// A cloud has set the condition `NetworkUnavailable`, so that the node gets no pods.
     pub is_network_unavailable: bool,
     /// The condition `Ready` is `Unknown`, which means that the kubelet has stopped reporting.
     pub is_lost: bool,
-    /// Changes with each boot. Empty if not known.
+    /// An ID that changes each time the node boots. It is empty if unknown.
     pub boot_id: String,
-    /// From its annotation.
+    /// The public WireGuard endpoint from the node's annotation.
     pub public_address: Option<SocketAddr>,
 }
 
@@ -39,9 +39,10 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 impl Node {
     /// Prefix length of the smallest valid pod CIDR.
     ///
-    /// It has a router address, a health address, and addresses for pods.
+    /// A pod CIDR must hold a router address, a health address, and addresses for pods.
     pub const MAX_POD_CIDR_LEN: u8 = 29;
-    /// The same for IPv6. Agents need as many IPv6 addresses as IPv4 addresses.
+    /// Prefix length of the smallest valid IPv6 pod CIDR. Agents need as many IPv6 addresses as IPv4
+    /// addresses.
     pub const MAX_POD_CIDR6_LEN: u8 = 125;
 
     /// Uses only the pod CIDRs that the apiserver has assigned.
@@ -65,26 +66,33 @@ impl Node {
             .map(|address| address.ip)
     }
 
-    /// Returns where other clusters may reach its WireGuard, the best place first. Empty if only at its internal address.
+    /// Returns the WireGuard endpoints at which other clusters may reach the node, in order of
+    /// preference. The list is empty if the node is only reachable at its internal IP.
     ///
-    /// That one comes before external ones: where it works, the path is private and cheaper.
+    /// The internal IP comes before external IPs because that path is private and cheaper.
     pub fn wireguard_endpoints(&self) -> Vec<SocketAddr> {
-        let external = self
+        if let Some(address) = self.public_address {
+            return vec![address];
+        }
+
+        let external_ips: Vec<_> = self
             .addresses
             .iter()
-            .filter(|address| address.address_type == AddressType::ExternalIp);
-        let external: Vec<_> = external.map(|address| address.ip).collect();
-        let all = self
-            .internal_ip()
-            .filter(|_| !external.is_empty())
+            .filter(|address| address.address_type == AddressType::ExternalIp)
+            .map(|address| address.ip)
+            .collect();
+        if external_ips.is_empty() {
+            return Vec::new();
+        }
+
+        self.internal_ip()
             .into_iter()
-            .chain(external);
-        let all = all.map(|ip| SocketAddr::new(ip, WIREGUARD_PORT));
-        self.public_address
-            .map_or_else(|| all.collect(), |address| vec![address])
+            .chain(external_ips)
+            .map(|ip| SocketAddr::new(ip, WIREGUARD_PORT))
+            .collect()
     }
 
-    /// Returns the gateway address of its pods: the first address of the pod CIDR.
+    /// Returns the gateway address for the node's pods: the first address of the pod CIDR.
     pub fn router(&self) -> Option<Ipv4Addr> {
         Some(nth(self.pod_cidr?, 1))
     }
@@ -94,7 +102,7 @@ impl Node {
         Some(nth(self.pod_cidr?, 2))
     }
 
-    /// The IPv6 gateway address of its pods.
+    /// Returns the IPv6 gateway address for the node's pods.
     pub fn router6(&self) -> Option<Ipv6Addr> {
         Some(nth6(self.pod_cidr6?, 1))
     }

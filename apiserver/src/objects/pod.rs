@@ -1,4 +1,4 @@
-//! Pods. A cluster has many, so that a pod takes little memory.
+//! Pods. The types here are kept small because a cluster has many pods.
 
 pub mod types;
 mod validation;
@@ -13,13 +13,13 @@ use landbridge_kvstore_schema::{HostPort, NamedPort, NamespacedName, ObjectName,
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     pub name: NamespacedName,
-    /// Differs from that of an earlier pod with the same name. Empty if not known.
+    /// Distinguishes this pod from an earlier pod with the same name. It is empty if unknown.
     pub uid: Box<str>,
     pub labels: PodLabels,
     /// `None` until the pod is scheduled.
     pub node: Option<ObjectName>,
     pub service_account: Arc<str>,
-    /// Whether it uses the host network. Then it has no address of its own.
+    /// Whether the pod uses the host network, in which case it has no IP of its own.
     pub host_network: bool,
     /// Empty until the pod has a network interface.
     pub addresses: Box<[IpAddr]>,
@@ -28,7 +28,7 @@ pub struct Pod {
     pub named_ports: Arc<[NamedPort]>,
     pub host_ports: Box<[HostPort]>,
     pub rate_limits: RateLimits,
-    /// Subdomain and host name, if it has both. The subdomain is the name of a headless service.
+    /// The pod's subdomain and hostname, if both are set. The subdomain names a headless service.
     pub hostname: Option<Box<(String, String)>>,
 }
 
@@ -37,19 +37,20 @@ pub struct Pod {
 pub struct Readiness {
     /// The condition `Ready`.
     pub ready: bool,
-    /// Its deletion has started.
+    /// Whether the pod is being deleted.
     pub terminating: bool,
-    /// It has ended and will not run again. Its address is free.
+    /// Whether the pod has succeeded or failed. It will not run again, and its IP is free.
     pub ended: bool,
 }
 
 impl Pod {
-    /// Whether it has an address of its own, and has not ended. Only such pods are published.
+    /// Whether the pod is on the pod network and has not ended. Only such pods are published.
     pub const fn has_own_network(&self) -> bool {
         !self.host_network && !self.readiness.ended
     }
 
-    /// Uses the memory of another pod for equal parts. Most pods are replicas of others.
+    /// Shares the allocations of fields that are equal in `other`. This saves memory because most
+    /// pods are replicas.
     pub(super) fn share(&mut self, other: &Self) {
         fn share<T: Clone + PartialEq>(ours: &mut T, theirs: &T) {
             if ours == theirs {
@@ -64,9 +65,10 @@ impl Pod {
     }
 }
 
-/// Labels in one text, `key=value;` for each, sorted by key. This takes a fraction of a map's memory.
+/// Labels encoded as one string of `key=value;` entries, sorted by key. The string takes a fraction
+/// of the memory of a map.
 ///
-/// Valid keys have no `=`, and no part has a `;`.
+/// The encoding is unambiguous: valid keys contain no `=`, and neither keys nor values contain `;`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct PodLabels(Arc<str>);
 
@@ -77,7 +79,7 @@ impl PodLabels {
             .filter_map(|label| label.split_once('='))
     }
 
-    /// Returns the length of the text.
+    /// Returns the length of the encoded labels in bytes.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -88,7 +90,7 @@ impl PodLabels {
 
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter()
-            .find(|(found, _)| *found == key)
+            .find(|(label_key, _)| *label_key == key)
             .map(|(_, value)| value)
     }
 }

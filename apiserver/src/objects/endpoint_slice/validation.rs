@@ -1,5 +1,5 @@
-//! Validates endpoint slices, and endpoints of the older API. What kube-proxy ignores is ignored here, too
-//! (`pkg/proxy/endpointslicecache.go`).
+//! Validates `EndpointSlice` and `Endpoints` objects. Anything that kube-proxy ignores is also
+//! ignored here (`pkg/proxy/endpointslicecache.go`).
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -16,7 +16,8 @@ use crate::objects::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 /// Controllers that copy the backends of other clusters. A cluster must not offer these as its own.
 const COPYING_MANAGERS: [&str; 2] = [SLICE_MANAGER, "endpointslice-mesh-controller.cilium.io"];
 
-/// The controller of Kubernetes. Other controllers may refer to pods of other clusters, or to their secondary networks.
+/// The built-in endpoint slice controller. Slices from other controllers may refer to pods in other
+/// clusters, or to addresses on secondary networks.
 const KUBERNETES_MANAGER: &str = "endpointslice-controller.k8s.io";
 
 impl EndpointSlice {
@@ -40,6 +41,7 @@ impl EndpointSlice {
         {
             return Ok(None);
         }
+
         let refers_to_pods =
             label(SLICE_MANAGER_LABEL).is_some_and(|manager| manager == KUBERNETES_MANAGER);
         let is_headless = label(HEADLESS_LABEL).is_some();
@@ -50,6 +52,7 @@ impl EndpointSlice {
         let service = ObjectName::new(service).map_err(|error| {
             FieldPath::of(&["metadata", "labels", SERVICE_NAME_LABEL]).error(format!("{error}"))
         })?;
+
         let type_path = FieldPath::of(&["addressType"]);
         match object.address_type.as_deref().unwrap_or_default() {
             "IPv4" | "IPv6" => {}
@@ -64,6 +67,7 @@ impl EndpointSlice {
                 );
             }
         }
+
         let endpoints_path = FieldPath::of(&["endpoints"]);
         let mut endpoints = object.endpoints.unwrap_or_default();
         if !refers_to_pods {
@@ -84,7 +88,7 @@ impl EndpointSlice {
             endpoints: endpoints
                 .into_iter()
                 .enumerate()
-                .map(|(at, declared)| endpoint(&endpoints_path.index(at), declared, warnings))
+                .map(|(index, declared)| endpoint(&endpoints_path.index(index), declared, warnings))
                 .collect::<Result<_, _>>()?,
         }))
     }
@@ -95,7 +99,7 @@ const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 
 impl Endpoints {
-    /// Returns `None` if the object has no endpoints of a service.
+    /// Returns `None` if the object opts out of mirroring or is a leader election lock.
     ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
@@ -117,9 +121,11 @@ impl Endpoints {
         if is_skipped || is_lock {
             return Ok(None);
         }
+
         let path = FieldPath::of(&["subsets"]);
         let subsets = subsets.into_iter().flatten().enumerate();
-        let subsets = subsets.map(|(at, declared)| subset(&path.index(at), declared, warnings));
+        let subsets =
+            subsets.map(|(index, declared)| subset(&path.index(index), declared, warnings));
         Ok(Some(Self {
             name: namespaced_name(&metadata)?,
             subsets: subsets.collect::<Result<_, _>>()?,
@@ -138,8 +144,8 @@ fn subset(
         ("notReadyAddresses", declared.not_ready_addresses, false),
     ];
     for (field, addresses, ready) in lists {
-        for (at, address) in addresses.into_iter().flatten().enumerate() {
-            let path = path.field(field).index(at);
+        for (index, address) in addresses.into_iter().flatten().enumerate() {
+            let path = path.field(field).index(index);
             let declared = types::Endpoint {
                 conditions: Some(types::EndpointConditions {
                     ready: Some(ready),
@@ -156,6 +162,7 @@ fn subset(
             });
         }
     }
+
     let ports = ports(
         &path.field("ports"),
         declared.ports.unwrap_or_default(),
@@ -171,8 +178,8 @@ fn ports(
     warnings: &mut Warnings,
 ) -> Result<BTreeMap<String, (Protocol, NonZeroU16)>, FieldError> {
     let mut ports = BTreeMap::new();
-    for (at, declared) in declared.into_iter().enumerate() {
-        let path = path.index(at);
+    for (index, declared) in declared.into_iter().enumerate() {
+        let path = path.index(index);
         let Some(number) = declared.port else {
             warnings.push(path.error("a port without a number is ignored, add one"));
             continue;
@@ -197,6 +204,7 @@ fn endpoint(
             "only the first address of an endpoint is used, add an endpoint for each backend";
         warnings.push(path.field("addresses").index(1).error(message));
     }
+
     let addresses = addresses
         .iter()
         .take(1)
@@ -206,6 +214,7 @@ fn endpoint(
         .as_deref()
         .map(ObjectName::new)
         .transpose();
+
     Ok(Endpoint {
         addresses: addresses.collect::<Result<_, _>>()?,
         ready: conditions.ready.unwrap_or(true),
@@ -224,7 +233,7 @@ fn endpoint(
     })
 }
 
-/// Returns `None` without any hint.
+/// Validates the topology hints of an endpoint. Returns `None` if there are no hints.
 fn hints(
     path: &FieldPath,
     declared: types::EndpointHints,
@@ -243,6 +252,7 @@ fn hints(
         .flatten()
         .map(|hint| hint.name)
         .collect();
+
     let is_empty = nodes.is_empty() && zones.is_empty();
     Ok((!is_empty).then(|| Box::new(TopologyHints { nodes, zones })))
 }

@@ -33,22 +33,27 @@ impl Pod {
         let phase = status.phase.as_deref().unwrap_or_default();
         let node = spec.node_name.as_deref().filter(|node| !node.is_empty());
         let node = node.map(ObjectName::new).transpose();
+
         let mut conditions = status.conditions.iter().flatten();
-        let ready =
+        let ready_condition =
             conditions.find(|condition| condition.condition_type.as_deref() == Some("Ready"));
-        let ready = ready.is_some_and(|condition| condition.status.as_deref() == Some("True"));
+        let ready =
+            ready_condition.is_some_and(|condition| condition.status.as_deref() == Some("True"));
+
         let (named_ports, host_ports) = ports(&spec)?;
         let rate_limits = RateLimits {
             ingress: rate_limit(INGRESS_BANDWIDTH, &object.metadata, warnings),
             egress: rate_limit(EGRESS_BANDWIDTH, &object.metadata, warnings),
         };
+
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());
         let static_uid = object
             .metadata
             .annotations
             .as_ref()
-            .and_then(|all| all.get(MIRROR_ANNOTATION));
+            .and_then(|annotations| annotations.get(MIRROR_ANNOTATION));
+
         Ok(Some(Self {
             name: namespaced_name(&object.metadata)?,
             uid: static_uid
@@ -75,15 +80,17 @@ impl Pod {
     }
 }
 
-/// Reads a limit in bits per second from an annotation. An invalid one is ignored with a warning.
+/// Reads a rate limit in bits per second from an annotation. Returns 0 if the annotation is missing
+/// or invalid, and warns about an invalid value.
 fn rate_limit(annotation: &str, metadata: &ObjectMeta, warnings: &mut Warnings) -> u64 {
     let Some(text) = metadata
         .annotations
         .as_ref()
-        .and_then(|all| all.get(annotation))
+        .and_then(|annotations| annotations.get(annotation))
     else {
         return 0;
     };
+
     quantity(text)
         .filter(|rate| RATES.contains(rate))
         .unwrap_or_else(|| {
@@ -123,29 +130,34 @@ fn quantity(text: &str) -> Option<u64> {
     let (number, unit) = UNITS
         .into_iter()
         .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
-    // Rust also parses words, such as "inf".
-    let number: f64 = number
-        .parse()
-        .ok()
-        .filter(|_| number.ends_with(|last: char| last.is_ascii_digit()))?;
+
+    // Require a final digit, because Rust would also parse words such as "inf".
+    if !number.ends_with(|last: char| last.is_ascii_digit()) {
+        return None;
+    }
+    let number: f64 = number.parse().ok()?;
     Some((number * unit).round() as u64)
 }
 
 /// Returns `status.podIPs`, or `status.podIP` if that list is empty.
-fn addresses(one: Option<&str>, all: Option<&[types::PodIp]>) -> Result<Vec<IpAddr>, FieldError> {
+fn addresses(
+    pod_ip: Option<&str>,
+    pod_ips: Option<&[types::PodIp]>,
+) -> Result<Vec<IpAddr>, FieldError> {
     let status = FieldPath::of(&["status"]);
-    let list = status.field("podIPs");
-    let many = all.unwrap_or_default().iter().enumerate();
-    let many = many.map(|(at, entry)| {
-        ip(
-            &list.index(at).field("ip"),
-            entry.ip.as_deref().unwrap_or_default(),
-        )
-    });
-    let addresses: Vec<_> = many.collect::<Result<_, _>>()?;
-    match one.filter(|address| !address.is_empty() && addresses.is_empty()) {
-        Some(address) => Ok(vec![ip(&status.field("podIP"), address)?]),
-        None => Ok(addresses),
+    let list_path = status.field("podIPs");
+
+    let mut addresses = Vec::new();
+    for (index, entry) in pod_ips.unwrap_or_default().iter().enumerate() {
+        let text = entry.ip.as_deref().unwrap_or_default();
+        addresses.push(ip(&list_path.index(index).field("ip"), text)?);
+    }
+
+    match pod_ip {
+        Some(text) if addresses.is_empty() && !text.is_empty() => {
+            Ok(vec![ip(&status.field("podIP"), text)?])
+        }
+        _ => Ok(addresses),
     }
 }
 
@@ -153,21 +165,27 @@ fn addresses(one: Option<&str>, all: Option<&[types::PodIp]>) -> Result<Vec<IpAd
 /// Kubernetes' search for a `targetPort` (`pkg/api/v1/pod.FindPort`).
 fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), FieldError> {
     let containers = spec.containers.iter().flatten().enumerate();
-    let containers = containers
-        .map(|(at, container)| (FieldPath::of(&["spec", "containers"]).index(at), container));
-    let sidecars = spec.init_containers.iter().flatten().enumerate();
-    let sidecars =
-        sidecars.filter(|(_, container)| container.restart_policy.as_deref() == Some("Always"));
-    let sidecars = sidecars.map(|(at, container)| {
+    let containers = containers.map(|(index, container)| {
         (
-            FieldPath::of(&["spec", "initContainers"]).index(at),
+            FieldPath::of(&["spec", "containers"]).index(index),
             container,
         )
     });
-    let (mut named, mut on_host) = (Vec::new(), Vec::new());
+    let sidecars = spec.init_containers.iter().flatten().enumerate();
+    let sidecars =
+        sidecars.filter(|(_, container)| container.restart_policy.as_deref() == Some("Always"));
+    let sidecars = sidecars.map(|(index, container)| {
+        (
+            FieldPath::of(&["spec", "initContainers"]).index(index),
+            container,
+        )
+    });
+
+    let mut named_ports = Vec::new();
+    let mut host_ports = Vec::new();
     for (path, container) in containers.chain(sidecars) {
-        for (at, declared) in container.ports.iter().flatten().enumerate() {
-            let path = path.field("ports").index(at);
+        for (index, declared) in container.ports.iter().flatten().enumerate() {
+            let path = path.field("ports").index(index);
             let port = NamedPort {
                 name: declared.name.clone().unwrap_or_default(),
                 protocol: protocol(&path.field("protocol"), declared.protocol.as_deref())?,
@@ -176,6 +194,7 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
                     declared.container_port.unwrap_or_default(),
                 )?,
             };
+
             if let Some(number) = declared.host_port.filter(|number| *number != 0) {
                 let address = declared
                     .host_ip
@@ -184,7 +203,7 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
                 let address = address
                     .map(|address| ip(&path.field("hostIP"), address))
                     .transpose()?;
-                on_host.push(HostPort {
+                host_ports.push(HostPort {
                     // The unspecified address stands for all addresses of the node.
                     address: address.filter(|address| !address.is_unspecified()),
                     host_port: self::port(&path.field("hostPort"), number)?,
@@ -193,11 +212,11 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
                 });
             }
             if !port.name.is_empty() {
-                named.push(port);
+                named_ports.push(port);
             }
         }
     }
-    Ok((named, on_host))
+    Ok((named_ports, host_ports))
 }
 
 #[cfg(test)]
