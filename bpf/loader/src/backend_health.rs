@@ -30,7 +30,8 @@ pub struct BackendHealth {
 }
 
 impl BackendHealth {
-    /// Opens the maps. Call it before [`DatapathMaps`](crate::DatapathMaps) takes them out of the object.
+    /// Opens the backend health maps. This must run before [`DatapathMaps`](crate::DatapathMaps)
+    /// takes its maps out of the object.
     pub(crate) fn take(object: &mut Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
         Ok(Self {
             stats: HashMap::try_from(take(object, CONNECT_STATS)?)
@@ -42,8 +43,8 @@ impl BackendHealth {
         })
     }
 
-    /// Returns the counts of pods and of the node since the last call, and those of external clients that found no room in their own
-    /// map.
+    /// Returns and resets the per-backend connection statistics for pods and the node. External
+    /// clients are included only if their statistics did not fit into `EXTERNAL_STATS`.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
@@ -51,7 +52,8 @@ impl BackendHealth {
         drain(CONNECT_STATS, &self.stats)
     }
 
-    /// Returns the counts of external clients since the last call. Their addresses may be spoofed.
+    /// Returns and resets the per-backend connection statistics for external clients, whose source
+    /// addresses may be spoofed.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
@@ -59,28 +61,31 @@ impl BackendHealth {
         drain(EXTERNAL_STATS, &self.external_stats)
     }
 
-    /// Replaces all allowances: how many new connections each backend may get. The programs ignore them after `lifetime`.
-    /// A UDP backend with an allowance of 0 also loses the flows that it has.
+    /// Replaces all allowances. An allowance is the number of new connections that a backend may
+    /// receive, and expires after `lifetime`.
+    ///
+    /// A UDP backend with an allowance of 0 also loses its existing flows.
     ///
     /// # Errors
     /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`]; [`MapError::Kernel`].
     pub fn set_allowances(
         &mut self,
-        all: &BTreeMap<BackendKey, u32>,
+        allowances: &BTreeMap<BackendKey, u32>,
         lifetime: Duration,
     ) -> Result<(), MapError> {
-        let old: Vec<_> = self
+        let stale_keys: Vec<_> = self
             .allowances
             .entries()?
             .into_keys()
-            .filter(|key| !all.contains_key(key))
+            .filter(|key| !allowances.contains_key(key))
             .collect();
         self.allowances
-            .remove_all(&old)
+            .remove_all(&stale_keys)
             .map_err(|(_, error)| error)?;
+
         let expires_at =
             now().saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX));
-        let entries = all.iter().map(|(key, allowed)| {
+        let entries = allowances.iter().map(|(key, allowed)| {
             let connections = if key.is_udp != 0 && *allowed == 0 {
                 Allowance::EJECTED
             } else {
@@ -92,13 +97,15 @@ impl BackendHealth {
             };
             (*key, allowance)
         });
+
         let (keys, values): (Vec<_>, Vec<_>) = entries.unzip();
         self.allowances
             .upsert_all(&keys, &values)
             .map_err(|(_, error)| error)
     }
 
-    /// Counts the TCP connections of this node's pods and external clients that their server has not closed, by its address and port.
+    /// Counts, by server address and port, the TCP connections that the server has not closed. The
+    /// clients are this node's pods and external clients.
     ///
     /// It reads the whole connection table. `has_client` says whether the pod with an address and a
     /// [tag](landbridge_bpf_maps::Endpoint::tag) still exists.
@@ -106,19 +113,21 @@ impl BackendHealth {
         &self,
         has_client: impl Fn(&Address, u16) -> bool,
     ) -> BTreeMap<(Address, [u8; 2]), u32> {
-        let (now, mut open) = (now(), BTreeMap::new());
+        let now = now();
+        let mut open_counts = BTreeMap::new();
+
         self.connections.each(|key, entry| {
             if key.protocol == TCP
                 && key.direction == Direction::Egress as u8
                 && is_open(&entry, now)
                 && (key.endpoint_tag == 0 || has_client(&key.source, key.endpoint_tag))
             {
-                *open
+                *open_counts
                     .entry((key.destination, key.destination_port))
                     .or_default() += 1;
             }
         });
-        open
+        open_counts
     }
 }
 
@@ -126,12 +135,12 @@ fn drain(
     name: &'static str,
     map: &HashMap<MapData, BackendKey, ConnectStats>,
 ) -> Result<BTreeMap<BackendKey, ConnectStats>, MapError> {
-    let mut all = BTreeMap::new();
+    let mut stats_by_backend = BTreeMap::new();
     batch::drain(map.map().fd().as_fd(), |key, stats| {
-        all.insert(key, stats);
+        stats_by_backend.insert(key, stats);
     })
     .map_err(|source| MapError::reading(name)(source.into()))?;
-    Ok(all)
+    Ok(stats_by_backend)
 }
 
 impl fmt::Debug for BackendHealth {

@@ -10,42 +10,50 @@ use landbridge_bpf_verdict::selection::MAX_POSITIONS_PER_BACKEND;
 /// Maximum number of positions for a lookup table: the size of the largest table.
 const MAX_POSITIONS: usize = 65_521;
 
-/// Assigns positions to `backends`. Backends that were there `before` keep theirs.
+/// Assigns positions to `backends`. A backend that is in `old_positions` keeps its position, unless
+/// `old_positions` has become too sparse or too long.
 ///
-/// New backends take free positions, then new ones at the end. A position that stays free has no address.
-pub(crate) fn keep_positions(before: &[Backend], backends: &[Backend]) -> Vec<Backend> {
-    let mut new: BTreeMap<(Address, [u8; 2]), Backend> = backends
+/// New backends fill the free positions first, and the rest are appended. A position that stays
+/// free has no address.
+pub(crate) fn keep_positions(old_positions: &[Backend], backends: &[Backend]) -> Vec<Backend> {
+    let mut unplaced_backends: BTreeMap<(Address, [u8; 2]), Backend> = backends
         .iter()
         .map(|backend| ((backend.address, backend.port), *backend))
         .collect();
-    let is_compact =
-        before.len() <= MAX_POSITIONS_PER_BACKEND * backends.len() && before.len() <= MAX_POSITIONS;
-    let before = if is_compact { before } else { &[] };
-    let mut positions: Vec<Backend> = before
+
+    let is_compact = old_positions.len() <= MAX_POSITIONS_PER_BACKEND * backends.len()
+        && old_positions.len() <= MAX_POSITIONS;
+    let old_positions = if is_compact { old_positions } else { &[] };
+    let mut positions: Vec<Backend> = old_positions
         .iter()
         .map(|backend| {
-            new.remove(&(backend.address, backend.port))
+            unplaced_backends
+                .remove(&(backend.address, backend.port))
                 .unwrap_or_default()
         })
         .collect();
-    let mut new = new.into_values();
+
+    let mut unplaced_backends = unplaced_backends.into_values();
     for position in positions
         .iter_mut()
         .filter(|position| position.address.is_none())
     {
-        *position = new.next().unwrap_or_default();
+        *position = unplaced_backends.next().unwrap_or_default();
     }
-    positions.extend(new);
+    positions.extend(unplaced_backends);
+
     while positions.pop_if(|last| last.address.is_none()).is_some() {}
     positions
 }
 
-/// Builds the lookup table for these positions; empty if all of them are equally likely anyway. Free positions, and
-/// backends without a weight, have no slots.
+/// Builds the Maglev lookup table for the backends in `positions`. Returns an empty table if the
+/// programs can select a backend without a table. Free positions and backends with a weight of 0
+/// get no slots.
 pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u16> {
     if positions.len() < 2 || positions.len() > MAX_POSITIONS {
         return Vec::new();
     }
+
     let backends = || {
         positions
             .iter()
@@ -53,10 +61,12 @@ pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u
             .filter(|(backend, _)| backend.weight > 0)
     };
     let weights = || backends().map(|(backend, _)| backend.weight);
-    let are_equal = weights().min() == weights().max() && weights().count() == positions.len();
-    if are_equal && !needs_table(algorithm, positions.len()) {
+    let has_equal_weights =
+        weights().min() == weights().max() && weights().count() == positions.len();
+    if has_equal_weights && !needs_table(algorithm, positions.len()) {
         return Vec::new();
     }
+
     let Some(len) = maglev::table_len(weights()) else {
         return Vec::new();
     };

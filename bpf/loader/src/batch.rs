@@ -12,80 +12,92 @@ const BPF_MAP_LOOKUP_AND_DELETE_BATCH: libc::c_long = 25;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
 const BPF_MAP_DELETE_BATCH: libc::c_long = 27;
 
-/// Number of entries to read at once. A bucket of a hash with more entries needs a larger buffer.
+// Word indexes of the batch commands' fields in `union bpf_attr`.
+const IN_BATCH: usize = 0;
+const OUT_BATCH: usize = 1;
+const KEYS: usize = 2;
+const VALUES: usize = 3;
+const COUNT_AND_MAP_FD: usize = 4;
+
+/// The number of entries to read per system call. The buffer grows if a hash bucket is larger.
 const BATCH_LEN: usize = 1024;
 
 /// A batch that the kernel processed only in part.
 #[derive(Debug)]
 pub(crate) struct PartialBatch {
-    /// Number of entries that were written or deleted, from the first one.
+    /// The number of entries at the start of the batch that were written or deleted.
     pub(crate) written: usize,
     /// Why the next entry failed.
     pub(crate) source: io::Error,
 }
 
-/// Passes every entry of a hash, a trie or an array to `visit` once. It may miss entries that are written at the same
-/// time.
+/// Calls `visit` once for every entry of a hash map, trie or array. Entries that are written
+/// concurrently may be missed.
 pub(crate) fn read<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,
     visit: impl FnMut(K, V),
 ) -> io::Result<()> {
-    each(BPF_MAP_LOOKUP_BATCH, map, visit)
+    read_batches(BPF_MAP_LOOKUP_BATCH, map, visit)
 }
 
-/// Like [`read`] for a hash, and deletes the entries.
+/// Deletes every entry of a hash map and passes the deleted entries to `visit`.
 pub(crate) fn drain<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,
     visit: impl FnMut(K, V),
 ) -> io::Result<()> {
-    each(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, visit)
+    read_batches(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, visit)
 }
 
-fn each<K: Pod + Default, V: Pod + Default>(
+fn read_batches<K: Pod + Default, V: Pod + Default>(
     command: libc::c_long,
     map: BorrowedFd<'_>,
     mut visit: impl FnMut(K, V),
 ) -> io::Result<()> {
-    let (mut keys, mut values) = (vec![K::default(); BATCH_LEN], vec![V::default(); BATCH_LEN]);
-    // Previous and next position of the kernel: a bucket number for a hash, a key for a trie.
-    let mut positions = [(); 2].map(|()| vec![0u8; size_of::<K>().max(size_of::<u64>())]);
+    let mut keys = vec![K::default(); BATCH_LEN];
+    let mut values = vec![V::default(); BATCH_LEN];
+
+    // The kernel's cursor is a bucket number for a hash map and a key for a trie.
+    let cursor_len = size_of::<K>().max(size_of::<u64>());
+    let mut cursor = vec![0u8; cursor_len];
+    let mut next_cursor = vec![0u8; cursor_len];
     let mut has_begun = false;
+
     loop {
-        let [from, next] = &mut positions;
         let count = i32::try_from(keys.len()).map_err(io::Error::other)?;
         let mut attributes: Attributes = [0; 16];
-        // in_batch, out_batch, keys, values, then count and map_fd
-        attributes[0] = if has_begun { from.as_ptr() as u64 } else { 0 };
-        attributes[1] = next.as_mut_ptr() as u64;
-        attributes[2] = keys.as_mut_ptr() as u64;
-        attributes[3] = values.as_mut_ptr() as u64;
-        attributes[4] = pair(count, map.as_raw_fd())?;
-        let outcome = bpf(command, &mut attributes);
-        let is_last = match outcome.map_err(|error| (error.raw_os_error(), error)) {
+        attributes[IN_BATCH] = if has_begun { cursor.as_ptr() as u64 } else { 0 };
+        attributes[OUT_BATCH] = next_cursor.as_mut_ptr() as u64;
+        attributes[KEYS] = keys.as_mut_ptr() as u64;
+        attributes[VALUES] = values.as_mut_ptr() as u64;
+        attributes[COUNT_AND_MAP_FD] = pair(count, map.as_raw_fd())?;
+
+        let is_last = match bpf(command, &mut attributes) {
             Ok(_) => false,
-            Err((Some(libc::ENOENT), _)) => true,
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
             // The next bucket of the hash does not fit into the buffer.
-            Err((Some(libc::ENOSPC), _)) => {
+            Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                 keys.resize(keys.len() * 2, K::default());
                 values.resize(values.len() * 2, V::default());
                 continue;
             }
-            Err((_, error)) => return Err(error),
+            Err(error) => return Err(error),
         };
+
         for (key, value) in keys.iter().zip(&values).take(processed(&attributes)) {
             visit(*key, *value);
         }
         if is_last {
             return Ok(());
         }
-        positions.swap(0, 1);
+
+        std::mem::swap(&mut cursor, &mut next_cursor);
         has_begun = true;
     }
 }
 
 /// Number of entries that the kernel has read or written.
 fn processed(attributes: &Attributes) -> usize {
-    let [a, b, c, d, ..] = attributes[4].to_ne_bytes();
+    let [a, b, c, d, ..] = attributes[COUNT_AND_MAP_FD].to_ne_bytes();
     usize::try_from(u32::from_ne_bytes([a, b, c, d])).unwrap_or_default()
 }
 
@@ -95,7 +107,7 @@ pub(crate) fn update<K: Pod, V: Pod>(
     keys: &[K],
     values: &[V],
 ) -> Result<(), PartialBatch> {
-    change(
+    write_batch(
         BPF_MAP_UPDATE_BATCH,
         map,
         &keys[..keys.len().min(values.len())],
@@ -103,12 +115,12 @@ pub(crate) fn update<K: Pod, V: Pod>(
     )
 }
 
-/// Deletes entries in their order, up to the first one that does not exist.
+/// Deletes entries in order, and stops with an error at the first key that does not exist.
 pub(crate) fn delete<K: Pod>(map: BorrowedFd<'_>, keys: &[K]) -> Result<(), PartialBatch> {
-    change(BPF_MAP_DELETE_BATCH, map, keys, 0)
+    write_batch(BPF_MAP_DELETE_BATCH, map, keys, 0)
 }
 
-fn change<K: Pod>(
+fn write_batch<K: Pod>(
     command: libc::c_long,
     map: BorrowedFd<'_>,
     keys: &[K],
@@ -117,23 +129,27 @@ fn change<K: Pod>(
     if keys.is_empty() {
         return Ok(());
     }
-    let refused = |source| PartialBatch { written: 0, source };
+
+    let nothing_written = |source| PartialBatch { written: 0, source };
     let count = i32::try_from(keys.len())
         .map_err(io::Error::other)
-        .map_err(refused)?;
+        .map_err(nothing_written)?;
     let mut attributes: Attributes = [0; 16];
-    // keys, values, then count and map_fd
-    attributes[2] = keys.as_ptr() as u64;
-    attributes[3] = values;
-    attributes[4] = pair(count, map.as_raw_fd()).map_err(refused)?;
+    attributes[KEYS] = keys.as_ptr() as u64;
+    attributes[VALUES] = values;
+    attributes[COUNT_AND_MAP_FD] = pair(count, map.as_raw_fd()).map_err(nothing_written)?;
+
     match bpf(command, &mut attributes) {
         Ok(_) => Ok(()),
-        // The kernel returns the number of processed entries. If it fails before the first one, the number is
-        // unchanged.
+        // The kernel overwrites `count` with the number of processed entries. If the call fails
+        // before the first entry, `count` still holds the length of the whole batch.
         Err(source) => {
-            let written = Some(processed(&attributes))
-                .filter(|count| *count < keys.len())
-                .unwrap_or(0);
+            let reported_count = processed(&attributes);
+            let written = if reported_count < keys.len() {
+                reported_count
+            } else {
+                0
+            };
             Err(PartialBatch { written, source })
         }
     }

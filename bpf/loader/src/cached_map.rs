@@ -13,7 +13,7 @@ use crate::typed_map::{Entries as _, KernelMap};
 /// A map with a copy of its entries, so that unchanged content costs no system call.
 pub(crate) struct CachedMap<K, V> {
     map: KernelMap<K, V>,
-    /// `None` before the first write, and after an error.
+    /// The cached content of the map, or `None` before the first write and after an error.
     entries: Option<BTreeMap<K, V>>,
 }
 

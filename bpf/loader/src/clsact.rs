@@ -10,14 +10,12 @@ use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, T
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 
 use crate::error::DatapathError;
-use crate::hooks::{
-    InterfaceProgram, POSITIONS, interface_exists, interface_of, position, remove_pin,
-};
+use crate::hooks::{InterfaceProgram, POSITIONS, existing_interface, position, remove_pin};
 
-/// Lower than the priorities that the kernel assigns by itself, which start at 49,152. So the filter runs
-/// first.
+/// The base priority of the datapath's filters. The priorities that the kernel assigns start at
+/// 49,152, so this lower value makes the datapath's filters run first.
 const PRIORITY: u16 = 0x4c42;
-/// No version has a program further from [`PRIORITY`].
+/// The largest distance from [`PRIORITY`] at which any Landbridge version attaches a filter.
 const MAX_POSITION: i16 = 16;
 
 fn priority(program: InterfaceProgram) -> u16 {
@@ -25,7 +23,7 @@ fn priority(program: InterfaceProgram) -> u16 {
 }
 
 const HANDLE: TcHandle = TcHandle::new(0, 1);
-/// Suffix of a marker's name.
+/// The name suffix of a program pin that marks an attached filter.
 pub(crate) const MARKER: &str = "_filter";
 
 /// Path of the pin that marks the filter of a program.
@@ -33,18 +31,19 @@ pub(crate) fn marker(directory: &Path, program: &str) -> PathBuf {
     directory.join(format!("{program}{MARKER}"))
 }
 
-/// Attaches a program, or replaces the attached one atomically. Returns whether there was none.
+/// Attaches a program as a filter, or atomically replaces the program of the existing filter.
+/// Returns true if the filter is new.
 ///
 /// # Errors
 /// If the kernel has no clsact filters or refuses this one, or the marker cannot be pinned.
 pub(crate) fn attach(
     program: &mut SchedClassifier,
-    program_at: InterfaceProgram,
+    placement: InterfaceProgram,
     interface: &str,
     directory: &Path,
 ) -> Result<bool, DatapathError> {
-    let (name, hook) = program_at;
-    let refused = |source| match source {
+    let InterfaceProgram { name, hook } = placement;
+    let attach_error = |source| match source {
         ProgramError::TcError(error) if errno(&error) == Some(libc::ENOENT) => {
             DatapathError::NoClsact {
                 program: name,
@@ -57,14 +56,19 @@ pub(crate) fn attach(
             source,
         },
     };
-    let priority = priority(program_at);
+
+    let priority = priority(placement);
     match tc::qdisc_add_clsact(interface) {
-        Err(error) if errno(&error) != Some(libc::EEXIST) => return Err(refused(error.into())),
+        Err(error) if errno(&error) != Some(libc::EEXIST) => {
+            return Err(attach_error(error.into()));
+        }
         _ => {}
     }
-    let existing = SchedClassifierLink::attached(interface, hook, priority, HANDLE, None);
-    let existing = existing.map_err(|error| refused(TcError::IoError(error).into()))?;
-    let (id, is_new) = match program.attach_to_link(existing) {
+
+    let existing_filter = SchedClassifierLink::attached(interface, hook, priority, HANDLE, None);
+    let existing_filter =
+        existing_filter.map_err(|error| attach_error(TcError::IoError(error).into()))?;
+    let (id, is_new) = match program.attach_to_link(existing_filter) {
         Err(ProgramError::TcError(error)) if errno(&error) == Some(libc::ENOENT) => {
             let options = NlOptions {
                 priority,
@@ -72,17 +76,17 @@ pub(crate) fn attach(
                 classid: None,
             };
             let options = TcAttachOptions::Netlink(options);
-            (
-                program
-                    .attach_with_options(interface, hook, options)
-                    .map_err(refused)?,
-                true,
-            )
+            let id = program
+                .attach_with_options(interface, hook, options)
+                .map_err(attach_error)?;
+            (id, true)
         }
-        replaced => (replaced.map_err(refused)?, false),
+        replaced => (replaced.map_err(attach_error)?, false),
     };
+
     // Dropping the link would delete the filter.
-    std::mem::forget(program.take_link(id).map_err(refused)?);
+    std::mem::forget(program.take_link(id).map_err(attach_error)?);
+
     let path = marker(directory, name);
     remove_pin(&path)?;
     program.pin(&path).map_err(|source| DatapathError::Pin {
@@ -92,13 +96,13 @@ pub(crate) fn attach(
     Ok(is_new)
 }
 
-/// Deletes the filters of a newer version from the interface of a directory: those at positions that this one does not use.
+/// Deletes the filters that a newer Landbridge version left on the interface of a link directory.
+/// These filters are recognized by positions that this version does not use.
 pub(crate) fn detach_unknown(directory: &Path) {
-    let Some((interface, _)) =
-        interface_of(directory).filter(|(name, index)| interface_exists(name, *index))
-    else {
+    let Some(interface) = existing_interface(directory) else {
         return;
     };
+
     for position in (-MAX_POSITION..=MAX_POSITION).filter(|position| !POSITIONS.contains(position))
     {
         for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
@@ -109,7 +113,7 @@ pub(crate) fn detach_unknown(directory: &Path) {
                 HANDLE,
                 None,
             );
-            // Most of them do not exist.
+            // Errors are expected, because most positions have no filter.
             drop(filter.map(SchedClassifierLink::detach));
         }
     }
@@ -120,29 +124,30 @@ pub(crate) fn detach_unknown(directory: &Path) {
 /// # Errors
 /// [`DatapathError::Detach`], or [`DatapathError::Directory`] for the marker.
 pub(crate) fn detach(program: InterfaceProgram, directory: &Path) -> Result<(), DatapathError> {
-    let (name, hook) = program;
+    let InterfaceProgram { name, hook } = program;
     let path = marker(directory, name);
     if !path.exists() {
         return Ok(());
     }
+
     // The kernel deletes filters together with their interface.
-    if let Some((interface, _)) =
-        interface_of(directory).filter(|(name, index)| interface_exists(name, *index))
-    {
-        let refused = |source: ProgramError| DatapathError::Detach {
+    if let Some(interface) = existing_interface(directory) {
+        let detach_error = |source: ProgramError| DatapathError::Detach {
             program: name,
             interface: interface.clone(),
             source: Box::new(source),
         };
+
         let filter =
             SchedClassifierLink::attached(&interface, hook, priority(program), HANDLE, None);
-        let filter = filter.map_err(|error| refused(TcError::IoError(error).into()))?;
+        let filter = filter.map_err(|error| detach_error(TcError::IoError(error).into()))?;
         match filter.detach() {
             Err(ProgramError::NetlinkError(error))
                 if error.raw_os_error() == Some(libc::ENOENT) => {}
-            outcome => outcome.map_err(refused)?,
+            outcome => outcome.map_err(detach_error)?,
         }
     }
+
     remove_pin(&path)
 }
 

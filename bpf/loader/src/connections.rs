@@ -22,16 +22,18 @@ use crate::typed_map::Entries;
 /// The maps `CONNECTION_STATES` and `CONNECTIONS`.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// The last entry is the secret key of the hash.
+    /// The slot states of each group. An extra entry at the end holds the secret hash key.
     groups: MmapArray<ConnectionGroup>,
     slots: MmapArray<Connection>,
 }
 
 impl Connections {
-    /// Maps both arrays into memory. In new maps, it also creates the secret key.
+    /// Maps both arrays into memory, and generates the secret hash key if the arrays are new.
     pub(crate) fn of(object: &Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
         let map = |name| object.map(name).ok_or(DatapathError::Missing(name));
-        let (states, connections) = (map(CONNECTION_STATES)?, map(CONNECTIONS)?);
+        let states = map(CONNECTION_STATES)?;
+        let connections = map(CONNECTIONS)?;
+
         let groups = sizes.connection_groups();
         let table = Self {
             groups: MmapArray::new(CONNECTION_STATES, groups + 1, states)?,
@@ -41,6 +43,7 @@ impl Connections {
                 connections,
             )?,
         };
+
         if table.secret() == [0; SECRET_WORDS] {
             let random = RandomState::new();
             for word in 0..SECRET_WORDS {
@@ -59,6 +62,7 @@ impl Connections {
         })
     }
 
+    /// Returns the group that `key` hashes to, and the fingerprint of the key.
     fn place(&self, key: &ConnectionKey) -> (Slots<'_>, u32) {
         let secret = self.secret();
         let Location { group, fingerprint } =
@@ -84,7 +88,7 @@ impl Connections {
 impl Entries<ConnectionKey, ConnectionEntry> for Connections {
     fn upsert(&mut self, key: &ConnectionKey, entry: &ConnectionEntry) -> Result<(), MapError> {
         let (group, fingerprint) = self.place(key);
-        let before = insert(
+        let previous_state = insert(
             &group,
             find_fingerprint(&group, fingerprint),
             key,
@@ -92,7 +96,7 @@ impl Entries<ConnectionKey, ConnectionEntry> for Connections {
             entry,
             now(),
         );
-        before.map(drop).ok_or(MapError::Full {
+        previous_state.map(drop).ok_or(MapError::Full {
             map: CONNECTIONS,
             size: self.slots.len(),
         })
@@ -141,7 +145,11 @@ impl Slots<'_> {
 
     /// The connection in a slot; `None` if the slot is free.
     fn entry(&self, slot: usize) -> Option<(ConnectionKey, ConnectionEntry)> {
-        let state = Some(self.state(slot)).filter(|state| is_occupied(*state))?;
+        let state = self.state(slot);
+        if !is_occupied(state) {
+            return None;
+        }
+
         let Connection { key, peer, .. } = self.connection(slot)?;
         Some((
             key,

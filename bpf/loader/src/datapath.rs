@@ -30,7 +30,7 @@ use crate::proxy_maps::ProxyMaps;
 use crate::sockets::{ConnectedSockets, SocketMap, namespace_cookie};
 use crate::tail_calls;
 use crate::typed_map::Entries as _;
-use crate::upgrade::{self, MAPS};
+use crate::upgrade::{self, MAPS, PinnedVersion};
 use crate::xdp::{self, XdpInterfaces};
 
 // Global constants of the programs.
@@ -53,7 +53,7 @@ const PACING: &str = "pacing";
 const XDP: &str = "xdp";
 const PROXY: &str = "proxy/namespace";
 
-/// Each directory with tc programs, in the order in which an interface gets them.
+/// The link directories and their tc programs, in the order in which the programs are attached.
 const CLASSIFIERS: [(&str, &[InterfaceProgram]); 10] = [
     (RAW_IP, &RAW_IP_PROGRAMS),
     (GUARDS, &GUARD_PROGRAMS),
@@ -67,7 +67,7 @@ const CLASSIFIERS: [(&str, &[InterfaceProgram]); 10] = [
     (DELAY, &DELAY_PROGRAMS),
 ];
 
-/// Settings of a [`Datapath`]. Interfaces are those of the calling thread's network namespace.
+/// Settings of a [`Datapath`]. Interface names refer to the calling thread's network namespace.
 #[derive(Clone, Debug)]
 pub struct DatapathOptions {
     /// Directory on a bpf filesystem for the pins. The datapath uses a subdirectory for each version of the
@@ -80,7 +80,7 @@ pub struct DatapathOptions {
     /// The interfaces to other nodes and to the world, at most [`MAX_UPLINKS`], in the order of
     /// [`NodeConfig::uplinks`].
     ///
-    /// Without any, masquerading and direct routing are off, whatever `config` says.
+    /// If the list is empty, masquerading and direct routing are disabled regardless of `config`.
     pub uplink_interfaces: Vec<String>,
     /// Constants of the programs. The datapath sets the indexes of the interfaces, `HZ`, and the cookie of the network
     /// namespace.
@@ -109,35 +109,38 @@ pub struct Datapath {
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
-    /// Older versions whose programs are still attached: layout of their maps and directory of their pins.
-    older: Vec<(u32, PathBuf)>,
-    /// Why the kernel did not load the programs for drills.
+    /// The older versions whose programs are still attached.
+    older: Vec<PinnedVersion>,
+    /// The reason why the kernel rejected the fault injection programs, if it did.
     rejected_faults: Option<String>,
-    /// For the programs that use larger maps.
+    /// The object file from which the programs are reloaded when maps grow.
     build: Build,
     config: NodeConfig,
-    /// Present sizes of the maps. Those in `options` are their limits.
+    /// The current map sizes. The maps can grow up to `options.sizes`.
     reserved: MapSizes,
     socket_map: SocketMap,
-    /// Set from the copy of the entries until all new programs are attached.
+    /// The map growth in progress, from when the entries are copied until all new programs are
+    /// attached.
     growth: Option<Growth>,
-    /// Whether all interfaces have the programs for host policies, or none. `None` if that is unknown.
+    /// Whether the host firewall programs are attached to all interfaces (`true`) or to none
+    /// (`false`). `None` means that the state is unknown.
     has_host_programs: Option<bool>,
-    /// The same for the programs that drop plain packets.
+    /// Whether the programs that drop unencrypted packets are attached, or `None` if unknown.
     has_guards: Option<bool>,
-    /// Whether the programs for drills are attached.
+    /// Whether the fault injection programs are attached.
     has_faults: bool,
     xdp: XdpInterfaces,
 }
 
-/// The first step of a growth, see [`Datapath::plan_growth`].
+/// A plan to replace some maps with larger maps, returned by [`Datapath::plan_growth`].
 #[derive(Debug)]
 pub struct PlannedGrowth {
     build: Build,
     config: NodeConfig,
     sizes: MapSizes,
-    /// Directory with the maps.
+    /// The directory in which the maps are pinned.
     directory: PathBuf,
+    /// The names of the maps that grow.
     names: Vec<&'static str>,
     has_faults: bool,
 }
@@ -150,7 +153,8 @@ pub struct LargerMaps {
 }
 
 impl PlannedGrowth {
-    /// Creates the maps and loads all programs again. That can take seconds, in which another thread may change the present maps.
+    /// Creates the larger maps and reloads all programs. This can take seconds, during which
+    /// another thread may keep writing to the current maps.
     ///
     /// # Errors
     /// [`DatapathError`], for example for lack of memory.
@@ -159,6 +163,7 @@ impl PlannedGrowth {
             directory, names, ..
         } = &self;
         growth::remove_unfinished(directory)?;
+
         let pin = |name| {
             if names.contains(&name) {
                 growth::next_pin(directory, name)
@@ -171,11 +176,13 @@ impl PlannedGrowth {
             .iter()
             .map(|(name, path)| (*name, path.as_path()))
             .collect();
+
         let mut object = load(self.build, &pins, self.config, &self.sizes)?;
         hooks::load_programs(&mut object, &self.config)?;
         if self.has_faults {
             hooks::load_faults(&mut object)?;
         }
+
         Ok(LargerMaps {
             object,
             planned: self,
@@ -183,7 +190,7 @@ impl PlannedGrowth {
     }
 }
 
-/// Larger maps that are filled.
+/// Larger maps that have been filled, but whose programs may not all be attached yet.
 struct Growth {
     names: Vec<&'static str>,
     socket_map: Option<SocketMap>,
@@ -229,45 +236,30 @@ impl Datapath {
         reserved: MapSizes,
     ) -> Result<Self, DatapathError> {
         let kernel = Kernel::probe()?;
-        let newest = if kernel.has(Feature::TcxLinks) {
-            Attachment::Tcx
-        } else {
-            Attachment::Clsact
+        let attachment = match options.attachment {
+            Some(attachment) => attachment,
+            None if kernel.has(Feature::TcxLinks) => Attachment::Tcx,
+            None => Attachment::Clsact,
         };
-        let attachment = options.attachment.unwrap_or(newest);
-        let mut uplinks = options.config.uplinks;
-        debug_assert!(options.uplink_interfaces.len() <= MAX_UPLINKS);
-        for (uplink, name) in uplinks.iter_mut().zip(&options.uplink_interfaces) {
-            uplink.interface = hooks::index_of(name)?;
-        }
-        let has_uplink = !options.uplink_interfaces.is_empty();
-        let needs_uplink = if has_uplink {
-            0
-        } else {
-            NodeConfig::DIRECT | NodeConfig::MASQUERADE
-        };
-        let config = NodeConfig {
-            flags: options.config.flags & !needs_uplink | kernel.node_flags(),
-            overlay_interface: hooks::index_of(&options.overlay_interface)?,
-            uplinks,
-            ticks_per_second: ticks_per_second(),
-            netns_cookie: namespace_cookie().map_err(DatapathError::Namespace)?,
-            ..options.config
-        };
+        let config = node_config(options, &kernel)?;
+
+        // Adopt the pins that an earlier process left behind.
         let pins = upgrade::directory(&options.pins);
         growth::remove_unfinished(&pins.join(MAPS))?;
         upgrade::set_aside_resized(&options.pins, &reserved)?;
         upgrade::describe(&pins)?;
         let older = upgrade::older(&options.pins)?;
-        older
-            .iter()
-            .try_for_each(|older| upgrade::move_pins(older, &pins, &reserved))?;
+        for version in &older {
+            upgrade::move_pins(version, &pins, &reserved)?;
+        }
+
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
         hooks::load_programs(&mut object, &config)?;
-        // Without them, the datapath works as well.
+        // The datapath works without fault injection, so a rejection is not fatal.
         let rejected_faults = hooks::load_faults(&mut object)
             .err()
             .map(|error| error.to_string());
+
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
@@ -282,6 +274,7 @@ impl Datapath {
             &pins.join(MAPS),
             socket_map.clone(),
         )?);
+
         let options = options.clone();
         let mut datapath = Self {
             object,
@@ -309,10 +302,12 @@ impl Datapath {
             has_faults: false,
             xdp: Vec::new(),
         };
+
         if datapath.older.is_empty() {
             datapath.attach()?;
         } else {
-            // Guards and host policies may get their programs before the takeover.
+            // The encryption guards and the host firewall may be attached before the takeover,
+            // and they depend on the raw IP programs.
             datapath.attach_raw_ip()?;
         }
         Ok(datapath)
@@ -323,7 +318,7 @@ impl Datapath {
         &self.options.sizes
     }
 
-    /// Present sizes of the maps.
+    /// Returns the current map sizes.
     pub fn reserved(&self) -> &MapSizes {
         &self.reserved
     }
@@ -336,9 +331,11 @@ impl Datapath {
         self.socket_map.count()
     }
 
-    /// Replaces the maps that are smaller than `needed` by larger ones with the same entries. Returns whether there were any.
+    /// Grows the maps that are smaller than `needed`, keeping their entries. Returns whether any
+    /// map grew.
     ///
-    /// It takes all three steps, from [`Datapath::plan_growth`] on. Packets and connections are not affected.
+    /// This runs [`Datapath::plan_growth`], [`PlannedGrowth::prepare`] and
+    /// [`Datapath::complete_growth`]. Packets and connections are not affected.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
@@ -349,21 +346,27 @@ impl Datapath {
         self.complete_growth(planned.prepare()?).map(|()| true)
     }
 
-    /// Plans larger maps for those that are smaller than `needed`; `None` if there are none. Only one growth may be under way.
+    /// Plans to grow the maps that are smaller than `needed`. Returns `None` if there is no map to
+    /// grow. Only one growth may be in progress at a time.
     ///
     /// # Errors
-    /// [`DatapathError`] if an earlier growth has failed half way, and does so again.
+    /// [`DatapathError`] if an earlier growth failed halfway and still cannot be completed.
     pub fn plan_growth(
         &mut self,
         needed: &MapSizes,
     ) -> Result<Option<PlannedGrowth>, DatapathError> {
         self.finish_growth()?;
+
         let mut sizes = growth::next_sizes(self.reserved, *needed, self.options.sizes);
         if self.is_preparing() {
-            // The programs of the older version write to it.
+            // The socket map cannot grow while the older version's programs still write to it.
             sizes.sockets = self.reserved.sockets;
         }
-        Ok((sizes != self.reserved).then(|| PlannedGrowth {
+
+        if sizes == self.reserved {
+            return Ok(None);
+        }
+        Ok(Some(PlannedGrowth {
             build: self.build,
             config: self.config,
             sizes,
@@ -380,25 +383,30 @@ impl Datapath {
     pub fn complete_growth(&mut self, larger: LargerMaps) -> Result<(), DatapathError> {
         let LargerMaps {
             mut object,
-            planned:
-                PlannedGrowth {
-                    sizes,
-                    directory,
-                    names,
-                    ..
-                },
+            planned,
         } = larger;
-        names
-            .iter()
-            .try_for_each(|name| growth::fill(&directory, name))?;
-        let socket_map = names
-            .contains(&SOCKET_SERVICE)
-            .then(|| SocketMap::take(&mut object))
-            .transpose()?;
+        let PlannedGrowth {
+            sizes,
+            directory,
+            names,
+            ..
+        } = planned;
+
+        for name in &names {
+            growth::fill(&directory, name)?;
+        }
+
+        let socket_map = if names.contains(&SOCKET_SERVICE) {
+            Some(SocketMap::take(&mut object)?)
+        } else {
+            None
+        };
         self.maps = DatapathMaps::take(&mut object, &sizes)?
             .ok_or_else(|| DatapathError::DamagedServices(self.options.pins.clone()))?;
-        (self.object, self.reserved, self.growth) =
-            (object, sizes, Some(Growth { names, socket_map }));
+
+        self.object = object;
+        self.reserved = sizes;
+        self.growth = Some(Growth { names, socket_map });
         self.finish_growth()
     }
 
@@ -409,24 +417,16 @@ impl Datapath {
         };
         let socket_map = socket_map.clone();
         growth::replace_pins(&self.pins.join(MAPS), names)?;
+
         if !self.is_preparing() {
             self.replace_programs()?;
-            hooks::refresh(
-                &mut self.object,
-                &self.pins.join(FAULTS),
-                &FAULT_PROGRAMS,
-                self.attachment,
-            )?;
-            hooks::refresh(
-                &mut self.object,
-                &self.pins.join(DELAY),
-                &DELAY_PROGRAMS,
-                self.attachment,
-            )?;
+            self.refresh_links(FAULTS, &FAULT_PROGRAMS)?;
+            self.refresh_links(DELAY, &DELAY_PROGRAMS)?;
         }
-        socket_map
-            .map(|larger| self.socket_map.replace(&larger))
-            .transpose()?;
+
+        if let Some(larger_map) = socket_map {
+            self.socket_map.replace(&larger_map)?;
+        }
         self.growth = None;
         Ok(())
     }
@@ -439,7 +439,7 @@ impl Datapath {
     /// Replaces the programs of an older version and deletes its pins. Does nothing if there is no older
     /// version, except to complete a [growth](Self::grow) that has failed.
     ///
-    /// Fill the maps before: they do not have the entries of the old ones.
+    /// Fill the new maps before this call, because they do not inherit the old maps' entries.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
@@ -448,6 +448,7 @@ impl Datapath {
         if self.older.is_empty() {
             return Ok(());
         }
+
         self.attach()?;
         upgrade::delete(&self.older)?;
         self.older.clear();
@@ -455,38 +456,27 @@ impl Datapath {
     }
 
     fn attach(&mut self) -> Result<(), DatapathError> {
-        // Those of an earlier process, whose drill has to begin again.
+        // Remove the fault injection programs of an earlier process. Its drill has to start again.
         self.detach_faults()?;
         self.replace_programs()?;
         upgrade::detach_unknown(&self.pins, |name| self.object.program(name).is_some())
     }
 
+    /// Puts the loaded programs on all hooks, replacing any programs that are attached there.
     fn replace_programs(&mut self) -> Result<(), DatapathError> {
         tail_calls::set_all(&mut self.object)?;
         let raw_ip_uplinks = self.attach_raw_ip()?;
         let options = self.options.clone();
-        let endpoints = self.endpoint_links();
-        hooks::refresh(
-            &mut self.object,
-            &endpoints,
-            &ENDPOINT_PROGRAMS,
-            self.attachment,
-        )?;
-        hooks::refresh(
-            &mut self.object,
-            &self.pins.join(WIREGUARD),
-            &WIREGUARD_PROGRAMS,
-            self.attachment,
-        )?;
-        hooks::refresh(
-            &mut self.object,
-            &self.pins.join(PACING),
-            &PACING_PROGRAMS,
-            self.attachment,
-        )?;
+
+        self.refresh_links(ENDPOINTS, &ENDPOINT_PROGRAMS)?;
+        self.refresh_links(WIREGUARD, &WIREGUARD_PROGRAMS)?;
+        self.refresh_links(PACING, &PACING_PROGRAMS)?;
+
+        // Forget the cached state, so that guards that are already attached are replaced too.
         self.has_guards = None;
-        let are_needed = !self.maps.encrypted().entries()?.is_empty();
-        self.set_guards(are_needed)?;
+        let needs_guards = !self.maps.encrypted().entries()?.is_empty();
+        self.set_guards(needs_guards)?;
+
         let overlay = std::slice::from_ref(&options.overlay_interface);
         let is_chained = options.config.flags & NodeConfig::CHAINED != 0;
         let uplinks = if is_chained {
@@ -494,30 +484,49 @@ impl Datapath {
         } else {
             &options.uplink_interfaces[..]
         };
-        for (links, interfaces, programs) in [
-            (OVERLAY, overlay, &OVERLAY_PROGRAMS),
-            (UPLINK, uplinks, &UPLINK_PROGRAMS),
-        ] {
-            let links = self.pins.join(links);
-            let current: Result<Vec<PathBuf>, DatapathError> = interfaces
-                .iter()
-                .map(|interface| {
-                    hooks::attach_interface(
-                        &mut self.object,
-                        &links,
-                        interface,
-                        programs,
-                        self.attachment,
-                    )
-                })
-                .collect();
-            hooks::remove_others(&links, &current?, programs)?;
-        }
+        self.attach_only_to(OVERLAY, overlay, &OVERLAY_PROGRAMS)?;
+        self.attach_only_to(UPLINK, uplinks, &UPLINK_PROGRAMS)?;
+
         self.has_host_programs = None;
-        self.set_host_programs(self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some())?;
+        let has_host_policy = self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some();
+        self.set_host_programs(has_host_policy)?;
+
         hooks::remove_others(&self.pins.join(RAW_IP), &raw_ip_uplinks, &RAW_IP_PROGRAMS)?;
         hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)?;
         self.attach_xdp()
+    }
+
+    /// Replaces `programs` on every interface that has links in the directory `link_group`.
+    fn refresh_links(
+        &mut self,
+        link_group: &str,
+        programs: &[InterfaceProgram],
+    ) -> Result<(), DatapathError> {
+        let links = self.pins.join(link_group);
+        hooks::refresh(&mut self.object, &links, programs, self.attachment)
+    }
+
+    /// Attaches `programs` to `interfaces`, and detaches the programs from every other interface
+    /// that has links in the directory `link_group`.
+    fn attach_only_to(
+        &mut self,
+        link_group: &str,
+        interfaces: &[impl AsRef<str>],
+        programs: &[InterfaceProgram],
+    ) -> Result<(), DatapathError> {
+        let links = self.pins.join(link_group);
+        let mut directories = Vec::new();
+        for interface in interfaces {
+            directories.push(hooks::attach_interface(
+                &mut self.object,
+                &links,
+                interface.as_ref(),
+                programs,
+                self.attachment,
+            )?);
+        }
+
+        hooks::remove_others(&links, &directories, programs)
     }
 
     /// Attaches [`RAW_IP_PROGRAMS`] to the uplinks that need them, and returns the directories of their links.
@@ -542,9 +551,9 @@ impl Datapath {
     }
 
     fn attach_xdp(&mut self) -> Result<(), DatapathError> {
-        let is_wanted =
+        let uses_xdp =
             self.config.flags & (NodeConfig::XDP | NodeConfig::CHAINED) == NodeConfig::XDP;
-        let interfaces = if is_wanted {
+        let interfaces = if uses_xdp {
             &self.options.uplink_interfaces[..]
         } else {
             &[]
@@ -554,11 +563,12 @@ impl Datapath {
         } else {
             xdp::ACTIVE
         };
+
         self.xdp = xdp::attach_all(&mut self.object, program, &self.pins.join(XDP), interfaces)?;
         Ok(())
     }
 
-    /// Lets tc see all packets while it injects faults.
+    /// Pauses XDP while faults are injected, so that the tc programs see all packets.
     fn set_has_faults(&mut self, has_faults: bool) -> Result<(), DatapathError> {
         if has_faults != self.has_faults && !self.xdp.is_empty() {
             self.has_faults = has_faults;
@@ -574,7 +584,8 @@ impl Datapath {
         &self.xdp
     }
 
-    /// Limits what a pod sends to other machines, in bits per second. [`Datapath::detach_endpoint`] ends that.
+    /// Limits the rate at which a pod sends to other machines, in bits per second.
+    /// [`Datapath::detach_endpoint`] removes the limit.
     ///
     /// # Errors
     /// [`DatapathError`], for example [`DatapathError::NoInterface`].
@@ -584,12 +595,8 @@ impl Datapath {
         bits_per_second: u64,
     ) -> Result<(), DatapathError> {
         let index = hooks::index_of(interface)?;
-        if self
-            .maps
-            .pacing
-            .get(&index)?
-            .is_none_or(|pacing| pacing.bits_per_second != bits_per_second)
-        {
+        let current_pacing = self.maps.pacing.get(&index)?;
+        if current_pacing.is_none_or(|pacing| pacing.bits_per_second != bits_per_second) {
             self.maps.pacing.upsert(
                 &index,
                 &Pacing {
@@ -598,6 +605,7 @@ impl Datapath {
                 },
             )?;
         }
+
         let links = self.pins.join(PACING);
         hooks::attach_interface(
             &mut self.object,
@@ -609,8 +617,8 @@ impl Datapath {
         .map(drop)
     }
 
-    /// Attaches the programs that enforce host policies to all interfaces of the datapath, or detaches them. Without such a
-    /// policy they would cost time for each packet.
+    /// Attaches the host firewall programs to all interfaces of the datapath, or detaches them. The
+    /// programs add a cost to every packet, so they should run only while a host policy exists.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
@@ -619,7 +627,9 @@ impl Datapath {
             return Ok(());
         }
         self.has_host_programs = None;
-        let (links, mut current) = (self.pins.join(HOST), Vec::new());
+
+        let links = self.pins.join(HOST);
+        let mut directories = Vec::new();
         if are_needed {
             let mut interfaces = self.attached_endpoints()?;
             interfaces.push(self.options.overlay_interface.clone());
@@ -632,18 +642,20 @@ impl Datapath {
                     &HOST_PROGRAMS,
                     self.attachment,
                 ) {
-                    // Its pod has just ended.
+                    // The pod was deleted after the interfaces were listed.
                     Err(DatapathError::NoInterface { .. }) => {}
-                    attached => current.push(attached?),
+                    attached => directories.push(attached?),
                 }
             }
         }
-        hooks::remove_others(&links, &current, &HOST_PROGRAMS)?;
+
+        hooks::remove_others(&links, &directories, &HOST_PROGRAMS)?;
         self.has_host_programs = Some(are_needed);
         Ok(())
     }
 
-    /// Attaches the programs that drop plain packets from and to the entries of the `ENCRYPTED` map, or detaches them.
+    /// Attaches or detaches the encryption guards. These programs drop unencrypted packets to and
+    /// from the addresses in the `ENCRYPTED` map.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
@@ -652,48 +664,42 @@ impl Datapath {
             return Ok(());
         }
         self.has_guards = None;
-        let (links, (of_overlay, of_uplinks)) =
-            (self.pins.join(GUARDS), GUARD_PROGRAMS.split_at(2));
-        let uplinks = self
-            .options
-            .uplink_interfaces
-            .iter()
-            .map(|uplink| (uplink, of_uplinks));
-        let all = uplinks
-            .chain([(&self.options.overlay_interface, of_overlay)])
-            .filter(|_| are_needed);
-        let current = all.map(|(interface, programs)| {
-            hooks::attach_interface(
+
+        let links = self.pins.join(GUARDS);
+        let mut directories = Vec::new();
+        if are_needed {
+            let (overlay_guards, uplink_guards) =
+                GUARD_PROGRAMS.split_at(hooks::OVERLAY_GUARD_COUNT);
+            for uplink in &self.options.uplink_interfaces {
+                directories.push(hooks::attach_interface(
+                    &mut self.object,
+                    &links,
+                    uplink,
+                    uplink_guards,
+                    self.attachment,
+                )?);
+            }
+            directories.push(hooks::attach_interface(
                 &mut self.object,
                 &links,
-                interface,
-                programs,
+                &self.options.overlay_interface,
+                overlay_guards,
                 self.attachment,
-            )
-        });
-        hooks::remove_others(
-            &links,
-            &current.collect::<Result<Vec<_>, _>>()?,
-            &GUARD_PROGRAMS,
-        )?;
+            )?);
+        }
+
+        hooks::remove_others(&links, &directories, &GUARD_PROGRAMS)?;
         self.has_guards = Some(are_needed);
         Ok(())
     }
 
-    /// Attaches the programs for the WireGuard interface. Without them, its packets count as plain ones.
+    /// Attaches the programs for the WireGuard interface. Without these programs, packets from that
+    /// interface are treated as unencrypted.
     ///
     /// # Errors
     /// [`DatapathError`] if the interface does not exist, or the kernel refuses a program.
     pub fn attach_wireguard(&mut self, interface: &str) -> Result<(), DatapathError> {
-        let (links, attachment) = (self.pins.join(WIREGUARD), self.attachment);
-        let current = hooks::attach_interface(
-            &mut self.object,
-            &links,
-            interface,
-            &WIREGUARD_PROGRAMS,
-            attachment,
-        )?;
-        hooks::remove_others(&links, &[current], &WIREGUARD_PROGRAMS)
+        self.attach_only_to(WIREGUARD, &[interface], &WIREGUARD_PROGRAMS)
     }
 
     /// Lets a listening socket accept the TCP connections to all addresses and ports in the network namespace of the proxy.
@@ -729,6 +735,7 @@ impl Datapath {
         {
             return Ok(());
         }
+
         let attachment = self.attachment;
         hooks::attach_interface(
             &mut self.object,
@@ -737,6 +744,7 @@ impl Datapath {
             &ENDPOINT_PROGRAMS,
             attachment,
         )?;
+
         if self.has_host_programs == Some(true) {
             let links = self.pins.join(HOST);
             if let Err(error) = hooks::attach_interface(
@@ -746,7 +754,7 @@ impl Datapath {
                 &HOST_PROGRAMS,
                 attachment,
             ) {
-                // The first error is the one to return.
+                // Report the attach error, even if the cleanup fails too.
                 let _ = self.detach_endpoint(interface);
                 return Err(error);
             }
@@ -765,8 +773,8 @@ impl Datapath {
             (PACING, &PACING_PROGRAMS),
         ] {
             for directory in hooks::directories(&self.pins.join(links))? {
-                if let Some((_, index)) =
-                    hooks::interface_of(&directory).filter(|(name, _)| name == interface)
+                if let Some((name, index)) = hooks::interface_of(&directory)
+                    && name == interface
                 {
                     self.maps.pacing.remove(&index)?;
                     hooks::remove_interface(&directory, programs)?;
@@ -781,15 +789,16 @@ impl Datapath {
     /// # Errors
     /// [`DatapathError::Directory`] if the directory of pins cannot be read.
     pub fn attached_endpoints(&self) -> Result<Vec<String>, DatapathError> {
-        let directories = hooks::directories(&self.endpoint_links())?;
-        let attached = directories.iter().filter(|directory| {
-            ENDPOINT_PROGRAMS
+        let mut names = Vec::new();
+        for directory in hooks::directories(&self.endpoint_links())? {
+            let has_all_programs = ENDPOINT_PROGRAMS
                 .iter()
-                .all(|program| hooks::is_attached(*program, directory))
-        });
-        let interfaces = attached.filter_map(|directory| hooks::interface_of(directory));
-        let existing = interfaces.filter(|(name, index)| hooks::interface_exists(name, *index));
-        let mut names: Vec<String> = existing.map(|(name, _)| name).collect();
+                .all(|program| hooks::is_attached(*program, &directory));
+            if has_all_programs && let Some(name) = hooks::existing_interface(&directory) {
+                names.push(name);
+            }
+        }
+
         names.sort();
         Ok(names)
     }
@@ -808,14 +817,16 @@ impl Datapath {
 
         for (links, _) in CLASSIFIERS {
             for directory in hooks::directories(&self.pins.join(links))? {
-                interfaces
-                    .extend(hooks::interface_of(&directory).map(|(name, index)| (index, name)));
+                if let Some((name, index)) = hooks::interface_of(&directory) {
+                    interfaces.insert(index, name);
+                }
             }
         }
         Ok(interfaces)
     }
 
-    /// Attaches all programs of one of the [filtered interfaces](Self::filtered_interfaces) again. Filters that still exist lose no packet.
+    /// Reattaches all programs of a [filtered interface](Self::filtered_interfaces). Filters that
+    /// still exist are replaced without losing packets.
     ///
     /// # Errors
     /// [`DatapathError`] if the kernel refuses a filter. An interface that is gone is no error.
@@ -834,7 +845,8 @@ impl Datapath {
 
     /// Attaches the programs that inject the faults in the `FAULTS` map, to the interfaces to other nodes.
     ///
-    /// Without faults they cost time for each packet, so [detach](Self::detach_faults) them then.
+    /// The programs add a cost to every packet, so [detach](Self::detach_faults) them when there
+    /// are no faults to inject.
     ///
     /// # Errors
     /// [`DatapathError`]. The call can be repeated.
@@ -842,6 +854,7 @@ impl Datapath {
         if let Some(reason) = self.rejected_faults.clone() {
             return Err(DatapathError::RejectedFaults { reason });
         }
+
         let links = self.pins.join(FAULTS);
         let interfaces = [&self.options.overlay_interface]
             .into_iter()
@@ -855,25 +868,17 @@ impl Datapath {
                 self.attachment,
             )?;
         }
+
         self.set_has_faults(true)
     }
 
-    /// Attaches the program that sends delayed packets on, to the interface through which the agent returns them. Returns the
-    /// index of the interface.
+    /// Attaches the program that forwards delayed packets to `interface`, through which the agent
+    /// reinjects these packets. Returns the interface index.
     ///
     /// # Errors
     /// [`DatapathError`] if the interface does not exist, or the kernel refuses the program.
     pub fn attach_delay(&mut self, interface: &str) -> Result<u32, DatapathError> {
-        let links = self.pins.join(DELAY);
-        let attachment = self.attachment;
-        let current = hooks::attach_interface(
-            &mut self.object,
-            &links,
-            interface,
-            &DELAY_PROGRAMS,
-            attachment,
-        )?;
-        hooks::remove_others(&links, &[current], &DELAY_PROGRAMS)?;
+        self.attach_only_to(DELAY, &[interface], &DELAY_PROGRAMS)?;
         hooks::index_of(interface)
     }
 
@@ -977,6 +982,7 @@ impl Datapath {
                     .iter()
                     .try_for_each(|directory| hooks::remove_interface(directory, programs))?;
             }
+
             xdp::detach_others(&version.join(XDP), &[])?;
             hooks::remove_directory(&version)?;
         }
@@ -1016,6 +1022,29 @@ impl fmt::Debug for Datapath {
     }
 }
 
+/// Completes the programs' constants in `options` with values from the running system.
+fn node_config(options: &DatapathOptions, kernel: &Kernel) -> Result<NodeConfig, DatapathError> {
+    let mut uplinks = options.config.uplinks;
+    debug_assert!(options.uplink_interfaces.len() <= MAX_UPLINKS);
+    for (uplink, name) in uplinks.iter_mut().zip(&options.uplink_interfaces) {
+        uplink.interface = hooks::index_of(name)?;
+    }
+
+    let mut flags = options.config.flags;
+    if options.uplink_interfaces.is_empty() {
+        flags &= !(NodeConfig::DIRECT | NodeConfig::MASQUERADE);
+    }
+
+    Ok(NodeConfig {
+        flags: flags | kernel.node_flags(),
+        overlay_interface: hooks::index_of(&options.overlay_interface)?,
+        uplinks,
+        ticks_per_second: ticks_per_second(),
+        netns_cookie: namespace_cookie().map_err(DatapathError::Namespace)?,
+        ..options.config
+    })
+}
+
 /// Opens the maps that are pinned in `directory`, and creates and pins the missing ones.
 fn load_pinned(
     build: Build,
@@ -1027,11 +1056,13 @@ fn load_pinned(
     let pins = map_specs::all(sizes).map(|(name, spec)| (name, directory.join(name), spec));
     pins.iter()
         .try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
+
     let paths: Vec<(&str, &Path)> = pins
         .iter()
         .map(|(name, path, _)| (*name, path.as_path()))
         .collect();
     let object = load(build, &paths, config, sizes)?;
+
     // Checks the maps that were just created from the declarations in the object file.
     pins.iter()
         .try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
@@ -1046,9 +1077,11 @@ pub(crate) fn load(
     sizes: &MapSizes,
 ) -> Result<Ebpf, DatapathError> {
     let config = [config];
-    let (ipcache_lines, connection_groups) = (sizes.ipcache_lines(), sizes.connection_groups());
-    let [masquerade_slots, flow_slots] =
-        [sizes.masquerade, sizes.service_flows].map(map_specs::owner_slots);
+    let ipcache_lines = sizes.ipcache_lines();
+    let connection_groups = sizes.connection_groups();
+    let masquerade_slots = map_specs::owner_slots(sizes.masquerade);
+    let flow_slots = map_specs::owner_slots(sizes.service_flows);
+
     let mut loader = EbpfLoader::new();
     loader
         .override_global(CONFIG, &config[..], true)
@@ -1057,6 +1090,7 @@ pub(crate) fn load(
         .override_global(MASQUERADE_SLOTS, &masquerade_slots, true)
         .override_global(FLOW_SLOTS, &flow_slots, true);
     let object = build.prepare(&mut loader);
+
     for (name, spec) in map_specs::all(sizes) {
         if spec.max_entries > 0 {
             loader.map_max_entries(name, spec.max_entries);
@@ -1065,5 +1099,6 @@ pub(crate) fn load(
     for (name, path) in pins {
         loader.map_pin_path(name, *path);
     }
+
     loader.load(object).map_err(DatapathError::Object)
 }

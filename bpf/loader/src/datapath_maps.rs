@@ -74,6 +74,7 @@ impl DatapathMaps {
         let Some(services) = ServiceMaps::new(services, backends, slots)? else {
             return Ok(None);
         };
+
         Ok(Some(Self {
             ipcache: Ipcache::new(
                 MmapArray::new(IPCACHE, sizes.ipcache_lines(), &take(object, IPCACHE)?)?,
@@ -161,7 +162,7 @@ impl DatapathMaps {
         self.cidrs.borrow(&mut self.generation)
     }
 
-    /// The address of the node that a router address counts as in rules with CIDRs.
+    /// Maps each router address to the node IP that CIDR policy rules match in its place.
     pub fn routers(&mut self) -> TypedMap<'_, Address, Address> {
         self.routers.borrow(&mut self.generation)
     }
@@ -181,7 +182,7 @@ impl DatapathMaps {
         self.policy.borrow(&mut self.generation)
     }
 
-    /// The ports that no host policy closes. The values have no meaning.
+    /// The ports that are exempt from the host firewall. The map's values are unused.
     pub fn exemptions(&mut self) -> TypedMap<'_, Exemption, u8> {
         self.exemptions.borrow(&mut self.generation)
     }
@@ -191,12 +192,12 @@ impl DatapathMaps {
         self.node_addresses.borrow(&mut self.generation)
     }
 
-    /// The nodes and pod CIDRs that get no plain packets, see [`ENCRYPTED_LEN`].
+    /// The nodes and pod CIDRs whose traffic must be encrypted. See [`ENCRYPTED_LEN`].
     pub fn encrypted(&mut self) -> TypedMap<'_, CidrKey, u32> {
         self.encrypted.borrow(&mut self.generation)
     }
 
-    /// Client ranges of restricted services. The values have no meaning.
+    /// The allowed client CIDRs of services that restrict their clients. The values are unused.
     pub fn sources(&mut self) -> TypedMap<'_, SourceKey, u8> {
         self.sources.borrow(&mut self.generation)
     }
@@ -206,27 +207,28 @@ impl DatapathMaps {
         self.connections.borrow(&mut self.generation)
     }
 
-    /// Ports of fragmented datagrams. The programs write to it at any time.
+    /// The ports of fragmented datagrams. The BPF programs write to this map concurrently.
     pub fn fragments(&mut self) -> TypedMap<'_, FragmentKey, FragmentPorts> {
         self.fragments.borrow(&mut self.generation)
     }
 
-    /// Connections to services that no socket program translated. The programs write to it at any time.
+    /// The service connections that no socket program translated. The BPF programs write to this
+    /// map concurrently.
     pub fn service_flows(&mut self) -> TypedMap<'_, ServiceFlowKey, ServiceFlow> {
         self.service_flows.borrow(&mut self.generation)
     }
 
-    /// Masqueraded connections. The programs write to it at any time.
+    /// The masqueraded connections. The BPF programs write to this map concurrently.
     pub fn masquerade(&mut self) -> TypedMap<'_, MasqueradeKey, MasqueradeEntry> {
         self.masquerade.borrow(&mut self.generation)
     }
 
-    /// The faults of drills, by number.
+    /// The faults that drills inject, by fault number.
     pub fn faults(&mut self) -> TypedMap<'_, u32, Fault> {
         self.faults.borrow(&mut self.generation)
     }
 
-    /// What the faults act on, with a bit set of their numbers.
+    /// Maps each fault injection target to a bit set of the fault numbers that apply to it.
     pub fn fault_targets(&mut self) -> TypedMap<'_, FaultTarget, u32> {
         self.fault_targets.borrow(&mut self.generation)
     }
@@ -239,15 +241,18 @@ impl DatapathMaps {
         self.dsr_senders.replace_keys(keys, &mut self.generation)
     }
 
-    /// Sets the IPv4 and the IPv6 address where the tunnels of XDP start. With `::`, XDP leaves those tunnels to tc.
+    /// Sets the IPv4 and IPv6 source addresses for packets that XDP encapsulates. If an address is
+    /// `::`, XDP leaves the encapsulation for that family to tc.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to write the map.
     pub fn set_tunnel_sources(&mut self, sources: [Address; 2]) -> Result<(), MapError> {
-        let written = (0..)
-            .zip(sources)
-            .try_for_each(|(index, source)| self.tunnel_sources.set(index, source, 0));
-        written.map_err(MapError::reading(TUNNEL_SOURCES))
+        for (index, source) in (0..).zip(sources) {
+            self.tunnel_sources
+                .set(index, source, 0)
+                .map_err(MapError::reading(TUNNEL_SOURCES))?;
+        }
+        Ok(())
     }
 
     /// Sets the addresses that routers may send to this node for services. See [`EXTERNAL_RANGES_LEN`].
@@ -275,7 +280,7 @@ impl DatapathMaps {
         self.stale_nodes.replace(entries, &mut self.generation)
     }
 
-    /// Sets the pods whose sockets keep the addresses of services. See [`SOCKET_BYPASS_LEN`].
+    /// Sets the pods that bypass socket-level service translation. See [`SOCKET_BYPASS_LEN`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -300,7 +305,7 @@ impl DatapathMaps {
             .replace_keys(keys, &mut self.generation)
     }
 
-    /// The rates of pods, by the index of their interface.
+    /// The egress bandwidth limits of pods, by interface index.
     pub fn pacing(&mut self) -> TypedMap<'_, u32, Pacing> {
         self.pacing.borrow(&mut self.generation)
     }
@@ -331,6 +336,7 @@ impl DatapathMaps {
     ) -> Result<TrafficCount, DatapathError> {
         let index = metrics_index(reason, direction);
         debug_assert!(index < METRICS_LEN);
+
         let by_cpu = self
             .metrics
             .get(&index, 0)

@@ -90,7 +90,7 @@ pub enum DatapathError {
     Pin { path: PathBuf, source: PinError },
     #[error("cannot {action} {path}")]
     Directory {
-        /// A verb.
+        /// The operation that failed, as a verb such as "create" or "delete".
         action: &'static str,
         path: PathBuf,
         source: io::Error,

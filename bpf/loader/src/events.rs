@@ -31,7 +31,8 @@ pub struct Subscription<'a> {
     pub kinds: &'a [EventKind],
     /// Also report every packet and message that arrives, see [`EventControl::ARRIVALS`].
     pub arrivals: bool,
-    /// Maximum number of events per second and CPU, and of a burst after a second without events.
+    /// The maximum number of events per second on each CPU. This is also the burst size after a
+    /// second without events.
     pub per_second: NonZeroU32,
     /// How long the subscription lasts. Another call of [`Events::listen`] renews it.
     pub lease: Duration,
@@ -58,7 +59,7 @@ const PACKET_EVENT: usize = size_of::<Event>();
 const _: () = assert!(SOCKET_EVENT != PACKET_EVENT);
 
 /// Converts a record of the ring buffer; `None` if it is too short.
-fn of_bytes<T: Pod>(record: &[u8]) -> Option<T> {
+fn parse_record<T: Pod>(record: &[u8]) -> Option<T> {
     let bytes = record.get(..size_of::<T>())?;
     #[expect(
         unsafe_code,
@@ -84,21 +85,23 @@ impl Events {
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to write the map.
-    pub fn listen(&mut self, interest: &Subscription<'_>) -> Result<(), MapError> {
+    pub fn listen(&mut self, subscription: &Subscription<'_>) -> Result<(), MapError> {
         let nanoseconds = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let arrivals = if interest.arrivals {
+        let arrivals = if subscription.arrivals {
             EventControl::ARRIVALS
         } else {
             0
         };
+
         let control = EventControl {
-            expires_at: nanoseconds(monotonic().saturating_add(interest.lease)),
-            kinds: interest
+            expires_at: nanoseconds(monotonic().saturating_add(subscription.lease)),
+            kinds: subscription
                 .kinds
                 .iter()
                 .fold(arrivals, |kinds, kind| kinds | kind.bit()),
-            tokens_per_event: (1_000_000_000 / interest.per_second).max(1),
+            tokens_per_event: (1_000_000_000 / subscription.per_second).max(1),
         };
+
         self.control
             .set(0, control, 0)
             .map_err(MapError::reading(EVENT_CONTROL))
@@ -109,15 +112,15 @@ impl Events {
         loop {
             let record = self.ring.next()?;
             match record.len() {
-                SOCKET_EVENT => return of_bytes(&record).map(DatapathEvent::Socket),
-                PACKET_EVENT => return of_bytes(&record).map(DatapathEvent::Packet),
-                // The programs of another version have written it.
+                SOCKET_EVENT => return parse_record(&record).map(DatapathEvent::Socket),
+                PACKET_EVENT => return parse_record(&record).map(DatapathEvent::Packet),
+                // Skip records of other sizes, which another version's programs have written.
                 _ => {}
             }
         }
     }
 
-    /// Waits until the ring buffer fills up, at most `timeout`. Returns whether it did.
+    /// Waits up to `timeout` for the ring buffer to fill up. Returns whether events are ready.
     ///
     /// The programs do not wake the reader for a few events. Call [`Events::read`] about ten times a second
     /// in any case.
@@ -129,6 +132,7 @@ impl Events {
             tv_sec: i64::MAX,
             tv_nsec: 0,
         });
+
         let mut ring = [PollFd::new(&self.ring, PollFlags::IN)];
         match poll(&mut ring, Some(&timeout)) {
             Ok(count) => Ok(count > 0),

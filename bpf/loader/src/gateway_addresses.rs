@@ -27,14 +27,14 @@ impl GatewayAddressMap {
     /// Replaces the content of the map.
     ///
     /// # Errors
-    /// [`MapError::Full`], or [`MapError::Kernel`]. Some addresses may be written then.
+    /// [`MapError::Full`] or [`MapError::Kernel`]. The map may be partially updated after an error.
     pub fn replace(&mut self, addresses: &BTreeSet<Address>) -> Result<(), MapError> {
-        let present: BTreeSet<Address> = self.0.entries()?.into_keys().collect();
-        for stale in present.difference(addresses) {
-            self.0.remove(stale)?;
+        let current_addresses: BTreeSet<Address> = self.0.entries()?.into_keys().collect();
+        for stale_address in current_addresses.difference(addresses) {
+            self.0.remove(stale_address)?;
         }
-        for new in addresses.difference(&present) {
-            self.0.upsert(new, &0)?;
+        for new_address in addresses.difference(&current_addresses) {
+            self.0.upsert(new_address, &0)?;
         }
         Ok(())
     }

@@ -25,6 +25,8 @@ impl Generation {
             number,
             depth: 0,
         };
+
+        // An odd counter marks a change in progress, and the next even value ends the change.
         generation.set(number | 1)?;
         generation.set((number | 1) + 1)?;
         Ok(generation)
@@ -36,7 +38,7 @@ impl Generation {
 
     /// Begins a change: the programs ignore the flow cache until it ends. Call it before the first write.
     ///
-    /// Changes can be nested. The outermost one counts.
+    /// Changes can be nested. Only the outermost change updates the counter.
     ///
     /// # Errors
     /// [`MapError::Kernel`]. The maps must not be written then.

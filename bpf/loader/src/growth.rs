@@ -29,36 +29,61 @@ use crate::typed_map::Entries as _;
 use crate::upgrade::{self, MAPS};
 use crate::{batch, hooks};
 
-/// Each growth loads all programs again, so the steps are large.
+/// The factor by which a map grows. It is large because each growth reloads all programs.
 const FACTOR: u32 = 8;
 
-/// The maps that grow: name, size in `sizes`, and first size.
-fn growing(sizes: &mut MapSizes) -> [(&'static str, &mut u32, u32); 7] {
+/// A map that starts small and can grow.
+struct GrowingMap<'a> {
+    name: &'static str,
+    /// The map's field in a [`MapSizes`].
+    size: &'a mut u32,
+    initial_size: u32,
+}
+
+impl<'a> GrowingMap<'a> {
+    fn new(name: &'static str, size: &'a mut u32, initial_size: u32) -> Self {
+        Self {
+            name,
+            size,
+            initial_size,
+        }
+    }
+}
+
+/// Lists the maps that can grow.
+fn growing(sizes: &mut MapSizes) -> [GrowingMap<'_>; 7] {
     [
-        (IPCACHE, &mut sizes.ipcache, 1 << 14),
-        (POLICY, &mut sizes.policy, 1 << 15),
-        (SERVICES, &mut sizes.services, 1 << 13),
-        (BACKENDS, &mut sizes.backends, 1 << 15),
-        (MAGLEV, &mut sizes.tables, 1 << 13),
-        (AFFINITY, &mut sizes.affinity, 1 << 11),
-        (SOCKET_SERVICE, &mut sizes.sockets, 1 << 14),
+        GrowingMap::new(IPCACHE, &mut sizes.ipcache, 1 << 14),
+        GrowingMap::new(POLICY, &mut sizes.policy, 1 << 15),
+        GrowingMap::new(SERVICES, &mut sizes.services, 1 << 13),
+        GrowingMap::new(BACKENDS, &mut sizes.backends, 1 << 15),
+        GrowingMap::new(MAGLEV, &mut sizes.tables, 1 << 13),
+        GrowingMap::new(AFFINITY, &mut sizes.affinity, 1 << 11),
+        GrowingMap::new(SOCKET_SERVICE, &mut sizes.sockets, 1 << 14),
     ]
 }
 
 /// Returns the sizes at the start of a process. Pinned maps keep their size if it is within `limits`.
 pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, DatapathError> {
-    let (current, older) = (upgrade::directory(pins), upgrade::older(pins)?);
+    let current_directory = upgrade::directory(pins);
+    let older_versions = upgrade::older(pins)?;
+
     let mut sizes = *limits;
-    for (name, size, first) in growing(&mut sizes) {
-        let kept = older.iter().filter(|version| upgrade::keeps(version, name));
-        let versions = [&current]
-            .into_iter()
-            .chain(kept.map(|(_, version)| version));
-        let pin = versions
-            .map(|version| version.join(MAPS).join(name))
+    for map in growing(&mut sizes) {
+        let compatible_directories = older_versions
+            .iter()
+            .filter(|version| upgrade::keeps(version, map.name))
+            .map(|version| &version.directory);
+        let pin = std::iter::once(&current_directory)
+            .chain(compatible_directories)
+            .map(|directory| directory.join(MAPS).join(map.name))
             .find(|pin| pin.exists());
-        let pinned = pin.map(|pin| map_specs::read(name, &pin)).transpose()?;
-        *size = pinned.map_or(first, |spec| spec.max_entries).min(*size);
+
+        let size = match pin {
+            Some(pin) => map_specs::read(map.name, &pin)?.max_entries,
+            None => map.initial_size,
+        };
+        *map.size = size.min(*map.size);
     }
     Ok(sizes)
 }
@@ -69,27 +94,28 @@ pub(crate) fn next_sizes(
     mut needed: MapSizes,
     mut limits: MapSizes,
 ) -> MapSizes {
-    let wanted = growing(&mut needed).into_iter().zip(growing(&mut limits));
-    for ((_, size, _), ((_, needed, _), (_, limit, _))) in
-        growing(&mut sizes).into_iter().zip(wanted)
-    {
-        while *size < (*needed).min(*limit) {
-            *size = size.saturating_mul(FACTOR).min(*limit);
+    let needed_sizes = growing(&mut needed).map(|map| *map.size);
+    let size_limits = growing(&mut limits).map(|map| *map.size);
+
+    for (index, map) in growing(&mut sizes).into_iter().enumerate() {
+        let limit = size_limits[index];
+        while *map.size < needed_sizes[index].min(limit) {
+            *map.size = map.size.saturating_mul(FACTOR).min(limit);
         }
     }
     sizes
 }
 
-/// Names of the maps that differ between two sizes.
-pub(crate) fn changed(before: &MapSizes, after: &MapSizes) -> Vec<&'static str> {
-    let both = map_specs::all(before)
+/// Returns the names of the maps that must be replaced to get from `old_sizes` to `new_sizes`.
+pub(crate) fn changed(old_sizes: &MapSizes, new_sizes: &MapSizes) -> Vec<&'static str> {
+    let mut names: Vec<_> = map_specs::all(old_sizes)
         .into_iter()
-        .zip(map_specs::all(after));
-    let mut names: Vec<_> = both
-        .filter(|(before, after)| before != after)
+        .zip(map_specs::all(new_sizes))
+        .filter(|(old_map, new_map)| old_map != new_map)
         .map(|((name, _), _)| name)
         .collect();
-    // Entries move between the two maps of the ipcache.
+
+    // Resizing moves entries between the two ipcache maps, so both are replaced together.
     if names.contains(&IPCACHE) || names.contains(&IPCACHE_REST) {
         names.retain(|name| ![IPCACHE, IPCACHE_REST].contains(name));
         names.extend([IPCACHE, IPCACHE_REST]);
@@ -97,19 +123,21 @@ pub(crate) fn changed(before: &MapSizes, after: &MapSizes) -> Vec<&'static str> 
     names
 }
 
-/// Pin of a larger map until it is filled.
+/// Returns the temporary path at which a larger map is pinned until it has been filled.
 pub(crate) fn next_pin(maps: &Path, name: &str) -> PathBuf {
     maps.join(format!("{name}-next"))
 }
 
 /// Copies the entries of a map to its larger successor.
 pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
-    let (old, new) = (maps.join(name), next_pin(maps, name));
+    let old_pin = maps.join(name);
+    let new_pin = next_pin(maps, name);
     let open = |pin| MapData::from_pin(pin).map_err(MapError::reading(name));
+
     let copy = match name {
         IPCACHE => {
-            let entries = Ipcache::open(&old, &maps.join(IPCACHE_REST))?.entries()?;
-            let mut larger = Ipcache::open(&new, &next_pin(maps, IPCACHE_REST))?;
+            let entries = Ipcache::open(&old_pin, &maps.join(IPCACHE_REST))?.entries()?;
+            let mut larger = Ipcache::open(&new_pin, &next_pin(maps, IPCACHE_REST))?;
             return entries
                 .iter()
                 .try_for_each(|(address, entry)| larger.upsert(address, entry));
@@ -120,10 +148,10 @@ pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
         MAGLEV => copy::<u32, SlotGroup>,
         SOCKET_SERVICE => copy::<u64, SocketTranslation>,
         AFFINITY => copy::<AffinityKey, AffinityEntry>,
-        // `IPCACHE_REST` is filled with `IPCACHE`.
+        // `IPCACHE_REST` is filled together with `IPCACHE`.
         _ => return Ok(()),
     };
-    copy(name, &open(&old)?, &open(&new)?)
+    copy(name, &open(&old_pin)?, &open(&new_pin)?)
 }
 
 pub(crate) fn copy<K: Pod + Default, V: Pod + Default>(
@@ -131,11 +159,13 @@ pub(crate) fn copy<K: Pod + Default, V: Pod + Default>(
     from: &MapData,
     to: &MapData,
 ) -> Result<(), MapError> {
-    let (mut keys, mut values) = (Vec::<K>::new(), Vec::<V>::new());
+    let mut keys = Vec::<K>::new();
+    let mut values = Vec::<V>::new();
     let read = batch::read(from.fd().as_fd(), |key, value| {
         keys.push(key);
         values.push(value);
     });
+
     read.and_then(|()| {
         batch::update(to.fd().as_fd(), &keys, &values).map_err(|partial| partial.source)
     })
@@ -151,8 +181,9 @@ pub(crate) fn replace_pins(maps: &Path, names: &[&str]) -> Result<(), DatapathEr
 
 /// Deletes the maps of a growth that was not completed.
 pub(crate) fn remove_unfinished(maps: &Path) -> Result<(), DatapathError> {
-    let all = map_specs::all(&MapSizes::default());
-    all.iter()
+    let specs = map_specs::all(&MapSizes::default());
+    specs
+        .iter()
         .try_for_each(|(name, _)| hooks::remove_pin(&next_pin(maps, name)))
 }
 

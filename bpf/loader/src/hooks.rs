@@ -45,64 +45,92 @@ pub(crate) const SOCKET_PROGRAMS: [&str; 12] = [
 ];
 /// Programs for the tunnel interface.
 pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] = [
-    ("from_overlay", TcAttachType::Ingress),
-    ("to_overlay", TcAttachType::Egress),
+    InterfaceProgram::ingress("from_overlay"),
+    InterfaceProgram::egress("to_overlay"),
 ];
 /// Programs for the interfaces to other nodes and to the world.
 pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] = [
-    ("from_uplink", TcAttachType::Ingress),
-    ("to_uplink", TcAttachType::Egress),
+    InterfaceProgram::ingress("from_uplink"),
+    InterfaceProgram::egress("to_uplink"),
 ];
 /// Programs that give the packets of a [raw IP](is_raw_ip) uplink an Ethernet header while the other programs run.
 ///
-/// No packet may leave with that header. So they are attached in this order, and detached in the opposite one.
+/// No packet may leave with that header, so the programs are attached in this order and detached in
+/// reverse order.
 pub(crate) const RAW_IP_PROGRAMS: [InterfaceProgram; 3] = [
-    ("raw_ip_send", TcAttachType::Egress),
-    ("raw_ip_out", TcAttachType::Egress),
-    ("raw_ip_in", TcAttachType::Ingress),
+    InterfaceProgram::egress("raw_ip_send"),
+    InterfaceProgram::egress("raw_ip_out"),
+    InterfaceProgram::ingress("raw_ip_in"),
 ];
 /// Programs for the node's end of a pod's veth pair.
 pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] = [
-    ("from_pod", TcAttachType::Ingress),
-    ("to_pod", TcAttachType::Egress),
+    InterfaceProgram::ingress("from_pod"),
+    InterfaceProgram::egress("to_pod"),
 ];
 
-/// Program for the same interface if the pod has a rate. It runs before the others.
-pub(crate) const PACING_PROGRAMS: [InterfaceProgram; 1] = [("pace", TcAttachType::Ingress)];
+/// The program for the veth of a pod with a bandwidth limit. It runs before the endpoint programs.
+pub(crate) const PACING_PROGRAMS: [InterfaceProgram; 1] = [InterfaceProgram::ingress("pace")];
 
-/// Programs for all these interfaces while a host policy selects the node. They run next to the network stack.
+/// The host firewall programs, which are attached to the tunnel, uplink and pod interfaces while a
+/// host policy selects the node. They run closest to the network stack.
 pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] = [
-    ("from_host", TcAttachType::Egress),
-    ("to_host", TcAttachType::Ingress),
+    InterfaceProgram::egress("from_host"),
+    InterfaceProgram::ingress("to_host"),
 ];
 
 /// Programs for the WireGuard interface.
 pub(crate) const WIREGUARD_PROGRAMS: [InterfaceProgram; 2] = [
-    ("from_wireguard", TcAttachType::Ingress),
-    ("stop_loop", TcAttachType::Egress),
+    InterfaceProgram::ingress("from_wireguard"),
+    InterfaceProgram::egress("stop_loop"),
 ];
-/// Programs while the traffic with any node has to be encrypted: two for the tunnel interface, and two for the uplinks.
+/// The encryption guards, which are attached while traffic with any node must be encrypted. The
+/// first two are for the tunnel interface, and the last two are for the uplinks.
 pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 4] = [
-    ("require_decrypted", TcAttachType::Ingress),
+    InterfaceProgram::ingress("require_decrypted"),
     WIREGUARD_PROGRAMS[1],
-    ("refuse_plain", TcAttachType::Egress),
-    ("require_tunnel", TcAttachType::Ingress),
+    InterfaceProgram::egress("refuse_plain"),
+    InterfaceProgram::ingress("require_tunnel"),
 ];
+/// The number of programs at the start of [`GUARD_PROGRAMS`] that are for the tunnel interface.
+pub(crate) const OVERLAY_GUARD_COUNT: usize = 2;
 
-/// Programs for the interfaces to other nodes while a drill injects faults. They run before those of the datapath.
+/// The fault injection programs, which are attached to the interfaces to other nodes during a drill.
+/// They run before the tunnel and uplink programs.
 pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] = [
-    ("fault_in", TcAttachType::Ingress),
-    ("fault_out", TcAttachType::Egress),
+    InterfaceProgram::ingress("fault_in"),
+    InterfaceProgram::egress("fault_out"),
 ];
 
 /// Program for the interface through which the agent returns delayed packets.
-pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] = [("fault_release", TcAttachType::Ingress)];
+pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] =
+    [InterfaceProgram::ingress("fault_release")];
 
 /// Program for the network namespace of the proxy, and its map.
 const LISTENER_PROGRAM: &str = "to_listener";
 const LISTENER_MAP: &str = "PROXY_LISTENER";
 
-pub(crate) type InterfaceProgram = (&'static str, TcAttachType);
+/// A tc program and the hook at which it runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct InterfaceProgram {
+    pub(crate) name: &'static str,
+    pub(crate) hook: TcAttachType,
+}
+
+impl InterfaceProgram {
+    const fn ingress(name: &'static str) -> Self {
+        Self {
+            name,
+            hook: TcAttachType::Ingress,
+        }
+    }
+
+    const fn egress(name: &'static str) -> Self {
+        Self {
+            name,
+            hook: TcAttachType::Egress,
+        }
+    }
+}
 
 /// How programs are attached to interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,47 +141,47 @@ pub enum Attachment {
     Clsact,
 }
 
-/// Loads all programs into the kernel, before any of them is attached. Those for drills are missing.
+/// Loads all programs except the fault injection programs into the kernel, without attaching them.
 pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<(), DatapathError> {
-    let of_interfaces = [
+    let interface_programs = [
         OVERLAY_PROGRAMS,
         UPLINK_PROGRAMS,
         ENDPOINT_PROGRAMS,
         HOST_PROGRAMS,
     ];
-    let for_encryption = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
-    let of_interfaces = of_interfaces
+    let encryption_programs = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
+    let interface_programs = interface_programs
         .into_iter()
         .flatten()
-        .chain(for_encryption)
+        .chain(encryption_programs)
         .chain(PACING_PROGRAMS)
         .chain(RAW_IP_PROGRAMS)
-        .map(|(name, _)| name);
+        .map(|program| program.name);
     let steps = Step::ALL.map(Step::program);
+
     load(
         object,
         SOCKET_PROGRAMS
             .into_iter()
-            .chain(of_interfaces)
+            .chain(interface_programs)
             .chain(steps)
             .chain([LISTENER_PROGRAM]),
     )?;
-    load(
-        object,
-        [xdp::ACTIVE, xdp::PAUSED]
-            .into_iter()
-            .filter(|_| config.flags & NodeConfig::XDP != 0),
-    )
+
+    if config.flags & NodeConfig::XDP != 0 {
+        load(object, [xdp::ACTIVE, xdp::PAUSED].into_iter())?;
+    }
+    Ok(())
 }
 
-/// Loads the programs for drills.
+/// Loads the fault injection programs.
 pub(crate) fn load_faults(object: &mut Ebpf) -> Result<(), DatapathError> {
     load(
         object,
         FAULT_PROGRAMS
             .iter()
             .chain(&DELAY_PROGRAMS)
-            .map(|(name, _)| *name),
+            .map(|program| program.name),
     )
 }
 
@@ -171,26 +199,29 @@ pub(crate) fn load(
             Some(Program::Xdp(program)) => program.load(),
             _ => return Err(DatapathError::Missing(name)),
         };
-        outcome.map_err(|error| match error {
-            ProgramError::LoadError {
-                verifier_log,
-                io_error,
-            } => {
-                match Rejection::new(name, kernel_features::release(), &verifier_log.to_string()) {
-                    Some(rejection) => DatapathError::Rejected(rejection),
-                    None => DatapathError::Load {
-                        program: name,
-                        source: ProgramError::IOError(io_error),
-                    },
-                }
-            }
-            source => DatapathError::Load {
-                program: name,
-                source,
-            },
-        })?;
+        outcome.map_err(|error| load_error(name, error))?;
     }
     Ok(())
+}
+
+/// Converts the error of loading a program, using the reason in the verifier log if there is one.
+fn load_error(name: &'static str, error: ProgramError) -> DatapathError {
+    match error {
+        ProgramError::LoadError {
+            verifier_log,
+            io_error,
+        } => match Rejection::new(name, kernel_features::release(), &verifier_log.to_string()) {
+            Some(rejection) => DatapathError::Rejected(rejection),
+            None => DatapathError::Load {
+                program: name,
+                source: ProgramError::IOError(io_error),
+            },
+        },
+        source => DatapathError::Load {
+            program: name,
+            source,
+        },
+    }
 }
 
 /// Attaches the socket programs to a cgroup and pins their links below `links`. Deletes links to other
@@ -200,19 +231,21 @@ pub(crate) fn attach_cgroup(
     links: &Path,
     cgroup: &Path,
 ) -> Result<(), DatapathError> {
-    let unopened = |source| DatapathError::Cgroup {
+    let cgroup_error = |source| DatapathError::Cgroup {
         path: cgroup.to_owned(),
         source,
     };
-    let file = File::open(cgroup).map_err(unopened)?;
+    let file = File::open(cgroup).map_err(cgroup_error)?;
+
     // The inode number of a cgroup's directory is the cgroup ID.
     let id = rustix::fs::fstat(&file)
-        .map_err(|error| unopened(error.into()))?
+        .map_err(|error| cgroup_error(error.into()))?
         .st_ino;
     let directory = links.join(id.to_string());
     create_directory(&directory)?;
+
     for name in SOCKET_PROGRAMS {
-        let refused = |source| DatapathError::Attach {
+        let attach_failure = |source| DatapathError::Attach {
             program: name,
             target: cgroup.display().to_string(),
             source,
@@ -221,48 +254,52 @@ pub(crate) fn attach_cgroup(
         let program = object
             .program_mut(name)
             .ok_or(DatapathError::Missing(name))?;
-        if replace_pinned(&path, name, program.fd().map_err(refused)?)? {
+        if replace_pinned(&path, name, program.fd().map_err(attach_failure)?)? {
             continue;
         }
-        let unlinked = |source| DatapathError::Link {
+
+        let link_error = |source| DatapathError::Link {
             program: name,
             source,
         };
-        // Links allow other programs on the cgroup in any case. The kernel accepts no other mode for them.
+        // The kernel accepts only this mode for links. Despite the name, a link always allows
+        // other programs on the same cgroup.
         let mode = CgroupAttachMode::Single;
         let link = match program {
             Program::CgroupSockAddr(program) => {
-                let id = program.attach(&file, mode).map_err(refused)?;
+                let id = program.attach(&file, mode).map_err(attach_failure)?;
                 program
                     .take_link(id)
-                    .map_err(refused)?
+                    .map_err(attach_failure)?
                     .try_into()
-                    .map_err(unlinked)?
+                    .map_err(link_error)?
             }
             Program::CgroupSock(program) => {
-                let id = program.attach(&file, mode).map_err(refused)?;
+                let id = program.attach(&file, mode).map_err(attach_failure)?;
                 program
                     .take_link(id)
-                    .map_err(refused)?
+                    .map_err(attach_failure)?
                     .try_into()
-                    .map_err(unlinked)?
+                    .map_err(link_error)?
             }
             Program::SockOps(program) => {
-                let id = program.attach(&file, mode).map_err(refused)?;
+                let id = program.attach(&file, mode).map_err(attach_failure)?;
                 program
                     .take_link(id)
-                    .map_err(refused)?
+                    .map_err(attach_failure)?
                     .try_into()
-                    .map_err(unlinked)?
+                    .map_err(link_error)?
             }
             _ => return Err(DatapathError::Missing(name)),
         };
         pin(link, path)?;
     }
+
     remove_others(links, &[directory], &[])
 }
 
-/// Lets a socket accept all TCP connections in a network namespace, and pins the link in `directory` in place of an earlier one.
+/// Makes `listener` accept all TCP connections in a network namespace. The link is pinned in
+/// `directory`, replacing any earlier link.
 pub(crate) fn attach_listener(
     object: &mut Ebpf,
     directory: &Path,
@@ -274,12 +311,14 @@ pub(crate) fn attach_listener(
         .ok_or(DatapathError::Missing(LISTENER_MAP))?;
     let written = SockMap::try_from(map).and_then(|mut map| map.set(0, &listener, 0));
     written.map_err(|source| MapError::writing(LISTENER_MAP, 1, source))?;
+
     let Some(Program::SkLookup(program)) = object.program_mut(LISTENER_PROGRAM) else {
         return Err(DatapathError::Missing(LISTENER_PROGRAM));
     };
-    let refused = attach_error(LISTENER_PROGRAM, Path::new("the namespace of the proxy"));
-    let id = program.attach(namespace).map_err(&refused)?;
-    let link = program.take_link(id).map_err(&refused)?;
+    let attach_failure = attach_error(LISTENER_PROGRAM, Path::new("the namespace of the proxy"));
+    let id = program.attach(namespace).map_err(&attach_failure)?;
+    let link = program.take_link(id).map_err(&attach_failure)?;
+
     create_directory(directory)?;
     remove_pin(&directory.join(LISTENER_PROGRAM))?;
     pin(link.into(), directory.join(LISTENER_PROGRAM))
@@ -296,14 +335,15 @@ pub(crate) fn attach_interface(
     attachment: Attachment,
 ) -> Result<PathBuf, DatapathError> {
     let directory = interface_directory(links, interface)?;
-    let mut fresh = Vec::new();
+
+    let mut new_programs = Vec::new();
     for program in programs {
         match attach_classifier(object, *program, interface, &directory, attachment) {
-            Ok(true) => fresh.push(*program),
+            Ok(true) => new_programs.push(*program),
             Ok(false) => {}
             Err(error) => {
-                for program in fresh.into_iter().rev() {
-                    // The first error is the one to return.
+                for program in new_programs.into_iter().rev() {
+                    // Report the attach error, even if the cleanup fails too.
                     let _ = detach_classifier(program, &directory);
                 }
                 return Err(error);
@@ -322,11 +362,11 @@ pub(crate) fn refresh(
     attachment: Attachment,
 ) -> Result<(), DatapathError> {
     for directory in directories(links)? {
-        let mut attached = false;
+        let mut has_programs = false;
         for program in programs {
-            attached |= refresh_classifier(object, *program, &directory, attachment)?;
+            has_programs |= refresh_classifier(object, *program, &directory, attachment)?;
         }
-        if !attached {
+        if !has_programs {
             remove_directory(&directory)?;
         }
     }
@@ -340,9 +380,10 @@ pub(crate) fn refresh_classifier(
     directory: &Path,
     attachment: Attachment,
 ) -> Result<bool, DatapathError> {
-    let (name, _) = program;
+    let name = program.name;
     let link = directory.join(name);
     let is_link = link.exists();
+
     if is_link && attachment == Attachment::Tcx {
         return replace_pinned(
             &link,
@@ -352,13 +393,13 @@ pub(crate) fn refresh_classifier(
                 .map_err(attach_error(name, directory))?,
         );
     }
+
     if !is_link && !clsact::marker(directory, name).exists() {
         return Ok(false);
     }
-    // A filter, or a change between links and filters, needs the interface.
-    let existing =
-        interface_of(directory).filter(|(interface, index)| interface_exists(interface, *index));
-    let Some((interface, _)) = existing else {
+
+    // Replacing a filter, or switching between links and filters, requires the interface name.
+    let Some(interface) = existing_interface(directory) else {
         return Ok(false);
     };
     attach_classifier(object, program, &interface, directory, attachment).map(|_| true)
@@ -382,9 +423,9 @@ fn attach_error(program: &'static str, target: &Path) -> impl Fn(ProgramError) -
     }
 }
 
-/// Attaches a program, or replaces the attached one. Returns whether nothing was attached before.
+/// Attaches a program, or replaces its attached version. Returns true if the attachment is new.
 ///
-/// If the program was attached in the other way, it is detached there.
+/// Attaching a tcx link removes the program's clsact filter, and vice versa.
 fn attach_classifier(
     object: &mut Ebpf,
     program: InterfaceProgram,
@@ -392,20 +433,23 @@ fn attach_classifier(
     directory: &Path,
     attachment: Attachment,
 ) -> Result<bool, DatapathError> {
-    let (name, hook) = program;
+    let InterfaceProgram { name, hook } = program;
     let link = directory.join(name);
     let relative_places = relative_places(object, program)?;
-    let loaded = classifier(object, name)?;
+    let loaded_program = classifier(object, name)?;
+
     if attachment == Attachment::Clsact {
-        let is_new = clsact::attach(loaded, program, interface, directory)?;
+        let is_new = clsact::attach(loaded_program, program, interface, directory)?;
         remove_pin(&link)?;
         return Ok(is_new);
     }
-    let refused = attach_error(name, Path::new(interface));
-    let is_new = !replace_pinned(&link, name, loaded.fd().map_err(&refused)?)?;
+
+    let attach_failure = attach_error(name, Path::new(interface));
+    let is_new = !replace_pinned(&link, name, loaded_program.fd().map_err(&attach_failure)?)?;
     if is_new {
-        let mut attach =
-            |order| loaded.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order));
+        let mut attach = |order| {
+            loaded_program.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order))
+        };
         // No program of other software may come between the raw IP programs, where packets have an Ethernet header.
         let comes_first = position(program) < 0 || RAW_IP_PROGRAMS.contains(&program);
 
@@ -415,28 +459,29 @@ fn attach_classifier(
             .find_map(|place| attach(place).ok())
         {
             Some(id) => id,
-            None if comes_first => attach(LinkOrder::first()).map_err(&refused)?,
-            None => attach(LinkOrder::last()).map_err(&refused)?,
+            None if comes_first => attach(LinkOrder::first()).map_err(&attach_failure)?,
+            None => attach(LinkOrder::last()).map_err(&attach_failure)?,
         };
-        let new = loaded.take_link(id).map_err(&refused)?;
-        pin(
-            new.try_into().map_err(|source| DatapathError::Link {
-                program: name,
-                source,
-            })?,
-            link,
-        )?;
+
+        let new_link = loaded_program.take_link(id).map_err(&attach_failure)?;
+        let fd_link: FdLink = new_link.try_into().map_err(|source| DatapathError::Link {
+            program: name,
+            source,
+        })?;
+        pin(fd_link, link)?;
     }
+
     clsact::detach(program, directory)?;
     Ok(is_new)
 }
 
-/// Returns the places next to other programs that a tcx link has to take if the interface has these programs, the best one first.
+/// Returns where to insert a program's tcx link relative to other programs, in order of preference.
+/// Each place is valid only if the other program is attached to the interface.
 fn relative_places(
     object: &mut Ebpf,
     program: InterfaceProgram,
 ) -> Result<Vec<LinkOrder>, DatapathError> {
-    let (name, hook) = program;
+    let InterfaceProgram { name, hook } = program;
     let neighbours: &[&'static str] = match name {
         "fault_out" => &["from_host", "raw_ip_out"],
         "from_host" | "refuse_plain" => &["raw_ip_out"],
@@ -447,23 +492,30 @@ fn relative_places(
 
     let mut places = Vec::new();
     for &neighbour in neighbours {
-        let loaded = classifier(object, neighbour)?;
-        let place = if position((neighbour, hook)) < position(program) {
-            LinkOrder::after_program(loaded)
+        let loaded_program = classifier(object, neighbour)?;
+        let neighbour_position = position(InterfaceProgram {
+            name: neighbour,
+            hook,
+        });
+        let place = if neighbour_position < position(program) {
+            LinkOrder::after_program(loaded_program)
         } else {
-            LinkOrder::before_program(loaded)
+            LinkOrder::before_program(loaded_program)
         };
         places.push(place.map_err(|_| DatapathError::Missing(neighbour))?);
     }
     Ok(places)
 }
 
-/// All values of [`position`]. A new program gets a new one, by which a rollback finds its filter.
+/// All values that [`position`] returns. A new program must get a new position, because a rollback
+/// finds the filters to delete by their unknown positions.
 pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -5..=2;
 
-/// The order of the programs at one hook. A delayed packet has to pass host policies before it is held.
-pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
-    match name {
+/// Returns the position of a program at its hook. Programs with lower positions run first.
+///
+/// An outgoing packet must pass the host firewall before fault injection delays the packet.
+pub(crate) fn position(program: InterfaceProgram) -> i16 {
+    match program.name {
         "raw_ip_in" | "raw_ip_out" => -5,
         "pace" => -4,
         "require_decrypted" | "require_tunnel" | "refuse_plain" | "stop_loop" => -3,
@@ -478,7 +530,7 @@ pub(crate) fn position((name, _): InterfaceProgram) -> i16 {
 /// Detaches a program, both as filter and as link.
 fn detach_classifier(program: InterfaceProgram, directory: &Path) -> Result<(), DatapathError> {
     clsact::detach(program, directory)?;
-    let link = directory.join(program.0);
+    let link = directory.join(program.name);
     // If this fails, the program is detached when its pin is deleted.
     let _ = link::detach(&link);
     remove_pin(&link)
@@ -567,8 +619,8 @@ pub(crate) fn interface_directory(links: &Path, interface: &str) -> Result<PathB
 
 /// Name of the directory with the links of an interface.
 ///
-/// A bpf filesystem allows no dots in names. Interface names cannot have colons, so that these replace the
-/// dots.
+/// A bpf filesystem does not allow dots in names. Dots are replaced with colons, which cannot occur
+/// in interface names.
 pub(crate) fn directory_name(interface: &str, index: u32) -> String {
     format!("{}@{index}", interface.replace('.', ":"))
 }
@@ -603,14 +655,17 @@ pub(crate) fn create_directory(path: &Path) -> Result<(), DatapathError> {
     })
 }
 
-/// Whether an interface with this name and this index exists.
-pub(crate) fn interface_exists(interface: &str, index: u32) -> bool {
-    index_of(interface).is_ok_and(|now| now == index)
+/// Returns the name of the interface that a link directory belongs to, or `None` if no interface
+/// with that name and index exists anymore.
+pub(crate) fn existing_interface(directory: &Path) -> Option<String> {
+    let (name, index) = interface_of(directory)?;
+    let current_index = index_of(&name).ok()?;
+    (current_index == index).then_some(name)
 }
 
 /// Whether the directory has a link or a filter marker of the program.
-pub(crate) fn is_attached((name, _): InterfaceProgram, directory: &Path) -> bool {
-    directory.join(name).exists() || clsact::marker(directory, name).exists()
+pub(crate) fn is_attached(program: InterfaceProgram, directory: &Path) -> bool {
+    directory.join(program.name).exists() || clsact::marker(directory, program.name).exists()
 }
 
 /// Detaches the programs of an interface, the last one first, and deletes its directory.
@@ -655,11 +710,12 @@ pub(crate) fn remove_others(
     kept: &[PathBuf],
     programs: &[InterfaceProgram],
 ) -> Result<(), DatapathError> {
-    let directories = directories(links)?;
-    let mut others = directories
-        .iter()
-        .filter(|directory| !kept.contains(directory));
-    others.try_for_each(|directory| remove_interface(directory, programs))
+    for directory in directories(links)? {
+        if !kept.contains(&directory) {
+            remove_interface(&directory, programs)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

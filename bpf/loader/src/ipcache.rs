@@ -28,20 +28,21 @@ impl Ipcache {
         lines: MmapArray<IpcacheLine>,
         rest: KernelMap<Address, IpcacheEntry>,
     ) -> Result<Self, MapError> {
-        let in_rest = rest.entries()?.len();
+        let overflow_count = rest.entries()?.len();
         let mut ipcache = Self {
             lines,
             rest,
             len: 0,
         };
-        let in_lines: usize = (0..ipcache.lines.len())
+
+        let bucket_entry_count: usize = (0..ipcache.lines.len())
             .map(|index| ipcache.entries_of(index).count())
             .sum();
-        ipcache.len = u32::try_from(in_lines + in_rest).unwrap_or(u32::MAX);
+        ipcache.len = u32::try_from(bucket_entry_count + overflow_count).unwrap_or(u32::MAX);
         Ok(ipcache)
     }
 
-    /// Opens the pins of both maps.
+    /// Opens the pinned bucket array at `lines` and the pinned overflow hash map at `rest`.
     pub(crate) fn open(lines: &Path, rest: &Path) -> Result<Self, MapError> {
         let open = |pin| MapData::from_pin(pin).map_err(MapError::reading(IPCACHE));
         let len = map_specs::read(IPCACHE, lines)?.max_entries;
@@ -73,12 +74,14 @@ impl Entries<Address, IpcacheEntry> for Ipcache {
         let size = self.lines.len();
         let is_full = self.len >= size;
         let mut line = self.line_of(address);
+
         if replace(&mut line, address, *entry)? {
             return Ok(());
         }
         if is_full {
             return Err(MapError::Full { map: IPCACHE, size });
         }
+
         add(&mut line, address, *entry)?;
         self.len += 1;
         Ok(())
@@ -91,10 +94,10 @@ impl Entries<Address, IpcacheEntry> for Ipcache {
     }
 
     fn get(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
-        let here = self
+        let bucket_entry = self
             .entries_of(index_of(address, self.lines.len()))
-            .find(|(found, _)| found == address);
-        here.map_or_else(|| self.rest.get(address), |(_, entry)| Ok(Some(entry)))
+            .find(|(stored_address, _)| stored_address == address);
+        bucket_entry.map_or_else(|| self.rest.get(address), |(_, entry)| Ok(Some(entry)))
     }
 
     fn entries(&self) -> Result<BTreeMap<Address, IpcacheEntry>, MapError> {
@@ -106,7 +109,7 @@ impl Entries<Address, IpcacheEntry> for Ipcache {
     }
 }
 
-/// A bucket, with the hash for its overflow.
+/// One ipcache bucket, together with the hash map for addresses that overflow the bucket.
 struct Line<'a> {
     index: u32,
     lines: &'a mut MmapArray<IpcacheLine>,

@@ -1,4 +1,4 @@
-//! Detects features of the running kernel, and says what replaces a missing one.
+//! Detects the features of the running kernel, and describes the fallback for each missing feature.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -10,8 +10,8 @@ use landbridge_bpf_maps::NodeConfig;
 
 use crate::error::DatapathError;
 
-/// The oldest kernel that tests run on. An older one may work, because distributions backport BPF features: RHEL 9 calls
-/// itself 5.14. So the number never refuses a kernel.
+/// The oldest kernel version that is tested. A kernel is never rejected for its version number,
+/// because distributions backport BPF features: RHEL 9, for example, reports version 5.14.
 pub(crate) const OLDEST_TESTED: (u32, u32) = (6, 1);
 /// Every network namespace has this interface.
 const LOOPBACK: &str = "lo";
@@ -97,7 +97,7 @@ impl Kernel {
         !self.missing.contains(&feature)
     }
 
-    /// Whether its version is older than all that tests run on.
+    /// Whether the kernel is older than the oldest tested version.
     pub fn is_older_than_tested(&self) -> bool {
         is_older_than_tested(&self.release)
     }
@@ -120,7 +120,7 @@ pub(crate) fn release() -> String {
         .into_owned()
 }
 
-/// False for a custom kernel without a version number.
+/// Whether `release` is older than [`OLDEST_TESTED`]. Returns false if it has no version number.
 pub(crate) fn is_older_than_tested(release: &str) -> bool {
     version(release).is_some_and(|version| version < OLDEST_TESTED)
 }

@@ -32,8 +32,8 @@
 //! - The directory of a link has the index of its interface or the ID of its cgroup. So a new interface with
 //!   an old name gets new links.
 //!
-//! Interfaces are looked up in the network namespace of the calling thread: open the datapath in that of the
-//! node.
+//! Interfaces are looked up in the network namespace of the calling thread, so open the datapath
+//! in the node's network namespace.
 
 mod backend_health;
 mod backend_positions;

@@ -1,6 +1,7 @@
-//! Lookups as the programs do them, to explain their decisions.
+//! Repeats the map lookups of the BPF programs, in order to explain their decisions.
 //!
-//! They ask the kernel and no copy in memory. In a trie, a lookup finds the longest prefix around an address.
+//! The lookups read the kernel's maps, not a cached copy. A lookup in a trie returns the longest
+//! prefix that contains the address.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::map_usage::now;
 use crate::typed_map::Entries as _;
 
 /// A single address as the key of a trie.
-const fn whole(address: &Address) -> CidrKey {
+const fn host_prefix(address: &Address) -> CidrKey {
     CidrKey {
         prefix_len: 128,
         address: *address,
@@ -26,10 +27,10 @@ const fn whole(address: &Address) -> CidrKey {
 }
 
 impl DatapathMaps {
-    /// Returns the pod of this node with an address.
+    /// Returns the local pod that has this address.
     ///
     /// # Errors
-    /// [`MapError::Kernel`]; likewise below.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_endpoint(&self, address: &Address) -> Result<Option<Endpoint>, MapError> {
         self.endpoints.get(address)
     }
@@ -37,23 +38,24 @@ impl DatapathMaps {
     /// Returns the entry of exactly this address in the ipcache.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_address(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
         self.ipcache.get(address)
     }
 
-    /// Returns the entry of the smallest range around an address in `CIDRS`.
+    /// Returns the entry of the longest prefix in `CIDRS` that contains the address.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_cidr(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
-        self.cidrs.find(&whole(address))
+        self.cidrs.find(&host_prefix(address))
     }
 
-    /// Returns the entry of the smallest range of a set around an address, or around the node with this router address.
+    /// Returns the entry of the longest prefix in a rule set that contains the address. A router
+    /// address is looked up as its node IP.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_ip_block(
         &self,
         set: PolicySet,
@@ -63,10 +65,10 @@ impl DatapathMaps {
         self.ip_blocks.find(&BlockKey::around(set, address))
     }
 
-    /// Returns the entry of an address of a node with a host policy.
+    /// Looks up an address among the addresses of nodes that have a host policy.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_node_address(&self, address: &Address) -> Result<Option<NodeAddress>, MapError> {
         self.node_addresses.get(address)
     }
@@ -74,7 +76,7 @@ impl DatapathMaps {
     /// Returns another node of the mesh.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_node(&self, number: NodeNumber) -> Result<Option<NodeEntry>, MapError> {
         match self.nodes.get(&number.0, 0) {
             Ok(node) => Ok(Some(node)),
@@ -86,7 +88,7 @@ impl DatapathMaps {
     /// Returns the policy rule with exactly this key.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_rule(&self, key: &PolicyKey) -> Result<Option<PolicyEntry>, MapError> {
         self.policy.get(key)
     }
@@ -96,29 +98,30 @@ impl DatapathMaps {
         let now = now();
         self.connections.each(|key, entry| {
             if is_alive(&entry, now) {
-                let left =
+                let time_left =
                     Duration::from_nanos(to_nanoseconds(entry.expires_at).saturating_sub(now));
                 visit(
                     key,
                     entry,
-                    u32::try_from(left.as_secs()).unwrap_or(u32::MAX),
+                    u32::try_from(time_left.as_secs()).unwrap_or(u32::MAX),
                 );
             }
         });
     }
 
-    /// Counts the open connections that a pod of this node has accepted at a port. `source_port` is ignored.
-    pub fn count_connections(&self, like: &ConnectionKey) -> u32 {
+    /// Counts the open connections that a local pod has accepted on a port. A connection matches if
+    /// its key equals `pattern` in all fields except `source_port` and `endpoint_tag`.
+    pub fn count_connections(&self, pattern: &ConnectionKey) -> u32 {
         let mut count = 0;
         self.each_connection(|key, entry, _| {
-            let is_like = ConnectionKey {
-                source_port: like.source_port,
-                endpoint_tag: like.endpoint_tag,
+            let matches_pattern = ConnectionKey {
+                source_port: pattern.source_port,
+                endpoint_tag: pattern.endpoint_tag,
                 ..key
-            } == *like;
+            } == *pattern;
             let is_open = entry.flags & (ConnectionEntry::REPLIED | ConnectionEntry::CLOSED)
                 == ConnectionEntry::REPLIED;
-            count += u32::from(is_like && is_open);
+            count += u32::from(matches_pattern && is_open);
         });
         count
     }
@@ -126,7 +129,7 @@ impl DatapathMaps {
     /// Returns the settings and sorted backends of a service.
     ///
     /// # Errors
-    /// Likewise.
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn find_service(
         &self,
         key: &ServiceKey,

@@ -24,7 +24,7 @@ pub struct MapSizes {
     pub endpoints: u32,
     /// Policy rules.
     pub policy: u32,
-    /// Nodes of the mesh, and one more. 24 bytes each.
+    /// The number of nodes in the mesh, plus one. Each entry takes 24 bytes.
     pub nodes: u32,
     /// Service ports.
     pub services: u32,
@@ -41,22 +41,23 @@ pub struct MapSizes {
     pub affinity: u32,
     /// Connections of this node's pods, and of external clients of services. 72 bytes each.
     ///
-    /// Groups of sixteen connections share a place by their hash. A full group evicts the connection that
-    /// expires first, which is a closed or unanswered one if there is any.
+    /// Connections are hashed into groups of sixteen slots. A full group evicts the connection that
+    /// expires first, which favors evicting closed and unanswered connections.
     pub connections: u32,
     /// Fragmented datagrams in transit. A full map evicts the oldest. About 110 bytes each.
     pub fragments: u32,
     /// Masqueraded connections, with two entries each. About 140 bytes each.
     ///
-    /// An eighth stays free. Closed connections make room for new ones; established ones never do.
+    /// An eighth of the map stays free. Closed connections are evicted for new connections, but
+    /// established connections never are.
     pub masquerade: u32,
-    /// Connections to services that no socket program translated, including those of external clients. Otherwise like
-    /// `masquerade`.
+    /// Service connections that no socket program translated, including connections from external
+    /// clients. Entry size and eviction are the same as for `masquerade`.
     pub service_flows: u32,
-    /// Connected sockets that find their entry of the `CONNECTED` map in use. About 110 bytes each.
+    /// Connected sockets whose slot in the `CONNECTED` map is taken. About 110 bytes each.
     ///
-    /// A full map evicts the least recently used. `getpeername` then shows such a socket the backend, not the
-    /// service.
+    /// A full map evicts the least recently used socket. `getpeername` on that socket then returns
+    /// the backend address instead of the service address.
     pub sockets: u32,
     /// Backends of open, unconnected UDP sockets, with two entries each. A full map evicts the least recently used. About
     /// 120 bytes each.
@@ -93,7 +94,7 @@ impl Default for MapSizes {
 const MAX_SIZE: u32 = 1 << 27;
 #[expect(clippy::cast_possible_truncation, reason = "a group has 16 slots")]
 pub(crate) const SLOTS_PER_CONNECTION_GROUP: u32 = CONNECTIONS_PER_GROUP as u32;
-/// The kernel wants whole pages for a ring buffer.
+/// The kernel requires the size of a ring buffer to be a multiple of the page size.
 const PAGE_SIZE: u32 = 4096;
 
 /// Why the size of a map is invalid.
@@ -163,12 +164,14 @@ impl MapSizes {
         let (name, field) = field.ok_or_else(|| InvalidSize::Name {
             name: name.to_owned(),
         })?;
+
         if name == "events" && !(size.is_power_of_two() && (PAGE_SIZE..=MAX_SIZE).contains(&size)) {
             return Err(InvalidSize::RingBuffer { size });
         }
         if !(1..=MAX_SIZE).contains(&size) {
             return Err(InvalidSize::Range { name, size });
         }
+
         *field = size;
         Ok(())
     }
@@ -195,8 +198,8 @@ impl MapSizes {
 
     /// Number of entries of the `IPCACHE_REST` map, for addresses that find no free slot in `IPCACHE`.
     ///
-    /// These are a quarter of all addresses if all are IPv6, more by chance if there are few addresses, and a
-    /// twentieth if both families are equally frequent.
+    /// A quarter of the addresses overflow if all are IPv6, and a twentieth if both families are
+    /// equally frequent. With few addresses, the share can be higher by chance.
     pub(crate) const fn ipcache_rest(&self) -> u32 {
         self.ipcache / 2 + 64
     }
@@ -204,15 +207,13 @@ impl MapSizes {
     /// Estimates the memory of all maps on this machine. Some maps have entries for each CPU.
     pub fn memory(&self) -> MapMemory {
         let cpus = aya::util::nr_cpus().map_or(1, |cpus| cpus as u64);
-        map_specs::all(self)
-            .iter()
-            .fold(MapMemory::default(), |sum, (_, spec)| {
-                let MapMemory { empty, full } = memory_of(spec, cpus);
-                MapMemory {
-                    empty: sum.empty + empty,
-                    full: sum.full + full,
-                }
-            })
+        let mut total = MapMemory::default();
+        for (_, spec) in map_specs::all(self) {
+            let memory = memory_of(&spec, cpus);
+            total.empty += memory.empty;
+            total.full += memory.full;
+        }
+        total
     }
 }
 
@@ -222,21 +223,33 @@ fn memory_of(spec: &MapSpec, cpus: u64) -> MapMemory {
     const HASH_ENTRY: u64 = 48;
     const HASH_BUCKET: u64 = 16;
     const TRIE_NODE: u64 = 40;
+
     let entries = u64::from(spec.max_entries);
     let aligned = |bytes: u32| u64::from(bytes).next_multiple_of(8);
-    let (key, value) = (aligned(spec.key_size), aligned(spec.value_size));
-    let buckets = HASH_BUCKET * entries.next_power_of_two();
-    let hash = buckets + entries * (HASH_ENTRY + key + value);
-    let (empty, full) = match spec.kind {
-        MapType::Hash => (buckets, hash),
-        MapType::LruHash => (hash, hash),
-        // Each branch of the trie needs an inner node.
-        MapType::LpmTrie => (0, 2 * entries * (TRIE_NODE + key + value)),
-        MapType::RingBuf => (entries, entries),
-        MapType::PerCpuArray => (cpus * entries * value, cpus * entries * value),
-        _ => (entries * value, entries * value),
+    let key_bytes = aligned(spec.key_size);
+    let value_bytes = aligned(spec.value_size);
+    let bucket_bytes = HASH_BUCKET * entries.next_power_of_two();
+    let full_hash_bytes = bucket_bytes + entries * (HASH_ENTRY + key_bytes + value_bytes);
+
+    let preallocated = |bytes| MapMemory {
+        empty: bytes,
+        full: bytes,
     };
-    MapMemory { empty, full }
+    match spec.kind {
+        MapType::Hash => MapMemory {
+            empty: bucket_bytes,
+            full: full_hash_bytes,
+        },
+        MapType::LruHash => preallocated(full_hash_bytes),
+        // Each branch of the trie needs an inner node.
+        MapType::LpmTrie => MapMemory {
+            empty: 0,
+            full: 2 * entries * (TRIE_NODE + key_bytes + value_bytes),
+        },
+        MapType::RingBuf => preallocated(entries),
+        MapType::PerCpuArray => preallocated(cpus * entries * value_bytes),
+        _ => preallocated(entries * value_bytes),
+    }
 }
 
 #[cfg(test)]

@@ -123,7 +123,7 @@ impl MapSpec {
         }
     }
 
-    fn of_map(info: &MapInfo) -> Result<Self, aya::maps::MapError> {
+    fn from_info(info: &MapInfo) -> Result<Self, aya::maps::MapError> {
         Ok(Self {
             kind: info.map_type()?,
             key_size: info.key_size(),
@@ -162,9 +162,10 @@ fn cpus() -> u32 {
 /// Each CPU takes this many free entries of an LRU map at a time (`LOCAL_FREE_TARGET` in `kernel/bpf/bpf_lru_list.c`).
 const LOCAL_FREE: u32 = 128;
 
-/// Number of connections that a map of translations with `size` entries may have.
+/// Returns the number of connections that fit into a NAT map with `size` entries.
 ///
-/// Each has two entries. The rest stays free, because an LRU map evicts before it is full, see [`LOCAL_FREE`].
+/// Each connection takes two entries. Part of the map stays free, because an LRU map starts to
+/// evict before it is full. See [`LOCAL_FREE`].
 pub(crate) fn owner_slots(size: u32) -> u32 {
     let free = (size / 8).max(LOCAL_FREE * (cpus() + 1)).min(size / 2);
     (size - free) / 2
@@ -229,7 +230,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
             AFFINITY,
             MapSpec::new::<AffinityKey, AffinityEntry>(LruHash, sizes.affinity),
         ),
-        // One entry more, for the secret key of the hash.
+        // The extra entry holds the secret hash key.
         (
             CONNECTION_STATES,
             MapSpec::new::<u32, ConnectionGroup>(Array, sizes.connection_groups() + 1),
@@ -263,7 +264,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
             SERVICE_FLOWS,
             MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows),
         ),
-        // One entry more, for a counter.
+        // The extra entry of each owner array holds a counter.
         (
             MASQUERADE_OWNERS,
             MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.masquerade) + 1),
@@ -391,7 +392,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
 /// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
 /// present meaning.
 pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
-    // The agent fills it, but that takes seconds.
+    // The agent does refill the prefilter, but the map is kept because that takes seconds.
     (PREFILTER, 15),
     (PROXY, 13),
     (NAMED_ADDRESSES, 13),
@@ -410,7 +411,7 @@ pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
 
 #[cfg(feature = "trial")]
 pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpec) {
-    let wanted = match map {
+    let map_name = match map {
         LruMap::Affinity => AFFINITY,
         LruMap::Connections => CONNECTIONS,
         LruMap::Fragments => FRAGMENTS,
@@ -421,7 +422,7 @@ pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpe
     };
     all(sizes)
         .into_iter()
-        .find(|(name, _)| *name == wanted)
+        .find(|(name, _)| *name == map_name)
         .expect("`all` has every map")
 }
 
@@ -431,7 +432,7 @@ pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpe
 /// [`MapError::Kernel`] if the pin cannot be opened.
 pub(crate) fn read(name: &'static str, path: &Path) -> Result<MapSpec, MapError> {
     MapInfo::from_pin(path)
-        .and_then(|info| MapSpec::of_map(&info))
+        .and_then(|info| MapSpec::from_info(&info))
         .map_err(MapError::reading(name))
 }
 

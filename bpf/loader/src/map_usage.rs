@@ -1,6 +1,7 @@
-//! Measures how full the maps are that evict old entries.
+//! Measures the usage of the maps that evict old entries.
 //!
-//! When entries in use fill them, they evict entries in use, or refuse new connections.
+//! Once such a map is full of live entries, it either evicts live entries or refuses new
+//! connections.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::map_sizes::MapSizes;
 use crate::map_specs::{UNWRITTEN, owner_slots};
 use crate::sockets::SocketMap;
 
-/// Counts the entries in use, and the entries that found no room.
+/// Counts the live entries of maps, and the entries that were lost because a map was full.
 pub struct MapUsage {
     connections: Connections,
     pub(crate) sockets: SocketMap,
@@ -41,7 +42,8 @@ pub struct InUse {
 }
 
 impl MapUsage {
-    /// Opens the maps. Call it before [`DatapathMaps`](crate::DatapathMaps) takes them out of the object.
+    /// Opens the maps whose usage is measured. This must run before
+    /// [`DatapathMaps`](crate::DatapathMaps) takes its maps out of the object.
     pub(crate) fn take(
         object: &mut Ebpf,
         config: &NodeConfig,
@@ -59,66 +61,71 @@ impl MapUsage {
 
     /// Counts the entries in use. All other entries are closed or have expired, and are evicted first.
     ///
-    /// It reads the whole connection table, which takes longer the more connections there are. It derives the
-    /// usage of `MASQUERADE` and `SERVICE_FLOWS` from the connections, because their entries live as long.
-    /// The other maps have no such source.
+    /// This reads the whole connection table, so the cost grows with the number of connections. The
+    /// usage of `MASQUERADE` and `SERVICE_FLOWS` is derived from that table, because their entries
+    /// live as long as the connections. The usage of other maps cannot be derived in this way.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn in_use(&self) -> Result<[InUse; 4], MapError> {
         let now = now();
-        let [
-            mut connections,
-            mut to_services,
-            mut masqueraded,
-            mut local_backends,
-        ] = [0u32; 4];
-        let count = |key: ConnectionKey, entry: ConnectionEntry| {
-            if !is_alive(&entry, now)
-                || entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED
-            {
-                return;
-            }
-            connections += 1;
-            let is_translated = entry.flags & ConnectionEntry::TRANSLATED != 0;
-            if key.direction != Direction::Egress as u8 {
-                // A connection from an external client to a pod of this node: it has a second entry at the
-                // pod, and is not masqueraded.
-                local_backends += u32::from(is_translated);
-                return;
-            }
-            to_services += u32::from(is_translated);
-            let is_external_client = key.endpoint_tag == 0;
-            masqueraded += u32::from(if is_external_client {
-                entry.peer != identity::HOST
-            } else {
-                self.is_masquerading && is_world(entry.peer)
+        let mut connections = 0u32;
+        let mut service_connections = 0u32;
+        let mut masqueraded_connections = 0u32;
+        let mut local_backend_connections = 0u32;
+
+        self.connections
+            .each(|key: ConnectionKey, entry: ConnectionEntry| {
+                if !is_alive(&entry, now)
+                    || entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED
+                {
+                    return;
+                }
+                connections += 1;
+
+                let is_translated = entry.flags & ConnectionEntry::TRANSLATED != 0;
+                if key.direction != Direction::Egress as u8 {
+                    // A connection from an external client to a pod of this node: it has a second entry at the
+                    // pod, and is not masqueraded.
+                    local_backend_connections += u32::from(is_translated);
+                    return;
+                }
+                service_connections += u32::from(is_translated);
+
+                let is_external_client = key.endpoint_tag == 0;
+                let is_masqueraded = if is_external_client {
+                    entry.peer != identity::HOST
+                } else {
+                    self.is_masquerading && is_world(entry.peer)
+                };
+                masqueraded_connections += u32::from(is_masqueraded);
             });
-        };
-        self.connections.each(count);
+        let masqueraded_connections =
+            masqueraded_connections.saturating_sub(local_backend_connections);
+
         // Each translated connection has an entry for each direction.
         Ok([
-            (LruMap::Connections, connections),
-            (LruMap::ServiceFlows, 2 * to_services),
-            (
-                LruMap::Masquerade,
-                2 * masqueraded.saturating_sub(local_backends),
-            ),
-            (LruMap::Sockets, self.sockets.count()?),
-        ]
-        .map(|(map, entries)| {
-            let (_, size) = self.sizes.of(map);
-            let evicts = matches!(map, LruMap::Connections | LruMap::Sockets);
-            InUse {
-                map,
-                entries,
-                size: if evicts { size } else { 2 * owner_slots(size) },
-                evicts,
-            }
-        }))
+            self.usage(LruMap::Connections, connections),
+            self.usage(LruMap::ServiceFlows, 2 * service_connections),
+            self.usage(LruMap::Masquerade, 2 * masqueraded_connections),
+            self.usage(LruMap::Sockets, self.sockets.count()?),
+        ])
     }
 
-    /// Number of entries that found no room since the maps were created: new ones, and evicted established connections.
+    /// Combines the number of live entries in a map with the map's usable capacity.
+    fn usage(&self, map: LruMap, entries: u32) -> InUse {
+        let (_, size) = self.sizes.of(map);
+        let evicts = matches!(map, LruMap::Connections | LruMap::Sockets);
+        InUse {
+            map,
+            entries,
+            size: if evicts { size } else { 2 * owner_slots(size) },
+            evicts,
+        }
+    }
+
+    /// Returns how many entries each map has lost for lack of space since it was created. This
+    /// counts both refused new entries and evicted established connections.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
@@ -145,7 +152,8 @@ pub(crate) fn now() -> u64 {
     u64::try_from(monotonic().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The kernel's `HZ`: its coarse clock advances with each tick. 0 if the resolution is another one.
+/// Returns the kernel's `HZ`, derived from the resolution of the coarse clock, which advances once
+/// per tick. Returns 0 if the result is not between 100 and 1000.
 pub(crate) fn ticks_per_second() -> u32 {
     let tick = clock_getres(ClockId::MonotonicCoarse).tv_nsec;
     let ticks = (1_000_000_000 + tick / 2)

@@ -13,13 +13,13 @@ use crate::error::MapError;
 
 /// A `BPF_MAP_TYPE_ARRAY` with the flag `BPF_F_MMAPABLE`.
 ///
-/// Programs see every write at once, also half of an entry. So do not write an entry that they may be
-/// reading, except word by word.
+/// BPF programs see every write immediately, even a half-written entry. An entry that the programs
+/// may be reading must therefore only be written one word at a time.
 #[derive(Debug)]
 pub(crate) struct MmapArray<V> {
     memory: NonNull<V>,
     len: u32,
-    of: PhantomData<V>,
+    entry_type: PhantomData<V>,
 }
 
 #[expect(
@@ -50,15 +50,16 @@ impl<V: Pod> MmapArray<V> {
     /// # Errors
     /// [`MapError::Mmap`] if the kernel refuses the mapping.
     pub(crate) fn new(name: &'static str, len: u32, map: &Map) -> Result<Self, MapError> {
-        let failed = |source| MapError::Mmap { map: name, source };
+        let mmap_error = |source| MapError::Mmap { map: name, source };
         let Map::Array(array) = map else {
-            return Err(failed(std::io::ErrorKind::InvalidInput.into()));
+            return Err(mmap_error(std::io::ErrorKind::InvalidInput.into()));
         };
-        Self::of(len, array).map_err(|error| failed(error.into()))
+        Self::map_into_memory(len, array).map_err(|error| mmap_error(error.into()))
     }
 
-    fn of(len: u32, array: &MapData) -> rustix::io::Result<Self> {
-        let (flags, access) = (MapFlags::SHARED, ProtFlags::READ | ProtFlags::WRITE);
+    fn map_into_memory(len: u32, array: &MapData) -> rustix::io::Result<Self> {
+        let flags = MapFlags::SHARED;
+        let access = ProtFlags::READ | ProtFlags::WRITE;
         #[expect(unsafe_code, reason = "mapping memory is unsafe")]
         // SAFETY: the kernel chooses the address, so that no other mapping is replaced.
         let memory = unsafe {
@@ -71,11 +72,12 @@ impl<V: Pod> MmapArray<V> {
                 0,
             )?
         };
+
         let memory = NonNull::new(memory.cast()).ok_or(rustix::io::Errno::NOMEM)?;
         Ok(Self {
             memory,
             len,
-            of: PhantomData,
+            entry_type: PhantomData,
         })
     }
 
@@ -103,12 +105,13 @@ impl<V: Pod> MmapArray<V> {
         if index >= self.len || word >= Self::SIZE / size_of::<u64>() {
             return None;
         }
+
         #[expect(
             unsafe_code,
             reason = "the memory cannot be a slice, because BPF programs may write to it"
         )]
         // SAFETY: the word is within the mapping. It is aligned, because entries consist of whole words and
-        // the mapping starts at a page. All others write it atomically, too.
+        // the mapping starts at a page. All other writers access the word atomically, too.
         Some(unsafe {
             AtomicU64::from_ptr(
                 self.memory
@@ -133,11 +136,12 @@ impl<V: Pod> MmapArray<V> {
             .is_some()
     }
 
-    /// Replaces a word atomically if its value is `old`. Returns whether it was.
+    /// Replaces a word atomically if its value is `old`. Returns whether the word was replaced.
     pub(crate) fn replace_word(&self, index: u32, word: usize, old: u64, new: u64) -> bool {
-        let (written, failed) = (Ordering::AcqRel, Ordering::Acquire);
-        self.atomic(index, word)
-            .is_some_and(|word| word.compare_exchange(old, new, written, failed).is_ok())
+        self.atomic(index, word).is_some_and(|word| {
+            word.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire)
+                .is_ok()
+        })
     }
 
     /// Writes consecutive entries from `first`. Returns false if the array is too short.
@@ -149,6 +153,7 @@ impl<V: Pod> MmapArray<V> {
         if first.checked_add(count).is_none_or(|end| end > self.len) {
             return false;
         }
+
         #[expect(
             unsafe_code,
             reason = "the memory cannot be a slice, because BPF programs may write to it"

@@ -29,6 +29,7 @@ impl Nodes<'_> {
                 last,
             });
         }
+
         let _change = Change::of(self.generation)?;
         self.map
             .set(number.0, node, 0)
@@ -48,13 +49,13 @@ impl Nodes<'_> {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn entries(&self) -> Result<BTreeMap<NodeNumber, NodeEntry>, MapError> {
-        let all = (0..).map(NodeNumber).zip(self.map.iter());
-        let set = all.filter(|(_, node)| {
-            !node
-                .as_ref()
-                .is_ok_and(|node| *node == NodeEntry::default())
-        });
-        set.map(|(number, node)| Ok((number, node.map_err(MapError::reading(NODES))?)))
-            .collect()
+        let mut nodes = BTreeMap::new();
+        for (number, node) in (0..).zip(self.map.iter()) {
+            let node = node.map_err(MapError::reading(NODES))?;
+            if node != NodeEntry::default() {
+                nodes.insert(NodeNumber(number), node);
+            }
+        }
+        Ok(nodes)
     }
 }

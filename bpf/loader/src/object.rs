@@ -13,9 +13,9 @@ static TRIAL: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/lan
 /// Global constant of the programs: 0, or the number of an [`InjectedFault`].
 #[cfg(feature = "trial")]
 const INJECTED_FAULT: &str = "INJECTED_FAULT";
-// The loader borrows the value, so that it has to be static.
+// The loader borrows the value of a global constant, so the value must be static.
 #[cfg(feature = "trial")]
-static NUMBERS: [u32; 7] = [0, 1, 2, 3, 4, 5, 6];
+static FAULT_NUMBERS: [u32; 7] = [0, 1, 2, 3, 4, 5, 6];
 
 /// An object file with the BPF programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Build {
             Self::Trial(fault) => {
                 loader.override_global(
                     INJECTED_FAULT,
-                    &NUMBERS[fault.map_or(0, |fault| fault as usize)],
+                    &FAULT_NUMBERS[fault.map_or(0, |fault| fault as usize)],
                     true,
                 );
                 TRIAL

@@ -17,12 +17,12 @@ use crate::services::{ServiceMaps, Services};
 use crate::typed_map::{Entries as _, KernelMap};
 use crate::upgrade::{self, MAPS};
 
-/// The ipcache of a running datapath, until it grows.
+/// A reader for the ipcache of a running datapath. The reader becomes stale when the ipcache grows.
 #[derive(Debug)]
 pub struct PinnedIpcache(Ipcache);
 
 impl PinnedIpcache {
-    /// `pins` are those in the [`DatapathOptions`](crate::DatapathOptions) of the datapath.
+    /// Opens the ipcache below `pins`, the directory in [`DatapathOptions`](crate::DatapathOptions).
     ///
     /// # Errors
     /// [`MapError`] if the maps do not exist.
@@ -51,15 +51,18 @@ pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
             .map(|entry| format!("{entry:?}"))
             .collect()
     }
+
     let folder = upgrade::directory(pins).join(MAPS);
     let len = |name| Ok::<_, MapError>(map_specs::read(name, &folder.join(name))?.max_entries);
     let open = |name| MapData::from_pin(folder.join(name)).map_err(MapError::reading(name));
+
     let services = ServiceMaps::new(
         KernelMap::new(SERVICES, 0, Map::HashMap(open(SERVICES)?))?,
         MmapArray::new(BACKENDS, len(BACKENDS)?, &Map::Array(open(BACKENDS)?))?,
         MmapArray::new(MAGLEV, len(MAGLEV)?, &Map::Array(open(MAGLEV)?))?,
     )?;
-    let all = [
+
+    let lines_by_map = [
         lines(PinnedIpcache::open(pins)?.0.entries()?),
         lines(
             KernelMap::<CidrKey, IpcacheEntry>::new(CIDRS, 0, Map::LpmTrie(open(CIDRS)?))?
@@ -84,5 +87,5 @@ pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
                 .unwrap_or_default(),
         ),
     ];
-    Ok(all.into_iter().flatten().collect())
+    Ok(lines_by_map.into_iter().flatten().collect())
 }

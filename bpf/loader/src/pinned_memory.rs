@@ -23,7 +23,7 @@ pub fn pinned_memory(pins: &Path) -> io::Result<u64> {
 /// Returns the bytes of the maps that any program has pinned in one folder.
 ///
 /// # Errors
-/// As [`pinned_memory`].
+/// If a map cannot be opened, or the kernel does not report its memory.
 pub fn memory_of_maps(folder: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for pin in fs::read_dir(folder)? {

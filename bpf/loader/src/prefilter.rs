@@ -1,4 +1,4 @@
-//! The map of the prefilter. It can be large, so another task than that of the other maps may own it.
+//! The prefilter map. Because the map can be large, a separate task may own it.
 
 use aya::Ebpf;
 use landbridge_bpf_maps::{PREFILTER_LEN, PrefilterKey};
@@ -29,16 +29,20 @@ impl PrefilterMap {
         Ok(self.0.entries()?.into_keys().collect())
     }
 
+    /// Adds source prefixes to the prefilter.
+    ///
     /// # Errors
-    /// [`MapError::Full`], or [`MapError::Kernel`]. Some keys may be written then.
+    /// [`MapError::Full`] or [`MapError::Kernel`]. Some keys may already have been written.
     pub fn insert(&mut self, keys: &[PrefilterKey]) -> Result<(), MapError> {
         self.0
             .upsert_all(keys, &vec![0; keys.len()])
             .map_err(|(_, error)| error)
     }
 
+    /// Removes source prefixes from the prefilter.
+    ///
     /// # Errors
-    /// [`MapError::Kernel`]. Some keys may be removed then.
+    /// [`MapError::Kernel`]. Some keys may already have been removed.
     pub fn remove(&mut self, keys: &[PrefilterKey]) -> Result<(), MapError> {
         self.0.remove_all(keys).map_err(|(_, error)| error)
     }

@@ -22,7 +22,10 @@ pub struct ProxyMaps {
     addresses: HashMap<MapData, NameKey, NameEntry>,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "the type has them")]
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "the errors are documented on the type"
+)]
 impl ProxyMaps {
     pub(crate) fn take(object: &mut Ebpf) -> Result<Self, DatapathError> {
         Ok(Self::new(
@@ -40,7 +43,7 @@ impl ProxyMaps {
         })
     }
 
-    /// The reverse of [`ProxyMaps::fds`].
+    /// Opens the maps from file descriptors, in the order that [`ProxyMaps::fds`] returns.
     pub fn from_fds([proxy, addresses]: [OwnedFd; 2]) -> Result<Self, MapError> {
         let proxy = MapData::from_fd(proxy).map_err(MapError::reading(PROXY))?;
         let addresses = MapData::from_fd(addresses).map_err(MapError::reading(NAMED_ADDRESSES))?;
@@ -51,7 +54,7 @@ impl ProxyMaps {
         [self.proxy.map(), self.addresses.map()].map(|map| map.fd().as_fd())
     }
 
-    /// The present time, in the unit of these maps.
+    /// Returns the current time in the coarse unit that the proxy maps use for timestamps.
     #[must_use]
     pub fn now() -> u32 {
         coarse_time(now())
@@ -76,7 +79,7 @@ impl ProxyMaps {
         })
     }
 
-    /// Converts seconds to the unit of these maps, rounded up.
+    /// Converts seconds to the coarse time unit of the proxy maps, rounding up.
     #[must_use]
     pub const fn time(seconds: u32) -> u32 {
         coarse_time(seconds as u64 * 1_000_000_000) + 1
@@ -88,31 +91,31 @@ impl ProxyMaps {
             .map_err(|source| MapError::writing(PROXY, 1, source))
     }
 
-    /// `None` also after an error.
+    /// Returns an entry of `NAMED_ADDRESSES`, or `None` if it is missing or cannot be read.
     #[must_use]
     pub fn address(&self, key: &NameKey) -> Option<NameEntry> {
         self.addresses.get(key, 0).ok()
     }
 
-    /// It also fails if the map is full.
+    /// Writes an entry of `NAMED_ADDRESSES`. Fails with [`MapError::Full`] if the map is full.
     pub fn set_address(&mut self, key: &NameKey, entry: &NameEntry) -> Result<(), MapError> {
         self.addresses
             .insert(key, entry, 0)
             .map_err(|source| MapError::writing(NAMED_ADDRESSES, NAMED_ADDRESSES_LEN, source))
     }
 
-    /// Returns whether there was an entry.
+    /// Removes an entry of `NAMED_ADDRESSES`, and returns whether the entry existed.
     pub fn remove_address(&mut self, key: &NameKey) -> bool {
         self.addresses.remove(key).is_ok()
     }
 
     pub fn addresses(&self) -> Result<Vec<(NameKey, NameEntry)>, MapError> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         batch::read(self.addresses.map().fd().as_fd(), |key, entry| {
-            all.push((key, entry));
+            entries.push((key, entry));
         })
         .map_err(|source| MapError::reading(NAMED_ADDRESSES)(source.into()))?;
-        Ok(all)
+        Ok(entries)
     }
 }
 

@@ -51,16 +51,19 @@ impl RangeAllocator {
         if len == 0 {
             return true;
         }
-        let Some((&start, &free)) = self.free.range(..=first).next_back() else {
+
+        let Some((&start, &free_len)) = self.free.range(..=first).next_back() else {
             return false;
         };
-        let (Some(end), free_end) = (first.checked_add(len), start + free) else {
+        let free_end = start + free_len;
+        let Some(end) = first.checked_add(len) else {
             return false;
         };
         if end > free_end {
             return false;
         }
-        self.remove(start, free);
+
+        self.remove(start, free_len);
         if first > start {
             self.insert(start, first - start);
         }
@@ -75,14 +78,17 @@ impl RangeAllocator {
         if len == 0 {
             return Some(0);
         }
+
         loop {
-            if let Some(&(free, first)) = self.by_len.range((len, 0)..).next() {
-                self.remove(first, free);
-                if free > len {
-                    self.insert(first + len, free - len);
+            if let Some(&(free_len, first)) = self.by_len.range((len, 0)..).next() {
+                self.remove(first, free_len);
+                if free_len > len {
+                    self.insert(first + len, free_len - len);
                 }
                 return Some(first);
             }
+
+            // No free range is long enough, so end the quarantine of the oldest released range.
             let (first, len) = self.quarantine.pop_front()?;
             self.free(first, len);
         }
@@ -93,6 +99,7 @@ impl RangeAllocator {
         if len == 0 {
             return;
         }
+
         self.quarantine.push_back((first, len));
         if self.quarantine.len() > QUARANTINE {
             let (first, len) = self
@@ -105,16 +112,19 @@ impl RangeAllocator {
 
     /// Makes a range free and merges it with adjacent free ranges.
     fn free(&mut self, mut first: u32, mut len: u32) {
-        if let Some((&start, &before)) = self.free.range(..first).next_back()
-            && start + before == first
+        if let Some((&start, &preceding_len)) = self.free.range(..first).next_back()
+            && start + preceding_len == first
         {
-            self.remove(start, before);
-            (first, len) = (start, before + len);
+            self.remove(start, preceding_len);
+            first = start;
+            len += preceding_len;
         }
-        if let Some(&after) = self.free.get(&(first + len)) {
-            self.remove(first + len, after);
-            len += after;
+
+        if let Some(&following_len) = self.free.get(&(first + len)) {
+            self.remove(first + len, following_len);
+            len += following_len;
         }
+
         self.insert(first, len);
     }
 

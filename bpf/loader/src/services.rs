@@ -61,6 +61,7 @@ impl ServiceMaps {
             backend_ranges.reserve(service.first_backend, service.all_backends())
                 && table_ranges.reserve(service.maglev_group, groups_of(service.maglev_len))
         });
+
         let has_services = !entries.is_empty();
         let maps = Self {
             services,
@@ -94,6 +95,8 @@ impl ServiceMaps {
         Ok(prepared)
     }
 
+    /// Writes the backends and the lookup table of one service to free ranges, and appends the
+    /// service's new entry to `prepared`.
     fn add(
         &mut self,
         prepared: &mut Prepared,
@@ -109,30 +112,36 @@ impl ServiceMaps {
             map: MAGLEV,
             size: self.tables.len(),
         };
-        let before = if settings.affinity_seconds > 0 {
+
+        // With session affinity, backends keep their positions across updates.
+        let old_positions = if settings.affinity_seconds > 0 {
             self.positions(&key)?
         } else {
             Vec::new()
         };
-        let (mut standby, backends): (Vec<_>, Vec<_>) =
+        let (mut standby_backends, backends): (Vec<_>, Vec<_>) =
             backends.iter().partition(|backend| backend.is_standby != 0);
-        standby.truncate(Backend::MAX_STANDBY);
-        let standby_count = u8::try_from(standby.len()).unwrap_or_default();
-        let mut positions = keep_positions(&before, &backends);
+        standby_backends.truncate(Backend::MAX_STANDBY);
+        let standby_count = u8::try_from(standby_backends.len()).unwrap_or_default();
+
+        let mut positions = keep_positions(&old_positions, &backends);
         let Ok(backend_count) = u32::try_from(positions.len()) else {
             return Err(backends_full);
         };
         let table = lookup_table(settings.algorithm, &positions);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
-        positions.append(&mut standby);
-        let all_backends = backend_count.saturating_add(standby_count.into());
-        let Some(first_backend) = self.backend_ranges.allocate(all_backends) else {
+
+        // Standby backends follow the active backends, and are not in the lookup table.
+        positions.append(&mut standby_backends);
+        let range_len = backend_count.saturating_add(standby_count.into());
+        let Some(first_backend) = self.backend_ranges.allocate(range_len) else {
             return Err(backends_full);
         };
         let Some(maglev_group) = self.table_ranges.allocate(groups_of(maglev_len)) else {
-            self.backend_ranges.release(first_backend, all_backends);
+            self.backend_ranges.release(first_backend, range_len);
             return Err(tables_full);
         };
+
         let ServiceSettings {
             service,
             algorithm,
@@ -162,6 +171,7 @@ impl ServiceMaps {
             has_limit: has_limit.into(),
             is_per_request: is_per_request.into(),
         });
+
         let groups: Vec<SlotGroup> = table
             .chunks(SLOTS_PER_GROUP as usize)
             .map(group_of)
@@ -212,16 +222,21 @@ impl ServiceMaps {
 
     /// Writes the prepared entries. After an error, the remaining services keep their old entries.
     fn write(&mut self, mut prepared: Prepared) -> Result<(), MapError> {
-        let mut replaced = Vec::new();
-        let (written, outcome) = match self.read_replaced(&mut prepared, &mut replaced) {
-            Ok(()) => match self.services.upsert_all(&prepared.keys, &prepared.entries) {
-                Ok(()) => (prepared.keys.len(), Ok(())),
-                Err((written, error)) => (written, Err(error)),
-            },
-            Err(error) => (0, Err(error)),
+        let mut old_entries = Vec::new();
+        if let Err(error) = self.read_replaced(&mut prepared, &mut old_entries) {
+            self.release(&prepared.entries);
+            return Err(error);
+        }
+
+        let (written, outcome) = match self.services.upsert_all(&prepared.keys, &prepared.entries) {
+            Ok(()) => (prepared.keys.len(), Ok(())),
+            Err((written, error)) => (written, Err(error)),
         };
-        let unused: Vec<ServiceEntry> = replaced.into_iter().take(written).flatten().collect();
-        self.release(&unused);
+
+        // Release the old ranges of the written services and the new ranges of all other services.
+        let replaced_entries: Vec<ServiceEntry> =
+            old_entries.into_iter().take(written).flatten().collect();
+        self.release(&replaced_entries);
         self.release(&prepared.entries[written..]);
         self.has_services |= written > 0;
         outcome
@@ -237,9 +252,9 @@ impl ServiceMaps {
             return Ok(());
         }
         for (key, entry) in prepared.keys.iter().zip(&mut prepared.entries) {
-            let old = self.services.get(key)?;
-            entry.round_robin = old.map_or(0, |old| old.round_robin);
-            replaced.push(old);
+            let old_entry = self.services.get(key)?;
+            entry.round_robin = old_entry.map_or(0, |old_entry| old_entry.round_robin);
+            replaced.push(old_entry);
         }
         Ok(())
     }
@@ -257,7 +272,8 @@ impl Services<'_> {
     /// Sets settings and backends of a service.
     ///
     /// A connection sees either the old or the new backends. Without backends, connections are refused. With
-    /// more than 65,521 backends, weights have no effect. Of the standby backends, it takes the first [`Backend::MAX_STANDBY`].
+    /// more than 65,521 backends, weights have no effect. Only the first [`Backend::MAX_STANDBY`]
+    /// standby backends are used.
     ///
     /// # Errors
     /// [`MapError::Full`] if a map has no room for the new entries beside the old ones, or
@@ -292,11 +308,11 @@ impl Services<'_> {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read or write a map.
     pub fn remove(&mut self, key: &ServiceKey) -> Result<bool, MapError> {
-        let Some(old) = self.maps.services.get(key)? else {
+        let Some(old_entry) = self.maps.services.get(key)? else {
             return Ok(false);
         };
         let removed = self.maps.services.remove(key)?;
-        self.maps.release(&[old]);
+        self.maps.release(&[old_entry]);
         Ok(removed)
     }
 

@@ -21,7 +21,7 @@ use crate::{batch, growth};
 
 /// Cookie of the calling thread's network namespace, a number that the kernel never reuses.
 ///
-/// [`SocketEvent::namespace`](landbridge_bpf_maps::SocketEvent::namespace) has it, too.
+/// [`SocketEvent::namespace`](landbridge_bpf_maps::SocketEvent::namespace) holds the same cookie.
 ///
 /// # Errors
 /// The error of the kernel.
@@ -29,6 +29,7 @@ pub fn namespace_cookie() -> io::Result<u64> {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     let mut cookie = 0u64;
     let mut len = libc::socklen_t::try_from(size_of::<u64>()).map_err(io::Error::other)?;
+
     #[expect(unsafe_code, reason = "rustix does not support this option")]
     // SAFETY: the kernel writes at most `len` bytes, the size of `cookie`.
     let outcome = unsafe {
@@ -41,6 +42,7 @@ pub fn namespace_cookie() -> io::Result<u64> {
             &raw mut len,
         )
     };
+
     if outcome == 0 {
         Ok(cookie)
     } else {
@@ -78,12 +80,14 @@ impl SocketMap {
         Ok(count)
     }
 
-    /// Continues with a larger map, once the programs use it. Adds the sockets that have connected since it was filled.
+    /// Switches all readers to a larger map, once the programs use that map. The entries are copied
+    /// again to include the sockets that have connected since the first copy.
     pub(crate) fn replace(&self, larger: &Self) -> Result<(), MapError> {
-        let [mut old, mut new] =
-            [self, larger].map(|map| map.0.write().unwrap_or_else(PoisonError::into_inner));
-        growth::copy::<u64, SocketTranslation>(SOCKET_SERVICE, old.map(), new.map())?;
-        std::mem::swap(&mut *old, &mut *new);
+        let mut old_map = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut new_map = larger.0.write().unwrap_or_else(PoisonError::into_inner);
+
+        growth::copy::<u64, SocketTranslation>(SOCKET_SERVICE, old_map.map(), new_map.map())?;
+        std::mem::swap(&mut *old_map, &mut *new_map);
         Ok(())
     }
 }
@@ -91,16 +95,16 @@ impl SocketMap {
 /// Looks up the service that a connected socket has called.
 pub struct ConnectedSockets {
     connected: Array<MapData, ConnectedSocket>,
-    /// Sockets that found their entry of the array in use.
+    /// The overflow map for sockets whose slot in the `connected` array was taken.
     rest: SocketMap,
     service_flows: MapData,
 }
 
-/// Addresses and ports of a connection, as its client knows them: its own, and those of the server.
+/// The address and port of a connection's client and then of its server, as the client sees them.
 pub type ConnectionEnds = [(Address, [u8; 2]); 2];
 
 impl ConnectedSockets {
-    /// `pins` is the directory with the maps.
+    /// Opens the socket maps. `pins` is the directory in which the maps are pinned.
     pub(crate) fn take(
         object: &mut Ebpf,
         pins: &Path,
@@ -117,24 +121,24 @@ impl ConnectedSockets {
         })
     }
 
-    /// Returns the backends of the TCP connections of pods that have left their first backend during the handshake. Closed
-    /// ones are among them.
+    /// Returns the backend of each pod TCP connection that was redirected away from its first
+    /// backend during the handshake. The result includes closed connections.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn redirected(&self) -> Result<BTreeMap<ConnectionEnds, (Address, [u8; 2])>, MapError> {
-        let mut found = BTreeMap::new();
+        let mut backends = BTreeMap::new();
         batch::read(
             self.service_flows.fd().as_fd(),
             |key: ServiceFlowKey, entry: ServiceFlow| {
                 if entry.position == ServiceFlow::REDIRECTED && key.endpoint_tag != 0 {
                     let ends = [(key.client, key.client_port), (key.server, key.server_port)];
-                    found.insert(ends, (entry.address, entry.port));
+                    backends.insert(ends, (entry.address, entry.port));
                 }
             },
         )
         .map_err(|source| MapError::reading(SERVICE_FLOWS)(source.into()))?;
-        Ok(found)
+        Ok(backends)
     }
 
     /// Returns the pairs of service and backend that any socket of the node is connected to.
@@ -142,20 +146,21 @@ impl ConnectedSockets {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn translations(&self) -> Result<BTreeSet<SocketTranslation>, MapError> {
-        let mut found = BTreeSet::new();
+        let mut translations = BTreeSet::new();
         batch::read(
             self.connected.map().fd().as_fd(),
             |_: u32, socket: ConnectedSocket| {
                 if socket.socket_cookie != 0 {
-                    found.insert(socket.translation);
+                    translations.insert(socket.translation);
                 }
             },
         )
         .map_err(|source| MapError::reading(CONNECTED)(source.into()))?;
+
         self.rest.each(|translation| {
-            found.insert(translation);
+            translations.insert(translation);
         })?;
-        Ok(found)
+        Ok(translations)
     }
 
     /// Returns the service that the socket with this cookie has called, and its backend.
@@ -172,6 +177,7 @@ impl ConnectedSockets {
         if socket.socket_cookie == cookie {
             return Ok(Some(socket.translation));
         }
+
         match self.rest.current().get(&cookie, 0) {
             Ok(translation) => Ok(Some(translation)),
             Err(KernelError::KeyNotFound) => Ok(None),

@@ -8,10 +8,9 @@ pub(crate) type Attributes = [u64; 16];
 
 /// Packs two consecutive `u32` fields into one word.
 pub(crate) fn pair(first: i32, second: i32) -> io::Result<u64> {
-    let [first, second] = [first, second].map(u32::try_from);
-    let (Ok(first), Ok(second)) = (first, second) else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
+    let first = u32::try_from(first).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let second = u32::try_from(second).map_err(|_| io::ErrorKind::InvalidInput)?;
+
     let mut bytes = [0; 8];
     bytes[..4].copy_from_slice(&first.to_ne_bytes());
     bytes[4..].copy_from_slice(&second.to_ne_bytes());

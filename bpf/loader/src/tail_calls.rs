@@ -1,4 +1,4 @@
-//! Fills the `STEPS` map, by which programs continue with other programs.
+//! Fills the `STEPS` map, which holds the targets of tail calls.
 
 use aya::Ebpf;
 use aya::maps::ProgramArray;
@@ -8,7 +8,8 @@ use landbridge_bpf_maps::Step;
 use crate::error::{DatapathError, MapError};
 use crate::map_specs::STEPS;
 
-/// Puts all steps into the map. Programs that are already attached continue with the new ones from then on.
+/// Writes all tail call targets to the map. Programs that are already attached call the new targets
+/// from then on.
 pub(crate) fn set_all(object: &mut Ebpf) -> Result<(), DatapathError> {
     for step in Step::ALL {
         let name = step.program();
@@ -22,6 +23,7 @@ pub(crate) fn set_all(object: &mut Ebpf) -> Result<(), DatapathError> {
                 program: name,
                 source,
             })?;
+
         let map = object.map_mut(STEPS).ok_or(DatapathError::Missing(STEPS))?;
         let mut steps = ProgramArray::try_from(map).map_err(MapError::reading(STEPS))?;
         steps

@@ -63,6 +63,24 @@ impl<'a> TrialPacket<'a> {
             tunnel: None,
         }
     }
+
+    /// Encodes the packet's metadata as the start of the kernel's `struct __sk_buff`.
+    fn context(&self) -> Vec<u8> {
+        let mut words = [0u32; field::COUNT];
+        words[field::MARK] = self.mark;
+        words[field::ARRIVAL_INTERFACE] = self.arrival_interface;
+        words[field::INTERFACE] = self.interface;
+
+        if let Some((identity, address)) = self.tunnel {
+            words[field::TUNNEL_IDENTITY] = identity | HAS_TUNNEL_HEADER;
+            let (address, _) = address.0.as_chunks::<4>();
+            for (word, bytes) in words[field::TUNNEL_IDENTITY + 1..].iter_mut().zip(address) {
+                *word = u32::from_ne_bytes(*bytes);
+            }
+        }
+
+        words.into_iter().flat_map(u32::to_ne_bytes).collect()
+    }
 }
 
 /// Result of a program.
@@ -111,6 +129,8 @@ const BENCHMARKS: [&str; 5] = [
 const CONTEXT_LEN: usize = 512;
 /// Maximum number of bytes that a program may add to a frame.
 const MAX_GROWTH: usize = 256;
+/// The bit of the tunnel identity word that marks a simulated tunnel header as present.
+const HAS_TUNNEL_HEADER: u32 = 1 << 31;
 
 impl Trial {
     /// Loads the programs and creates their maps.
@@ -118,16 +138,21 @@ impl Trial {
     /// # Errors
     /// [`DatapathError`] if the kernel refuses a program or a map.
     pub fn load(build: Build, config: NodeConfig, sizes: &MapSizes) -> Result<Self, DatapathError> {
-        Self::of(datapath::load(build, &[], config, sizes)?, &config, sizes)
+        Self::from_object(datapath::load(build, &[], config, sizes)?, &config, sizes)
     }
 
-    fn of(mut object: Ebpf, config: &NodeConfig, sizes: &MapSizes) -> Result<Self, DatapathError> {
+    fn from_object(
+        mut object: Ebpf,
+        config: &NodeConfig,
+        sizes: &MapSizes,
+    ) -> Result<Self, DatapathError> {
         hooks::load_programs(&mut object, config)?;
-        // As in a datapath: the other programs work without them.
+        // The other programs work without fault injection, so a rejection is not fatal.
         let _ = hooks::load_faults(&mut object);
         tail_calls::set_all(&mut object)?;
+
         for name in BENCHMARKS {
-            // `Build::Released` does not have them.
+            // `Build::Released` does not contain the benchmark programs.
             if let Some(Program::SchedClassifier(program)) = object.program_mut(name) {
                 program.load().map_err(|source| DatapathError::Load {
                     program: name,
@@ -135,6 +160,7 @@ impl Trial {
                 })?;
             }
         }
+
         let usage = MapUsage::take(&mut object, config, sizes)?;
         let maps = DatapathMaps::take(&mut object, sizes)?
             .ok_or(DatapathError::Missing("empty SERVICES"))?;
@@ -177,9 +203,10 @@ impl Trial {
             },
         )
         .map_err(failed)?;
+
         let loaded = datapath::load(Build::Released, &[(name, &path)], config, sizes);
         fs::remove_file(&path).map_err(failed)?;
-        Self::of(loaded?, &config, sizes)
+        Self::from_object(loaded?, &config, sizes)
     }
 
     /// Attaches the socket programs to a cgroup. Pins their links in `directory`, on a bpf filesystem.
@@ -205,6 +232,7 @@ impl Trial {
         {
             hooks::load(&mut self.object, [name].into_iter())?;
         }
+
         let Some(Program::Xdp(program)) = self.object.program_mut(name) else {
             return Err(DatapathError::Missing(name));
         };
@@ -247,25 +275,15 @@ impl Trial {
         packet: &TrialPacket<'_>,
         count: u32,
     ) -> Result<TrialResult, DatapathError> {
-        let loaded: &SchedClassifier = match self.object.program(program) {
-            Some(Program::SchedClassifier(loaded)) => loaded,
+        let classifier: &SchedClassifier = match self.object.program(program) {
+            Some(Program::SchedClassifier(classifier)) => classifier,
             _ => return Err(DatapathError::Missing(program)),
         };
-        let mut words = [0u32; field::COUNT];
-        words[field::MARK] = packet.mark;
-        words[field::ARRIVAL_INTERFACE] = packet.arrival_interface;
-        words[field::INTERFACE] = packet.interface;
-        if let Some((identity, address)) = packet.tunnel {
-            words[field::TUNNEL_IDENTITY] = identity | 1 << 31;
-            let (address, _) = address.0.as_chunks::<4>();
-            for (word, bytes) in words[field::TUNNEL_IDENTITY + 1..].iter_mut().zip(address) {
-                *word = u32::from_ne_bytes(*bytes);
-            }
-        }
-        let context: Vec<u8> = words.into_iter().flat_map(u32::to_ne_bytes).collect();
+
+        let context = packet.context();
         let mut context_after = [0; CONTEXT_LEN];
         let mut frame = vec![0; packet.frame.len() + MAX_GROWTH];
-        let result = loaded
+        let result = classifier
             .test_run(TestRunOptions {
                 data_in: Some(packet.frame),
                 data_out: Some(&mut frame),
@@ -275,10 +293,11 @@ impl Trial {
                 ..TestRunOptions::default()
             })
             .map_err(|source: ProgramError| DatapathError::Load { program, source })?;
+
         frame.truncate(result.data_size_out as usize);
         let (words, _) = context_after.as_chunks::<4>();
         Ok(TrialResult {
-            action: TrialAction::of(result.return_value),
+            action: TrialAction::from_return_value(result.return_value),
             frame,
             mark: u32::from_ne_bytes(words[field::MARK]),
             duration: result.duration,
@@ -288,7 +307,7 @@ impl Trial {
 
 impl TrialAction {
     /// Converts a return value (`TC_ACT_*` in `linux/pkt_cls.h`).
-    fn of(value: u32) -> Self {
+    fn from_return_value(value: u32) -> Self {
         match value.cast_signed() {
             -1 => Self::Pass,
             2 => Self::Drop,

@@ -37,10 +37,10 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
 
     /// Writes entries in their order. The error includes the number of written entries.
     fn upsert_all(&mut self, keys: &[K], values: &[V]) -> Result<(), (usize, MapError)> {
-        let mut all = keys.iter().zip(values).enumerate();
-        all.try_for_each(|(done, (key, value))| {
-            self.upsert(key, value).map_err(|error| (done, error))
-        })
+        for (index, (key, value)) in keys.iter().zip(values).enumerate() {
+            self.upsert(key, value).map_err(|error| (index, error))?;
+        }
+        Ok(())
     }
 
     /// Removes an entry. Returns whether it existed.
@@ -49,8 +49,10 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
     /// Removes entries in their order and skips missing ones. The error includes the number of processed
     /// keys.
     fn remove_all(&mut self, keys: &[K]) -> Result<(), (usize, MapError)> {
-        let mut all = keys.iter().enumerate();
-        all.try_for_each(|(done, key)| self.remove(key).map(drop).map_err(|error| (done, error)))
+        for (index, key) in keys.iter().enumerate() {
+            self.remove(key).map_err(|error| (index, error))?;
+        }
+        Ok(())
     }
 
     fn get(&self, key: &K) -> Result<Option<V>, MapError>;
@@ -71,7 +73,7 @@ pub(crate) struct KernelMap<K, V> {
 impl<K: Pod + Ord + Default, V: Pod + Default> KernelMap<K, V> {
     pub(crate) fn new(name: &'static str, size: u32, map: Map) -> Result<Self, MapError> {
         let is_trie = matches!(map, Map::LpmTrie(_));
-        // Both have the same system calls. The key of a trie includes the prefix length.
+        // Tries and hash maps use the same system calls. A trie key includes the prefix length.
         let map = if let Map::LpmTrie(data) = map {
             Map::HashMap(data)
         } else {
@@ -127,15 +129,16 @@ where
     }
 
     fn remove_all(&mut self, keys: &[K]) -> Result<(), (usize, MapError)> {
-        let mut done = 0;
+        let mut processed_count = 0;
         while let Err(PartialBatch { written, source }) =
-            batch::delete(self.map.map().fd().as_fd(), &keys[done..])
+            batch::delete(self.map.map().fd().as_fd(), &keys[processed_count..])
         {
-            done += written;
+            processed_count += written;
             if source.raw_os_error() != Some(libc::ENOENT) {
-                return Err((done, MapError::reading(self.name)(source.into())));
+                return Err((processed_count, MapError::reading(self.name)(source.into())));
             }
-            done += 1;
+            // Skip the key that does not exist.
+            processed_count += 1;
         }
         Ok(())
     }
@@ -205,7 +208,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
         self.map.get(key)
     }
 
-    /// Returns all entries, with one system call for a thousand of them.
+    /// Returns all entries. Each system call reads about a thousand entries.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses the call.

@@ -10,8 +10,9 @@
 //! If only map sizes change, the maps move from `v2` to `v2-resized`, which then counts as an older version.
 //! Its links are already in `v2`.
 //!
-//! A rollback takes the same steps, with the newer version as the "older" one. That version has listed in `kept/` since which
-//! layout the entries of each map have their meaning. Programs that only it has are detached.
+//! A rollback takes the same steps, with the newer version in the role of the "older" version. In
+//! `kept/`, the newer version has recorded the layout in which each map's entries last changed
+//! their meaning. Programs that exist only in the newer version are detached.
 //!
 //! Every step is a rename or can be repeated. After a crash, the next process continues.
 
@@ -29,10 +30,18 @@ use crate::map_specs::{self, KEPT_ON_UPGRADE, MapSpec};
 
 /// Directory with the maps of a version.
 pub(crate) const MAPS: &str = "maps";
-/// Directory with an empty one for each map that upgrades keep, such as `CONNECTIONS-9`. The other directories have links.
+/// The directory that lists the maps that upgrades keep, as empty subdirectories such as
+/// `CONNECTIONS-9`. All directories of a version other than `kept` and `maps` contain links.
 const KEPT: &str = "kept";
 /// Suffix of the directory with the old maps after a change of sizes.
 const RESIZED: &str = "-resized";
+
+/// The pins of a version that ran before this process.
+pub(crate) struct PinnedVersion {
+    /// The version number of the map layout.
+    schema: u32,
+    pub(crate) directory: PathBuf,
+}
 
 /// Directory with the pins of this version.
 pub(crate) fn directory(pins: &Path) -> PathBuf {
@@ -44,44 +53,45 @@ pub(crate) fn directory(pins: &Path) -> PathBuf {
 /// # Errors
 /// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
 pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), DatapathError> {
-    let (maps, aside) = (
-        directory(pins).join(MAPS),
-        pins.join(format!("v{SCHEMA}{RESIZED}")).join(MAPS),
-    );
+    let maps = directory(pins).join(MAPS);
+    let resized_maps = pins.join(format!("v{SCHEMA}{RESIZED}")).join(MAPS);
+
     let mut is_resized = false;
-    for (name, wanted) in map_specs::all(sizes) {
+    for (name, expected_spec) in map_specs::all(sizes) {
         let pin = maps.join(name);
         if pin.exists() {
-            let found = map_specs::read(name, &pin)?;
-            is_resized |= found != wanted
-                && MapSpec {
-                    max_entries: wanted.max_entries,
-                    ..found
-                } == wanted;
+            let pinned_spec = map_specs::read(name, &pin)?;
+            let resized_spec = MapSpec {
+                max_entries: expected_spec.max_entries,
+                ..pinned_spec
+            };
+            is_resized |= pinned_spec != expected_spec && resized_spec == expected_spec;
         }
     }
     if !is_resized {
         return Ok(());
     }
-    create_directory(&aside)?;
+
+    create_directory(&resized_maps)?;
     for (name, _) in map_specs::all(sizes) {
-        let (pin, place) = (maps.join(name), aside.join(name));
-        if place.exists() {
+        let pin = maps.join(name);
+        let destination = resized_maps.join(name);
+        if destination.exists() {
             // An earlier process created this map to replace the old one, but never filled it.
             remove(&pin)?;
         } else {
-            rename(&pin, &place)?;
+            rename(&pin, &destination)?;
         }
     }
     Ok(())
 }
 
-/// Lists the versions that ran before this one: layout of their maps and directory of their pins.
+/// Lists the earlier versions that still have pins.
 ///
 /// # Errors
 /// [`DatapathError::Directory`] if the pins cannot be listed.
-pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
-    let mut older = Vec::new();
+pub(crate) fn older(pins: &Path) -> Result<Vec<PinnedVersion>, DatapathError> {
+    let mut versions = Vec::new();
     for path in directories(pins)? {
         let name = path.file_name().and_then(|name| name.to_str());
         let Some(name) = name.and_then(|name| name.strip_prefix('v')) else {
@@ -91,14 +101,18 @@ pub(crate) fn older(pins: &Path) -> Result<Vec<(u32, PathBuf)>, DatapathError> {
         let Ok(schema) = resized.unwrap_or(name).parse() else {
             continue;
         };
+
         if schema != SCHEMA || resized.is_some() {
-            older.push((schema, path));
+            versions.push(PinnedVersion {
+                schema,
+                directory: path,
+            });
         }
     }
-    Ok(older)
+    Ok(versions)
 }
 
-/// Tells other versions which maps they can keep.
+/// Records in `kept/` which maps another version can keep when it takes over from this version.
 pub(crate) fn describe(current: &Path) -> Result<(), DatapathError> {
     KEPT_ON_UPGRADE.iter().try_for_each(|(name, since)| {
         create_directory(&current.join(format!("{KEPT}/{name}-{since}")))
@@ -106,15 +120,20 @@ pub(crate) fn describe(current: &Path) -> Result<(), DatapathError> {
 }
 
 /// Whether the entries of a map mean the same in another version and in this one.
-pub(crate) fn keeps((schema, other): &(u32, PathBuf), map: &str) -> bool {
-    KEPT_ON_UPGRADE.iter().any(|(name, since)| {
-        *name == map
-            && if *schema > SCHEMA {
-                other.join(format!("{KEPT}/{name}-{since}")).exists()
-            } else {
-                since <= schema
-            }
-    })
+pub(crate) fn keeps(version: &PinnedVersion, map: &str) -> bool {
+    let Some((name, since)) = KEPT_ON_UPGRADE.into_iter().find(|(name, _)| *name == map) else {
+        return false;
+    };
+
+    let is_rollback = version.schema > SCHEMA;
+    if is_rollback {
+        version
+            .directory
+            .join(format!("{KEPT}/{name}-{since}"))
+            .exists()
+    } else {
+        since <= version.schema
+    }
 }
 
 fn link_groups(version: &Path) -> Result<impl Iterator<Item = PathBuf>, DatapathError> {
@@ -123,7 +142,8 @@ fn link_groups(version: &Path) -> Result<impl Iterator<Item = PathBuf>, Datapath
         .filter(|links| !links.ends_with(MAPS) && !links.ends_with(KEPT)))
 }
 
-/// Detaches the programs that this version does not have. They would go on with maps that nobody writes.
+/// Detaches the programs that this version does not have. Otherwise they would keep running with
+/// maps that are no longer updated.
 pub(crate) fn detach_unknown(
     current: &Path,
     is_known: impl Fn(&str) -> bool,
@@ -139,6 +159,7 @@ pub(crate) fn detach_unknown(
                 if is_known(filter.unwrap_or(name)) {
                     continue;
                 }
+
                 if filter.is_some() {
                     clsact::detach_unknown(&directory);
                 }
@@ -154,28 +175,31 @@ pub(crate) fn detach_unknown(
 /// # Errors
 /// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
 pub(crate) fn move_pins(
-    version @ (_, older): &(u32, PathBuf),
+    version: &PinnedVersion,
     current: &Path,
     sizes: &MapSizes,
 ) -> Result<(), DatapathError> {
+    let old_directory = &version.directory;
     let maps = current.join(MAPS);
     create_directory(&maps)?;
-    for (name, wanted) in map_specs::all(sizes) {
-        let pin = older.join(MAPS).join(name);
+    for (name, expected_spec) in map_specs::all(sizes) {
+        let pin = old_directory.join(MAPS).join(name);
         if !keeps(version, name) || !pin.exists() || maps.join(name).exists() {
             continue;
         }
-        if map_specs::read(name, &pin)? == wanted {
+        if map_specs::read(name, &pin)? == expected_spec {
             rename(&pin, &maps.join(name))?;
         }
     }
-    for links in link_groups(older)? {
+
+    for links in link_groups(old_directory)? {
         for directory in directories(&links)? {
-            let place = current.join(links.strip_prefix(older).unwrap_or(&links));
-            create_directory(&place)?;
-            let place = place.join(directory.strip_prefix(&links).unwrap_or(&directory));
-            if !place.exists() {
-                rename(&directory, &place)?;
+            let destination = current.join(links.strip_prefix(old_directory).unwrap_or(&links));
+            create_directory(&destination)?;
+            let destination =
+                destination.join(directory.strip_prefix(&links).unwrap_or(&directory));
+            if !destination.exists() {
+                rename(&directory, &destination)?;
             }
         }
     }
@@ -186,10 +210,10 @@ pub(crate) fn move_pins(
 ///
 /// # Errors
 /// [`DatapathError::Directory`] if a pin cannot be deleted.
-pub(crate) fn delete(older: &[(u32, PathBuf)]) -> Result<(), DatapathError> {
-    older
+pub(crate) fn delete(versions: &[PinnedVersion]) -> Result<(), DatapathError> {
+    versions
         .iter()
-        .try_for_each(|(_, directory)| remove_directory(directory))
+        .try_for_each(|version| remove_directory(&version.directory))
 }
 
 fn remove(pin: &Path) -> Result<(), DatapathError> {

@@ -13,7 +13,8 @@ use crate::{datapath, hooks};
 /// How much of the end of the verifier's log a rejection shows. Kubernetes keeps 2,048 bytes of a failed container's output.
 const LOG_LINES: usize = 8;
 const LINE_CHARS: usize = 120;
-/// The beginnings of the lines that follow the reason. Linux 7.3 has a line for each function.
+/// The prefixes of the statistics lines that follow the rejection reason in the verifier log.
+/// Linux 7.3 prints a statistics line for each function.
 const STATISTICS: [&str; 4] = [
     "verification time ",
     "stack depth ",
@@ -21,7 +22,7 @@ const STATISTICS: [&str; 4] = [
     "subprog ",
 ];
 
-/// The verifier has rejected a program. The first line of the text is complete without the others.
+/// A program that the verifier has rejected. The first line of the message can stand alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub program: &'static str,
@@ -32,7 +33,8 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    /// Returns `None` if the log has no reason: then the load failed before the verifier ran, or after it.
+    /// Extracts a rejection from the verifier log. Returns `None` if the log gives no reason, which
+    /// means that loading failed before or after verification.
     pub(crate) fn new(program: &'static str, kernel: String, log: &str) -> Option<Self> {
         let is_statistics = |line: &str| STATISTICS.iter().any(|start| line.starts_with(start));
         let lines: Vec<&str> = log
@@ -50,7 +52,7 @@ impl Rejection {
         })
     }
 
-    /// The verifier's own words.
+    /// Returns the reason for the rejection, as worded by the verifier.
     pub fn reason(&self) -> &str {
         self.log.last().map_or("", |line| line.trim())
     }
@@ -68,12 +70,14 @@ impl fmt::Display for Rejection {
             "the verifier of Linux {kernel} rejects the BPF program {program}: \"{}\"; ",
             self.reason()
         )?;
+
         if self.reason().contains("non-JITed") {
             return write!(
                 f,
                 "turn on the kernel's JIT compiler: sysctl net.core.bpf_jit_enable=1"
             );
         }
+
         if kernel_features::is_older_than_tested(kernel) {
             let (major, minor) = OLDEST_TESTED;
             write!(
@@ -87,6 +91,7 @@ impl fmt::Display for Rejection {
             f,
             " in the project's issue tracker, with this message (see docs/kernels.md)"
         )?;
+
         write!(f, "\n    the verifier's log ends with:")?;
         log.iter()
             .try_for_each(|line| write!(f, "\n    {line:.LINE_CHARS$}"))
@@ -97,7 +102,7 @@ impl std::error::Error for Rejection {}
 
 /// Loads the programs with these constants and small maps, and unloads them again. Attaches and pins nothing.
 ///
-/// The programs for drills are left out, because the datapath works without them.
+/// The fault injection programs are skipped, because the datapath works without them.
 ///
 /// # Errors
 /// [`DatapathError::Rejected`] if the verifier rejects a program, or another [`DatapathError`] if the kernel lacks a kind of map
@@ -105,21 +110,19 @@ impl std::error::Error for Rejection {}
 pub fn verify_programs(kernel: &Kernel, config: NodeConfig) -> Result<(), DatapathError> {
     /// A ring buffer has at least one page, which has up to 64 KiB.
     const EVENTS: u32 = 1 << 16;
+    const SMALL_MAP_SIZE: u32 = 64;
+
     let mut sizes = MapSizes::default();
-    sizes.fields().into_iter().for_each(|(_, size)| *size = 64);
+    for (_, size) in sizes.fields() {
+        *size = SMALL_MAP_SIZE;
+    }
+    sizes.events = EVENTS;
+
     let config = NodeConfig {
         flags: config.flags | kernel.node_flags(),
         ..config
     };
-    let mut object = datapath::load(
-        Build::Released,
-        &[],
-        config,
-        &MapSizes {
-            events: EVENTS,
-            ..sizes
-        },
-    )?;
+    let mut object = datapath::load(Build::Released, &[], config, &sizes)?;
     hooks::load_programs(&mut object, &config)
 }
 

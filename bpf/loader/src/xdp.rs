@@ -10,9 +10,9 @@ use crate::error::DatapathError;
 use crate::hooks::{interface_directory, pin, remove_others, replace_pinned};
 use crate::link;
 
-/// The program, which is also the name of its pin.
+/// The name of the XDP program, and of the pin of its link.
 pub(crate) const ACTIVE: &str = "xdp_uplink";
-/// Takes its place while tc has to see all packets.
+/// The program that replaces [`ACTIVE`] while the tc programs must see all packets.
 pub(crate) const PAUSED: &str = "xdp_paused";
 
 /// Why an interface has no XDP program of the datapath.
@@ -26,7 +26,7 @@ pub enum XdpRefusal {
     Settings(String),
 }
 
-/// Uplinks by name, and whether each has the program.
+/// The name of each uplink, with the result of attaching the XDP program to it.
 pub type XdpInterfaces = Vec<(String, Result<(), XdpRefusal>)>;
 
 /// Attaches `program` to `interfaces`, or replaces the program there, and detaches it from all others. Pins the links below
@@ -37,36 +37,45 @@ pub(crate) fn attach_all(
     links: &Path,
     interfaces: &[String],
 ) -> Result<XdpInterfaces, DatapathError> {
-    let (mut results, mut kept) = (Vec::new(), Vec::<PathBuf>::new());
+    let mut results = Vec::new();
+    let mut kept_directories = Vec::new();
     for interface in interfaces {
         let directory = interface_directory(links, interface)?;
         let result = attach(object, program, interface, directory.join(ACTIVE))?;
-        kept.extend(result.is_ok().then_some(directory));
+        if result.is_ok() {
+            kept_directories.push(directory);
+        }
         results.push((interface.clone(), result));
     }
-    detach_others(links, &kept)?;
+
+    detach_others(links, &kept_directories)?;
     Ok(results)
 }
 
-/// Detaches the program from all interfaces except those with the directories `kept`.
-pub(crate) fn detach_others(links: &Path, kept: &[PathBuf]) -> Result<(), DatapathError> {
+/// Detaches the XDP program from every interface whose link directory is not in `kept_directories`.
+pub(crate) fn detach_others(
+    links: &Path,
+    kept_directories: &[PathBuf],
+) -> Result<(), DatapathError> {
     for directory in crate::hooks::directories(links)?
         .into_iter()
-        .filter(|directory| !kept.contains(directory))
+        .filter(|directory| !kept_directories.contains(directory))
     {
         // If this fails, the program is detached when its pin is deleted.
         let _ = link::detach(&directory.join(ACTIVE));
     }
-    remove_others(links, kept, &[])
+    remove_others(links, kept_directories, &[])
 }
 
+/// Attaches or replaces the XDP program of one interface, and pins the link at `path`. The inner
+/// error means that the interface refused the program, which is not fatal.
 fn attach(
     object: &mut Ebpf,
     name: &'static str,
     interface: &str,
     path: PathBuf,
 ) -> Result<Result<(), XdpRefusal>, DatapathError> {
-    let failed = |source| DatapathError::Attach {
+    let attach_error = |source| DatapathError::Attach {
         program: name,
         target: interface.to_owned(),
         source,
@@ -74,9 +83,11 @@ fn attach(
     let Some(Program::Xdp(program)) = object.program_mut(name) else {
         return Err(DatapathError::Missing(name));
     };
-    if replace_pinned(&path, name, program.fd().map_err(failed)?)? {
+
+    if replace_pinned(&path, name, program.fd().map_err(attach_error)?)? {
         return Ok(Ok(()));
     }
+
     let id = match program.attach(interface, XdpMode::Driver) {
         Ok(id) => id,
         Err(ProgramError::SyscallError(error)) => return Ok(Err(refusal(&error.io_error))),
@@ -84,17 +95,16 @@ fn attach(
         Err(ProgramError::XdpError(aya::programs::XdpError::NetlinkError(error))) => {
             return Ok(Err(XdpRefusal::Settings(error.to_string())));
         }
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(attach_error(error)),
     };
-    let link = program.take_link(id).map_err(failed)?;
-    pin(
-        link.try_into().map_err(|source| DatapathError::Link {
-            program: name,
-            source,
-        })?,
-        path,
-    )
-    .map(Ok)
+
+    let link = program.take_link(id).map_err(attach_error)?;
+    let fd_link = link.try_into().map_err(|source| DatapathError::Link {
+        program: name,
+        source,
+    })?;
+    pin(fd_link, path)?;
+    Ok(Ok(()))
 }
 
 fn refusal(error: &io::Error) -> XdpRefusal {
