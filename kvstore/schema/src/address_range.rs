@@ -11,7 +11,7 @@ use crate::{Family, IpPrefix, Prefix};
 /// Addresses of one family: `192.0.2.10-192.0.2.20`, `192.0.2.0/28` or `192.0.2.7`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRange {
-    /// As the user has written it.
+    /// The range as the user wrote it.
     text: String,
     first: IpAddr,
     last: IpAddr,
@@ -72,26 +72,23 @@ impl FromStr for AddressRange {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
-        let address = |text: &str| {
-            text.trim()
-                .parse::<IpAddr>()
-                .ok()
-                .map(|address| address.to_canonical())
-        };
-        let ends = if let Some((first, last)) = text.split_once('-') {
-            address(first).zip(address(last))
+        let parse_address = |text: &str| crate::prefix::parse_address(text.trim());
+
+        let bounds = if let Some((first, last)) = text.split_once('-') {
+            parse_address(first).zip(parse_address(last))
         } else if text.contains('/') {
             match text.parse() {
-                Ok(IpPrefix::V4(cidr)) => Some(usable(cidr)),
-                Ok(IpPrefix::V6(cidr)) => Some(usable(cidr)),
+                Ok(IpPrefix::V4(cidr)) => Some(host_range(cidr)),
+                Ok(IpPrefix::V6(cidr)) => Some(host_range(cidr)),
                 Err(_) => None,
             }
         } else {
-            address(text).map(|single| (single, single))
+            parse_address(text).map(|single| (single, single))
         };
+
         let is_valid =
             |(first, last): &(IpAddr, IpAddr)| first.is_ipv4() == last.is_ipv4() && first <= last;
-        let (first, last) = ends
+        let (first, last) = bounds
             .filter(is_valid)
             .ok_or_else(|| InvalidAddressRange(text.to_owned()))?;
         Ok(Self {
@@ -102,22 +99,23 @@ impl FromStr for AddressRange {
     }
 }
 
-/// Returns the first and the last address of a CIDR that a host can have in a network of this size: without the address
-/// of the network, and without the broadcast address of IPv4.
-fn usable<A: Family>(cidr: Prefix<A>) -> (IpAddr, IpAddr) {
+/// Returns the first and last host address of a CIDR. Unless the CIDR has only one or two
+/// addresses, this excludes the network address and the IPv4 broadcast address.
+fn host_range<A: Family>(cidr: Prefix<A>) -> (IpAddr, IpAddr) {
     let host_bits = A::MAX_LEN - cidr.len();
     let first = cidr.network().number();
     let last = first | cidr.last_host();
-    let has_network = host_bits > 1;
+
+    let has_network_address = host_bits > 1;
     let is_ipv4 = A::MAX_LEN == Ipv4Addr::MAX_LEN;
-    let end = |number| {
+    let to_address = |number| {
         A::from_number(number)
             .expect("the number is in the CIDR")
             .into()
     };
     (
-        end(first + u128::from(has_network)),
-        end(last - u128::from(has_network && is_ipv4)),
+        to_address(first + u128::from(has_network_address)),
+        to_address(last - u128::from(has_network_address && is_ipv4)),
     )
 }
 

@@ -15,7 +15,7 @@ use crate::excerpt::Excerpt;
 /// 1 to 32 lower case letters, digits and `-`, starting and ending with a letter or digit. `default` is
 /// reserved for a cluster outside of a mesh (Cilium `pkg/clustermesh/types/addressing.go`, `option.go`).
 ///
-/// A clone shares the text.
+/// Cloning is cheap, because clones share the string.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterName(Arc<str>);
 
@@ -25,10 +25,14 @@ impl ClusterName {
     /// # Errors
     /// [`InvalidClusterName`] if `name` breaks a rule of the type.
     pub fn new(name: &str) -> Result<Self, InvalidClusterName> {
-        let is_edge = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let edges_fit = name.as_bytes().first().is_some_and(is_edge)
-            && name.as_bytes().last().is_some_and(is_edge);
-        if !edges_fit || !name.bytes().all(|byte| is_edge(&byte) || byte == b'-') {
+        let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let has_valid_ends = name.as_bytes().first().is_some_and(is_alphanumeric)
+            && name.as_bytes().last().is_some_and(is_alphanumeric);
+        if !has_valid_ends
+            || !name
+                .bytes()
+                .all(|byte| is_alphanumeric(&byte) || byte == b'-')
+        {
             return Err(InvalidClusterName::Characters(Excerpt::new(name)));
         }
         if name.len() > Self::MAX_BYTES {
@@ -62,7 +66,7 @@ impl fmt::Display for ClusterName {
 /// Why a string is not a [`ClusterName`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidClusterName {
-    /// Empty, or with a character that is not allowed in its place.
+    /// The name is empty, or has a character that is not allowed at its position.
     #[error("cluster name {0} is not made of lower case letters, digits and inner '-'")]
     Characters(Excerpt),
     #[error("cluster name {0} is longer than 32 characters")]
@@ -116,11 +120,11 @@ impl ClusterId {
     /// # Errors
     /// [`InvalidClusterId`] if `id` is 0 or above `max`.
     pub fn new(id: u32, max: MaxClusters) -> Result<Self, InvalidClusterId> {
-        let fitting = u16::try_from(id)
+        let valid_id = u16::try_from(id)
             .ok()
             .filter(|id| *id <= max.get())
             .and_then(NonZeroU16::new);
-        fitting
+        valid_id
             .map(|id| Self { id, max })
             .ok_or(InvalidClusterId { id, max: max.get() })
     }
@@ -165,11 +169,12 @@ pub struct InvalidClusterId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub keyspace: Keyspace,
-    /// From the cluster's [`ClusterConfig`](crate::ClusterConfig).
+    /// The ID from the cluster's [`ClusterConfig`](crate::ClusterConfig).
     pub cluster_id: ClusterId,
 }
 
-/// Returns the name that the server certificate of a cluster's store always has, as with Cilium.
+/// Returns the DNS name that is always in the server certificate of a cluster's store. Cilium uses
+/// the same name.
 pub fn store_name(cluster: &ClusterName) -> String {
     format!("{cluster}.mesh.cilium.io")
 }

@@ -38,7 +38,7 @@
 //! landbridge/local/direct-peers/own-addresses      Addresses       what no peer may use
 //! landbridge/local/revoked-keys/<user>/<hash>      empty           a ClientKey that no server accepts
 //! landbridge/local/node-keys/<node>                NodeKeys        public keys for WireGuard, from the node's agent
-//! landbridge/local/retired-keys                    RetiredKeys     those that nodes have to replace
+//! landbridge/local/retired-keys                    RetiredKeys     WireGuard keys that nodes must replace
 //! landbridge/health/<node>/report                  NodeReport      state of a node; has a lease
 //! landbridge/health/<node>/certificate             text            renewed certificate of the agent
 //! landbridge/workloads/<node>/requests             WorkloadRequests      from the node's agent, for mTLS
@@ -150,7 +150,7 @@ pub trait LandbridgeRecord: Serialize + DeserializeOwned {
     }
 }
 
-/// For `skip_serializing_if`.
+/// Whether a field has its default value. Records use this with serde's `skip_serializing_if`.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -13,7 +13,7 @@ use crate::excerpt::Excerpt;
 /// Kubernetes, "Object Names and IDs"). So a name never contains `/` and is exactly one segment of a key.
 /// Cilium does not check this.
 ///
-/// A clone shares the text.
+/// Cloning is cheap, because clones share the string.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName(Arc<str>);
 
@@ -23,14 +23,15 @@ impl ObjectName {
     /// # Errors
     /// [`InvalidName`] if `name` breaks a rule of the type.
     pub fn new(name: &str) -> Result<Self, InvalidName> {
-        let is_edge = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let fits = name.len() <= Self::MAX_BYTES
-            && name.as_bytes().first().is_some_and(is_edge)
-            && name.as_bytes().last().is_some_and(is_edge)
+        let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let is_valid = name.len() <= Self::MAX_BYTES
+            && name.as_bytes().first().is_some_and(is_alphanumeric)
+            && name.as_bytes().last().is_some_and(is_alphanumeric)
             && name
                 .bytes()
-                .all(|byte| is_edge(&byte) || matches!(byte, b'-' | b'.'));
-        if fits {
+                .all(|byte| is_alphanumeric(&byte) || matches!(byte, b'-' | b'.'));
+
+        if is_valid {
             Ok(Self(name.into()))
         } else {
             Err(InvalidName(Excerpt::new(name)))

@@ -1,4 +1,4 @@
-//! IP addresses and CIDRs, in the spelling of Go. The crate `ipnet` does the arithmetic.
+//! IP addresses and CIDRs, formatted the way Go formats them. The `ipnet` crate does the arithmetic.
 
 use std::fmt;
 use std::hash::Hash;
@@ -28,7 +28,7 @@ pub trait Family:
     #[must_use]
     fn number(self) -> u128;
 
-    /// `None` if the number does not fit into an address of this family.
+    /// Converts a number to an address. Returns `None` if the number is too large for this family.
     fn from_number(number: u128) -> Option<Self>;
 }
 
@@ -114,7 +114,7 @@ impl<A: Family> Prefix<A> {
         })
     }
 
-    /// The first address.
+    /// Returns the network address, which is the first address of the CIDR.
     pub const fn network(&self) -> A {
         self.network
     }
@@ -163,6 +163,7 @@ impl<A: Family> Prefix<A> {
             IpAddr::V4(_) => <[u8; 4]>::try_from(bytes).map(IpAddr::from),
             IpAddr::V6(_) => <[u8; 16]>::try_from(bytes).map(IpAddr::from),
         };
+
         let len = mask
             .ok()
             .and_then(|mask| ipnet::ip_mask_to_prefix(mask).ok());
@@ -238,7 +239,7 @@ impl IpPrefix {
         }
     }
 
-    /// The first address.
+    /// Returns the network address, which is the first address of the CIDR.
     pub const fn network(&self) -> IpAddr {
         match self {
             Self::V4(prefix) => IpAddr::V4(prefix.network()),
@@ -258,7 +259,7 @@ impl IpPrefix {
         }
     }
 
-    /// An IPv4 address that is mapped into IPv6 counts as IPv4.
+    /// Whether the CIDR contains `address`. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self, address.to_canonical()) {
             (Self::V4(prefix), IpAddr::V4(address)) => prefix.contains(address),
@@ -297,7 +298,7 @@ pub struct IpOrPrefix {
 }
 
 impl IpOrPrefix {
-    /// An IPv4 address that is mapped into IPv6 counts as IPv4, as in Go's `net.IP`.
+    /// Wraps a single address. An IPv4-mapped IPv6 address counts as IPv4, as in Go's `net.IP`.
     pub fn address(address: IpAddr) -> Self {
         Self {
             covered: IpPrefix::host(address),
@@ -317,7 +318,7 @@ impl IpOrPrefix {
         self.covered
     }
 
-    /// Whether it is written with a length.
+    /// Whether the value is written as a CIDR, with a prefix length.
     pub const fn is_prefix(&self) -> bool {
         self.with_len
     }
@@ -352,7 +353,7 @@ impl FromStr for IpOrPrefix {
     }
 }
 
-/// A string, or an address with a mask, that is not a CIDR in its only spelling.
+/// A string, or an address with a mask, that is not a CIDR in canonical form.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not an IP address or a CIDR without host bits")]
 pub struct InvalidPrefix(pub Excerpt);

@@ -41,7 +41,7 @@ pub enum Rejection {
     },
     #[error("value {value} is not UTF-8")]
     NotUtf8 { value: Excerpt },
-    /// The record contains another name than its key.
+    /// The name in the record differs from the name in its key.
     #[error("{field} is {value}, but the key says {expected}")]
     KeyMismatch {
         field: &'static str,
@@ -87,7 +87,7 @@ pub enum Rejection {
     /// Not a CIDR: the prefix is too long, or the mask is not contiguous.
     #[error("{field} holds {value}, which is not a CIDR")]
     InvalidPrefix { field: &'static str, value: Excerpt },
-    /// Two spellings of one address. Cilium keeps an arbitrary one.
+    /// The record has two spellings of the same address. Cilium keeps an arbitrary one of the two.
     #[error("{field} holds {value} twice")]
     DuplicateAddress {
         field: &'static str,
@@ -109,14 +109,14 @@ pub enum Rejection {
     /// the consequences.
     #[error("{field} is the reserved identity {value}")]
     ReservedIdentity {
-        /// The field, or `key`.
+        /// The name of the field, or `key` if the identity is in the record's key.
         field: &'static str,
         value: NumericIdentity,
     },
     /// An identity outside of the cluster's range.
     #[error("{field} is identity {value}, which is not one of cluster {cluster}")]
     ForeignIdentity {
-        /// The field, or `key`.
+        /// The name of the field, or `key` if the identity is in the record's key.
         field: &'static str,
         value: NumericIdentity,
         /// The cluster that the record was read from.
@@ -127,7 +127,7 @@ pub enum Rejection {
     /// The cluster label does not come from Kubernetes.
     #[error("label io.cilium.k8s.policy.cluster has source {value}, not k8s")]
     ClusterLabelSource {
-        /// Its source.
+        /// The source of the cluster label.
         value: Excerpt,
     },
     /// A label whose source never crosses clusters. Cilium does not check this.

@@ -26,13 +26,13 @@ pub struct Capabilities {
     pub synced_canaries: bool,
     /// The records have [`Layout::Cache`](crate::Layout::Cache), because a mirror wrote them.
     pub cached: bool,
-    /// 255 or 511; 0 if the writer does not set it. Not a [`MaxClusters`], because readers in a mesh of 255
-    /// accept any number.
+    /// The maximum number of clusters in the mesh: 255 or 511, or 0 if the writer does not set it.
+    /// This is not a [`MaxClusters`], because readers in a 255-cluster mesh accept any number.
     pub max_connected_clusters: u32,
     /// Whether services are exported through the MCS API. `None` from writers that do not support it.
     pub service_exports_enabled: Option<bool>,
     pub endpoint_slices_export_mode: EndpointSlicesExportMode,
-    /// For the agents that read this store. Cilium does not have the field, and ignores it.
+    /// The encryption settings for the agents that read this store. Cilium ignores this field.
     pub encryption: Option<ClusterEncryption>,
 }
 
@@ -62,10 +62,10 @@ impl EndpointSlicesExportMode {
 }
 
 impl ClusterConfig {
-    /// Larger values are refused.
+    /// The maximum size of an encoded record in bytes. Larger values are rejected.
     pub const MAX_BYTES: usize = 16 << 10;
 
-    /// The keys that the records of this cluster have.
+    /// Returns the keyspace in which the records of `cluster` are stored.
     pub fn keyspace(&self, cluster: ClusterName) -> Keyspace {
         if self.capabilities.cached {
             Keyspace::cache(cluster)
@@ -114,7 +114,7 @@ impl ClusterConfig {
 struct Wire {
     #[serde(skip_serializing_if = "Zero::is_zero")]
     id: Zero<u32>,
-    /// Written even if empty: Go's `omitempty` does not apply to structs.
+    /// The capabilities are written even if empty, because Go's `omitempty` ignores structs.
     capabilities: Zero<WireCapabilities>,
 }
 
@@ -139,6 +139,7 @@ impl Wire {
     fn validated(self, max: MaxClusters) -> Result<ClusterConfig, Rejection> {
         let capabilities = self.capabilities.0;
         let max_connected_clusters = capabilities.max_connected_clusters.0;
+
         let id = ClusterId::new(self.id.0, max).map_err(|source| Rejection::InvalidClusterId {
             field: "id",
             source,
@@ -150,6 +151,7 @@ impl Wire {
                 expected: max.get(),
             });
         }
+
         let export_mode = &capabilities.endpoint_slices_export_mode.0;
         let known_mode = EndpointSlicesExportMode::ALL
             .into_iter()
@@ -159,6 +161,7 @@ impl Wire {
                 field: "endpointSlicesExportMode",
                 value: Excerpt::new(export_mode),
             })?;
+
         Ok(ClusterConfig {
             id,
             capabilities: Capabilities {

@@ -12,8 +12,8 @@ use sha2::{Digest as _, Sha256};
 use crate::cilium::service::port_number;
 use crate::prefix::{parse_address, print_address};
 use crate::{
-    Backend, ClusterName, ClusterService, Excerpt, IpFamily, NamespacedName, ObjectName, Origin,
-    Ports, Protocol, RecordError, RecordName, Rejection, ServicePort, Zone,
+    ClusterName, ClusterService, Excerpt, IpFamily, NamespacedName, ObjectName, Origin, Ports,
+    Protocol, RecordError, RecordName, Rejection, ServicePort, Zone,
 };
 
 /// The label of a slice with the name of its service (KEP-752).
@@ -21,6 +21,8 @@ pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// Kubernetes allows 1,000 endpoints and 100 ports in a slice.
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_PORTS: usize = 100;
+/// The number of hash characters at the end of a slice name.
+const NAME_HASH_LEN: usize = 8;
 
 /// Backends of a service that have the same IP family and ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,46 +31,40 @@ pub struct ClusterEndpointSlice {
     pub service: ObjectName,
     pub family: IpFamily,
     pub ports: Ports,
-    /// Those that are neither ready nor serving are left out.
+    /// The endpoints of the slice. Endpoints that are neither ready nor serving are omitted.
     pub endpoints: Vec<SliceEndpoint>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SliceEndpoint {
     pub address: IpAddr,
-    /// If not, it is terminating.
+    /// Whether the endpoint is ready. An endpoint that is not ready is terminating.
     pub is_ready: bool,
     pub hostname: Option<String>,
     pub zone: Option<Zone>,
 }
 
 impl ClusterEndpointSlice {
-    /// Larger values are refused, before and after decompression.
+    /// The maximum size of a record in bytes, both before and after decompression.
     pub const MAX_BYTES: usize = 1 << 20;
 
-    /// Splits the backends of a service into slices, without the withheld ones. Their names differ between clusters.
+    /// Splits the backends of a service into endpoint slices, omitting withheld backends. The slice
+    /// names include `cluster`, so they differ between clusters.
     pub fn split(service: &ClusterService, cluster: &ClusterName) -> Vec<Self> {
         let mut groups: BTreeMap<(IpFamily, &Ports), Vec<SliceEndpoint>> = BTreeMap::new();
-        for (
-            &address,
-            Backend {
-                ports,
-                hostname,
-                zone,
-            },
-        ) in service.offered()
-        {
+        for (&address, backend) in service.offered() {
             let endpoint = SliceEndpoint {
                 address,
                 is_ready: true,
-                hostname: hostname.clone(),
-                zone: zone.clone(),
+                hostname: backend.hostname.clone(),
+                zone: backend.zone.clone(),
             };
             groups
-                .entry((IpFamily::of(address), ports))
+                .entry((IpFamily::of(address), &backend.ports))
                 .or_default()
                 .push(endpoint);
         }
+
         let mut slices = Vec::new();
         for ((family, ports), endpoints) in groups {
             for (number, endpoints) in endpoints.chunks(MAX_ENDPOINTS).enumerate() {
@@ -78,25 +74,26 @@ impl ClusterEndpointSlice {
                     hash.update(format!(" {name} {protocol} {port}"));
                 }
                 let hash = data_encoding::BASE32_DNSSEC.encode(&hash.finalize());
-                let name = format!("{}-{cluster}-{}", service.name.name, &hash[..8]);
-                // Only a manifest can have a service with a name that is too long for it.
-                slices.extend(
-                    NamespacedName::new(service.name.namespace.as_str(), &name)
-                        .ok()
-                        .map(|name| Self {
-                            name,
-                            service: service.name.name.clone(),
-                            family,
-                            ports: ports.clone(),
-                            endpoints: endpoints.to_vec(),
-                        }),
-                );
+                let name = format!("{}-{cluster}-{}", service.name.name, &hash[..NAME_HASH_LEN]);
+
+                // The slice name can only be too long for a service that comes from a manifest.
+                let Ok(name) = NamespacedName::new(service.name.namespace.as_str(), &name) else {
+                    continue;
+                };
+                slices.push(Self {
+                    name,
+                    service: service.name.name.clone(),
+                    family,
+                    ports: ports.clone(),
+                    endpoints: endpoints.to_vec(),
+                });
             }
         }
         slices
     }
 
-    /// The reverse of [`Self::split`]. Terminating endpoints count only without ready ones.
+    /// Merges endpoint slices into a service, which reverses [`Self::split`]. Terminating endpoints
+    /// are used only if no endpoint is ready.
     pub fn merge<'a>(
         name: NamespacedName,
         slices: impl Iterator<Item = &'a Self> + Clone,
@@ -105,19 +102,18 @@ impl ClusterEndpointSlice {
             .clone()
             .flat_map(|slice| &slice.endpoints)
             .any(|endpoint| endpoint.is_ready);
+
         let mut service = ClusterService::new(name);
-        for Self {
-            ports, endpoints, ..
-        } in slices
-        {
-            for endpoint in endpoints
-                .iter()
-                .filter(|endpoint| endpoint.is_ready == has_ready)
-            {
+        for slice in slices {
+            for endpoint in &slice.endpoints {
+                if endpoint.is_ready != has_ready {
+                    continue;
+                }
+
                 let backend = service.backends.entry(endpoint.address).or_default();
-                backend.ports.extend(ports.clone());
-                (backend.hostname, backend.zone) =
-                    (endpoint.hostname.clone(), endpoint.zone.clone());
+                backend.ports.extend(slice.ports.clone());
+                backend.hostname.clone_from(&endpoint.hostname);
+                backend.zone.clone_from(&endpoint.zone);
             }
         }
         service
@@ -129,31 +125,6 @@ impl ClusterEndpointSlice {
 
     /// Encodes the record for the cluster of `origin`.
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
-        let endpoint = |SliceEndpoint {
-                            address,
-                            is_ready,
-                            hostname,
-                            zone,
-                        }: &SliceEndpoint| WireEndpoint {
-            addresses: vec![print_address(*address)],
-            conditions: Some(WireConditions {
-                ready: Some(*is_ready),
-                serving: Some(true),
-                terminating: Some(!is_ready),
-            }),
-            hostname: hostname.clone(),
-            zone: zone.as_ref().map(|zone| zone.zone.clone()),
-            hints: zone
-                .as_ref()
-                .filter(|zone| !zone.for_zones.is_empty())
-                .map(|zone| WireHints {
-                    for_zones: zone
-                        .for_zones
-                        .iter()
-                        .map(|name| WireZone { name: name.clone() })
-                        .collect(),
-                }),
-        };
         let port = |(name, port): (&String, &ServicePort)| WirePort {
             name: Some(name.clone()),
             protocol: Some(port.protocol.to_string()),
@@ -166,7 +137,7 @@ impl ClusterEndpointSlice {
             name: self.name.name.to_string(),
             labels: [(SERVICE_NAME_LABEL.to_owned(), self.service.to_string())].into(),
             address_type: self.family.as_str().to_owned(),
-            endpoints: self.endpoints.iter().map(endpoint).collect(),
+            endpoints: self.endpoints.iter().map(WireEndpoint::new).collect(),
             ports: self.ports.iter().map(port).collect(),
         };
         compress_to_vec(&*wire.encode_to_vec(), CompressionLevel::Fastest)
@@ -264,19 +235,21 @@ fn invalid(field: &'static str, value: &impl ToString) -> Rejection {
 impl Wire {
     fn decompress(value: &[u8]) -> Result<Self, Rejection> {
         const MAX_BYTES: usize = ClusterEndpointSlice::MAX_BYTES;
-        /// The limit of Cilium's readers.
+        /// The largest zstd window that Cilium's readers accept.
         const MAX_WINDOW_BYTES: u64 = 16 << 20;
+
         Rejection::check_size(value, MAX_BYTES)?;
         let decoder = StreamingDecoder::new_with_max_window_size(value, MAX_WINDOW_BYTES);
-        let mut plain = Vec::new();
-        let mut limited = decoder
+        let mut decompressed_bytes = Vec::new();
+        let mut limited_reader = decoder
             .map_err(|error| invalid("zstd", &error))?
             .take(MAX_BYTES as u64 + 1);
-        limited
-            .read_to_end(&mut plain)
+        limited_reader
+            .read_to_end(&mut decompressed_bytes)
             .map_err(|error| invalid("zstd", &error))?;
-        Rejection::check_size(&plain, MAX_BYTES)?;
-        Message::decode(&*plain).map_err(|error| invalid("protobuf", &error))
+
+        Rejection::check_size(&decompressed_bytes, MAX_BYTES)?;
+        Message::decode(&*decompressed_bytes).map_err(|error| invalid("protobuf", &error))
     }
 
     fn validated(
@@ -288,16 +261,19 @@ impl Wire {
         Rejection::check_key("namespace", &self.namespace, name.namespace.as_str())?;
         Rejection::check_key("name", &self.name, name.name.as_str())?;
         Rejection::check_cluster_id("clusterID", self.cluster_id, origin.cluster_id)?;
+
         let service = self
             .labels
             .get(SERVICE_NAME_LABEL)
             .map_or("", String::as_str);
         let service =
             ObjectName::new(service).map_err(|_| invalid(SERVICE_NAME_LABEL, &service))?;
+
         let family = [IpFamily::V4, IpFamily::V6]
             .into_iter()
             .find(|family| family.as_str() == self.address_type);
         let family = family.ok_or_else(|| invalid("addressType", &self.address_type))?;
+
         if self.endpoints.len() > MAX_ENDPOINTS || self.ports.len() > MAX_PORTS {
             return Err(invalid(
                 "length",
@@ -308,58 +284,15 @@ impl Wire {
                 ),
             ));
         }
-        let mut ports = Ports::new();
-        for WirePort {
-            name,
-            protocol,
-            port,
-        } in self.ports
-        {
-            // Without a number it stands for all ports. Proxies ignore it.
-            let (name, Some(number)) = (name.unwrap_or_default(), port) else {
-                continue;
-            };
-            let protocol = Protocol::from_wire("ports", protocol.as_deref().unwrap_or("TCP"))?;
-            let number = u16::try_from(number).map_err(|_| invalid("ports", &number))?;
-            let port = port_number("ports", &name, number)?;
-            ports.insert(name, ServicePort { protocol, port });
-        }
+
+        let ports = decode_ports(self.ports)?;
         let mut endpoints = Vec::new();
-        for WireEndpoint {
-            addresses,
-            conditions,
-            hostname,
-            zone,
-            hints,
-        } in self.endpoints
-        {
-            let text = addresses.first().map_or("", String::as_str);
-            let address = parse_address(text).filter(|address| IpFamily::of(*address) == family);
-            let address = address.ok_or_else(|| Rejection::InvalidAddress {
-                field: "endpoints",
-                value: Excerpt::new(text),
-            })?;
-            let WireConditions {
-                ready,
-                serving,
-                terminating,
-            } = conditions.unwrap_or_default();
-            let is_ready = ready.unwrap_or(true);
-            let for_zones = hints
-                .unwrap_or_default()
-                .for_zones
-                .into_iter()
-                .map(|zone| zone.name)
-                .collect();
-            if is_ready || (serving, terminating) == (Some(true), Some(true)) {
-                endpoints.push(SliceEndpoint {
-                    address,
-                    is_ready,
-                    hostname,
-                    zone: zone.map(|zone| Zone { zone, for_zones }),
-                });
+        for wire_endpoint in self.endpoints {
+            if let Some(endpoint) = wire_endpoint.validated(family)? {
+                endpoints.push(endpoint);
             }
         }
+
         Ok(ClusterEndpointSlice {
             name: name.clone(),
             service,
@@ -367,6 +300,80 @@ impl Wire {
             ports,
             endpoints,
         })
+    }
+}
+
+fn decode_ports(wire_ports: Vec<WirePort>) -> Result<Ports, Rejection> {
+    let mut ports = Ports::new();
+    for wire_port in wire_ports {
+        // An entry without a port number stands for all ports, and proxies ignore such entries.
+        let Some(number) = wire_port.port else {
+            continue;
+        };
+
+        let name = wire_port.name.unwrap_or_default();
+        let protocol =
+            Protocol::from_wire("ports", wire_port.protocol.as_deref().unwrap_or("TCP"))?;
+        let number = u16::try_from(number).map_err(|_| invalid("ports", &number))?;
+        let port = port_number("ports", &name, number)?;
+        ports.insert(name, ServicePort { protocol, port });
+    }
+    Ok(ports)
+}
+
+impl WireEndpoint {
+    fn new(endpoint: &SliceEndpoint) -> Self {
+        let hints = match &endpoint.zone {
+            Some(zone) if !zone.for_zones.is_empty() => Some(WireHints {
+                for_zones: zone
+                    .for_zones
+                    .iter()
+                    .map(|name| WireZone { name: name.clone() })
+                    .collect(),
+            }),
+            _ => None,
+        };
+
+        Self {
+            addresses: vec![print_address(endpoint.address)],
+            conditions: Some(WireConditions {
+                ready: Some(endpoint.is_ready),
+                serving: Some(true),
+                terminating: Some(!endpoint.is_ready),
+            }),
+            hostname: endpoint.hostname.clone(),
+            zone: endpoint.zone.as_ref().map(|zone| zone.zone.clone()),
+            hints,
+        }
+    }
+
+    /// Validates an endpoint of a slice with the given IP family. Returns `None` unless the
+    /// endpoint is ready, or is still serving while it terminates.
+    fn validated(self, family: IpFamily) -> Result<Option<SliceEndpoint>, Rejection> {
+        let text = self.addresses.first().map_or("", String::as_str);
+        let address = parse_address(text)
+            .filter(|address| IpFamily::of(*address) == family)
+            .ok_or_else(|| Rejection::InvalidAddress {
+                field: "endpoints",
+                value: Excerpt::new(text),
+            })?;
+
+        let conditions = self.conditions.unwrap_or_default();
+        let is_ready = conditions.ready.unwrap_or(true);
+        let serves_while_terminating =
+            conditions.serving == Some(true) && conditions.terminating == Some(true);
+        if !is_ready && !serves_while_terminating {
+            return Ok(None);
+        }
+
+        let hints = self.hints.unwrap_or_default();
+        let for_zones = hints.for_zones.into_iter().map(|zone| zone.name).collect();
+        Ok(Some(SliceEndpoint {
+            address,
+            is_ready,
+            hostname: self.hostname,
+            zone: self.zone.map(|zone| Zone { zone, for_zones }),
+        }))
     }
 }
 
@@ -383,7 +390,7 @@ mod tests {
             cluster_id: ClusterId::new(7, MaxClusters::Of255).unwrap(),
         };
         let mut service = ClusterService::new("shop/cart".parse().unwrap());
-        let backend = |port: u16| Backend {
+        let backend = |port: u16| crate::Backend {
             ports: [(
                 "http".to_owned(),
                 ServicePort {

@@ -1,4 +1,4 @@
-//! JSON like Go's `encoding/json`, where it differs from `serde_json`.
+//! Encodes and decodes JSON like Go's `encoding/json`, which differs from `serde_json` in two ways.
 //!
 //! - Strings: `<`, `>`, `&`, U+2028 and U+2029 are escaped (`json.HTMLEscape`).
 //! - Zero values: a field that is `null` or absent gets its type's zero value ([`Zero`]).
@@ -16,7 +16,7 @@ use serde_json::ser::Formatter;
 use crate::excerpt::Excerpt;
 use crate::rejection::Rejection;
 
-/// Encodes without whitespace, and with fields in the order of the type.
+/// Encodes a value as JSON without whitespace, with the fields in declaration order.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut json = Vec::new();
     let mut serializer = Serializer::with_formatter(&mut json, GoFormatter);
@@ -29,12 +29,14 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 /// Decodes a JSON object of at most `max_bytes`. Unknown fields are ignored.
 pub(crate) fn decode<T: DeserializeOwned>(json: &[u8], max_bytes: usize) -> Result<T, Rejection> {
     Rejection::check_size(json, max_bytes)?;
-    // serde would also accept an array with the fields in their order.
+
+    // Require an object, because serde would also accept an array of the field values.
     if json.trim_ascii_start().first() != Some(&b'{') {
         return Err(Rejection::Malformed {
             value: Excerpt::of_bytes(json),
         });
     }
+
     serde_json::from_slice(json).map_err(|error| Rejection::Malformed {
         value: Excerpt::new(&error.to_string()),
     })
@@ -72,6 +74,7 @@ impl Formatter for GoFormatter {
         while let Some(position) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {
             let (plain, tail) = rest.split_at(position);
             writer.write_all(plain.as_bytes())?;
+
             let mut characters = tail.chars();
             if let Some(special) = characters.next() {
                 write!(writer, "\\u{:04x}", u32::from(special))?;

@@ -87,7 +87,8 @@ impl NumericIdentity {
 
     /// The cluster that allocated the identity.
     ///
-    /// `None` for reserved identities, for node-local ones, and for those of a cluster outside of a mesh.
+    /// Returns `None` for reserved identities, node-local identities, and the identities of a
+    /// cluster that is not in a mesh.
     pub fn cluster(self, max: MaxClusters) -> Option<ClusterId> {
         ClusterId::new(self.0 >> max.local_bits(), max).ok()
     }
@@ -98,6 +99,8 @@ impl NumericIdentity {
         (identity.to_string() == text).then_some(identity)
     }
 
+    /// Checks that the identity is in the range that `cluster` allocates from.
+    ///
     /// # Errors
     /// [`Rejection::ReservedIdentity`] or [`Rejection::ForeignIdentity`] if `cluster` may not allocate the
     /// identity.
@@ -129,13 +132,13 @@ impl fmt::Display for NumericIdentity {
 /// Where an identity is valid: the high 8 of its 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IdentityScope {
-    /// In all clusters.
+    /// The identity is valid in all clusters.
     Global,
-    /// On one node, for a CIDR outside of the mesh.
+    /// The identity is local to one node, and stands for a CIDR outside the mesh.
     LocalCidr,
-    /// On one node, for another node.
+    /// The identity is local to one node, and stands for another node.
     RemoteNode,
-    /// Not used by Cilium.
+    /// A scope that Cilium does not use.
     Unassigned,
 }
 
@@ -150,7 +153,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Larger values are refused.
+    /// The maximum size of an encoded record in bytes. Larger values are rejected.
     pub const MAX_BYTES: usize = 64 << 10;
 
     /// An identity that the cluster of `origin` allocated for `labels`. Adds the cluster label.
@@ -171,7 +174,7 @@ impl Identity {
         self.number
     }
 
-    /// Includes the cluster label.
+    /// Returns the labels of the identity, including the cluster label.
     pub const fn labels(&self) -> &Labels {
         &self.labels
     }
@@ -210,6 +213,7 @@ impl Identity {
         labels: Labels,
     ) -> Result<Self, Rejection> {
         number.check_owner("key", origin.cluster_id)?;
+
         let cluster = labels
             .get(CLUSTER_LABEL)
             .ok_or(Rejection::MissingClusterLabel)?;
@@ -219,6 +223,7 @@ impl Identity {
             });
         }
         Rejection::check_cluster(CLUSTER_LABEL, cluster.value(), &origin.keyspace.cluster)?;
+
         if let Some(label) = labels.iter().find(Label::is_node_local) {
             return Err(Rejection::NodeLocalLabel {
                 value: Excerpt::new(&label.to_string()),

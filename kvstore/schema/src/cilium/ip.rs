@@ -35,10 +35,10 @@ pub struct IpIdentityPair {
     pub service_account: String,
     /// Named ports of the pod. Encoded in the order of their names.
     pub named_ports: Vec<NamedPort>,
-    /// The labels that peers have asked for with [`WantedLabels`]; `None` if the pod does not have the label. Nothing is known
-    /// about other keys.
+    /// The values of the pod labels that peers have requested with [`WantedLabels`]. `None` means
+    /// that the pod does not have the label. Nothing is known about keys that are not in the map.
     ///
-    /// Cilium has no such field and ignores it. Entries beyond the limits of [`WantedLabels`] are left out.
+    /// Cilium ignores this field. Entries beyond the limits of [`WantedLabels`] are omitted.
     pub pod_labels: BTreeMap<String, Option<String>>,
 }
 
@@ -51,7 +51,7 @@ pub struct NamedPort {
 }
 
 impl IpIdentityPair {
-    /// Larger values are refused.
+    /// The maximum size of an encoded record in bytes. Larger values are rejected.
     pub const MAX_BYTES: usize = 64 << 10;
 
     pub const fn record_name(&self) -> RecordName {
@@ -67,6 +67,7 @@ impl IpIdentityPair {
         };
         let mut named_ports: Vec<_> = self.named_ports.iter().map(WireNamedPort::from).collect();
         named_ports.sort_by(|a, b| a.name.0.cmp(&b.name.0));
+
         go_json::encode(&Wire {
             ip: Zero(print_address(self.ip.covered().network())),
             mask,
@@ -78,7 +79,7 @@ impl IpIdentityPair {
             k8s_pod_name: Zero(self.pod_name.clone()),
             k8s_service_account: Zero(self.service_account.clone()),
             named_ports: Zero(named_ports),
-            pod_labels: Zero(limited(self.pod_labels.clone())),
+            pod_labels: Zero(limit_pod_labels(self.pod_labels.clone())),
         })
     }
 
@@ -96,7 +97,8 @@ impl IpIdentityPair {
     }
 }
 
-/// Fields in Go's order. `Mask` is `null` for a single address and never omitted.
+/// The JSON form of an IP record, with the fields in the order of Cilium's Go struct. `Mask` is
+/// `null` for a single address, and is never omitted.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Wire {
@@ -144,10 +146,12 @@ impl From<&NamedPort> for WireNamedPort {
 
 impl Wire {
     fn validated(self, origin: &Origin, expected: IpOrPrefix) -> Result<IpIdentityPair, Rejection> {
-        let ip = covered(&self.ip.0, self.mask.as_deref())?;
+        let ip = parse_ip_and_mask(&self.ip.0, self.mask.as_deref())?;
         Rejection::check_key("IP", &ip.to_string(), &expected.to_string())?;
+
         let identity = NumericIdentity(self.id.0);
         identity.check_owner("ID", origin.cluster_id)?;
+
         Ok(IpIdentityPair {
             ip,
             host_ip: host_ip(&self.host_ip.0)?,
@@ -163,24 +167,27 @@ impl Wire {
                 .into_iter()
                 .map(named_port)
                 .collect::<Result<_, _>>()?,
-            pod_labels: limited(self.pod_labels.0),
+            pod_labels: limit_pod_labels(self.pod_labels.0),
         })
     }
 }
 
-fn limited(labels: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
+fn limit_pod_labels(labels: BTreeMap<String, Option<String>>) -> BTreeMap<String, Option<String>> {
     let is_short = |text: &String| text.len() <= WantedLabels::MAX_TEXT_BYTES;
-    let short = labels
+    let short_labels = labels
         .into_iter()
         .filter(|(key, value)| is_short(key) && value.iter().all(is_short));
-    short.take(WantedLabels::MAX_PUBLISHED_KEYS).collect()
+    short_labels
+        .take(WantedLabels::MAX_PUBLISHED_KEYS)
+        .collect()
 }
 
-fn covered(ip: &str, mask: Option<&str>) -> Result<IpOrPrefix, Rejection> {
+fn parse_ip_and_mask(ip: &str, mask: Option<&str>) -> Result<IpOrPrefix, Rejection> {
     let address = parse_address(ip).ok_or_else(|| invalid_address("IP", ip))?;
     let Some(mask) = mask else {
         return Ok(IpOrPrefix::address(address));
     };
+
     let prefix = match address {
         IpAddr::V4(address) => Prefix::from_base64_mask(address, mask).map(IpPrefix::V4),
         IpAddr::V6(address) => Prefix::from_base64_mask(address, mask).map(IpPrefix::V6),

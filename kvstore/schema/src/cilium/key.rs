@@ -56,7 +56,7 @@ pub fn cluster_config_key(cluster: &ClusterName) -> String {
 /// Parses the key of a cluster config.
 ///
 /// # Errors
-/// [`KeyError`] if it is not one.
+/// [`KeyError`] if `key` is not the key of a cluster config.
 pub fn cluster_of_config_key(key: &[u8]) -> Result<ClusterName, KeyError> {
     let name = text(key)?
         .strip_prefix(CLUSTER_CONFIG_PREFIX)
@@ -69,9 +69,11 @@ pub fn synced_prefix(cluster: &ClusterName) -> KeyPrefix {
     KeyPrefix(format!("{SYNCED_PREFIX}{cluster}/"))
 }
 
-/// Key that says that the cache has lost the records of `cluster`, and has not got them again. Cilium has no such key.
+/// Returns the key that marks that the cache has lost the records of `cluster` and has not yet
+/// fetched them again. Cilium has no such key.
 ///
-/// It is among the cached records, so that a reader gets it with the list that lacks them.
+/// The key is stored among the cached records, so a reader receives the marker in the same list
+/// response from which the records are missing.
 pub fn lost_cache_key(cluster: &ClusterName) -> String {
     format!("{LOST_CACHE_PREFIX}{cluster}")
 }
@@ -171,13 +173,14 @@ impl fmt::Display for Kind {
 /// ([`Capabilities::cached`](crate::Capabilities::cached)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Layout {
-    /// For a cluster's own records. Keys of identities and IPs do not contain the cluster, so a store holds
-    /// one cluster.
+    /// The layout of a cluster's own records. Identity and IP keys do not contain the cluster name,
+    /// so a store can hold only one cluster in this layout.
     State,
-    /// For mirrored records. Every key contains the cluster, so a store holds many.
+    /// The layout of mirrored records. Every key contains the cluster name, so a store can hold
+    /// many clusters.
     Cache,
-    /// For a cluster's own records that other clusters must not read: those of namespaces that are not global. Only
-    /// Landbridge knows it.
+    /// The layout of a cluster's records for namespaces that are not global, which other clusters
+    /// must not read. Cilium does not have this layout.
     Private,
 }
 
@@ -197,14 +200,13 @@ impl Layout {
 
     /// Parses the key of a record of any cluster. `None` if it is invalid, or does not contain the cluster.
     pub fn parse(self, key: &str) -> Option<(Keyspace, RecordName)> {
+        // The path has the form `<kind>/<version>/<cluster>/<name>`.
+        let path = key.strip_prefix(self.prefix())?;
+        let cluster = path.split('/').nth(2)?.parse().ok()?;
+
         let keyspace = Keyspace {
             layout: self,
-            cluster: key
-                .strip_prefix(self.prefix())?
-                .split('/')
-                .nth(2)?
-                .parse()
-                .ok()?,
+            cluster,
         };
         let name = keyspace.parse(key.as_bytes()).ok()?;
         Some((keyspace, name))
@@ -278,6 +280,7 @@ impl Keyspace {
             .ok_or_else(|| other_keyspace(key))?;
         let (kind, path) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
         let kind = Kind::from_segment(kind).ok_or_else(|| other_keyspace(key))?;
+
         let path = path
             .strip_prefix(VERSION)
             .ok_or_else(|| other_keyspace(key))?;
@@ -285,6 +288,7 @@ impl Keyspace {
         if owner != self.owner_segment(kind) {
             return Err(other_keyspace(key));
         }
+
         if (kind, self.layout) == (Kind::Identities, Layout::Cache) {
             name = name
                 .strip_prefix("id/")
@@ -337,6 +341,7 @@ impl Canary {
             .ok_or_else(|| other_keyspace(key))?;
         let (cluster, path) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
         let cluster = ClusterName::new(cluster).map_err(|_| invalid_name(key, "cluster"))?;
+
         let (layout, path) = [Layout::State, Layout::Cache]
             .into_iter()
             .find_map(|layout| Some((layout, path.strip_prefix(layout.prefix())?)))
@@ -345,13 +350,14 @@ impl Canary {
             .strip_suffix("/v1")
             .and_then(Kind::from_segment)
             .ok_or_else(|| other_keyspace(key))?;
+
         Ok(Self {
             keyspace: Keyspace { layout, cluster },
             kind,
         })
     }
 
-    /// The value at this key is an [`rfc3339`](crate::rfc3339) time that readers ignore.
+    /// Returns the canary's key. Its value is an [`rfc3339`](crate::rfc3339) time that readers ignore.
     pub fn key(&self) -> String {
         self.keyspace.canary(self.kind)
     }
@@ -385,6 +391,7 @@ impl RecordName {
             let (namespace, name) = name.split_once('/')?;
             NamespacedName::new(namespace, name).ok()
         };
+
         match kind {
             Kind::Nodes => ObjectName::new(name).ok().map(Self::Node),
             Kind::Identities => NumericIdentity::from_decimal(name).map(Self::Identity),
@@ -412,10 +419,10 @@ impl fmt::Display for RecordName {
 /// Why a key could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// It belongs to another cluster, layout, kind or schema version.
+    /// The key belongs to another cluster, layout, kind or schema version.
     #[error("key {key} is not in the expected keyspace")]
     OtherKeyspace { key: Excerpt },
-    /// It is in this keyspace, but the name in it is invalid.
+    /// The key is in this keyspace, but contains an invalid name.
     #[error("key {key} has an invalid name for {part}")]
     InvalidName {
         key: Excerpt,

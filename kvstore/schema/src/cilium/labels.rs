@@ -37,13 +37,14 @@ impl<'a> Label<'a> {
         let is_source =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         let is_plain = |text: &str| !text.contains(|c: char| c == ';' || c.is_control());
-        let fits = !source.is_empty()
+
+        let is_valid = !source.is_empty()
             && source.bytes().all(is_source)
             && !key.is_empty()
             && !key.contains('=')
             && is_plain(key)
             && is_plain(value);
-        if !fits {
+        if !is_valid {
             return Err(InvalidLabel(Excerpt::new(&format!(
                 "{source}:{key}={value}"
             ))));
@@ -62,6 +63,7 @@ impl<'a> Label<'a> {
         if text.starts_with('$') {
             return Err(InvalidLabel(Excerpt::new(text)));
         }
+
         let (source, rest) = text.split_once(':').unwrap_or((UNSPECIFIED, text));
         let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
         Self::new(source, key, value).map_err(|_| InvalidLabel(Excerpt::new(text)))
@@ -76,7 +78,7 @@ impl<'a> Label<'a> {
         }
     }
 
-    /// `k8s` for labels from Kubernetes.
+    /// Returns the source of the label, which is `k8s` for labels from Kubernetes.
     pub const fn source(&self) -> &'a str {
         self.source
     }
@@ -126,7 +128,7 @@ impl Labels {
         self.iter().find(|label| label.key == key)
     }
 
-    /// In the order of their keys.
+    /// Iterates over the labels in key order.
     pub fn iter(&self) -> impl Iterator<Item = Label<'_>> {
         self.0.split_terminator(';').filter_map(|text| {
             let (source, rest) = text.split_once(':')?;

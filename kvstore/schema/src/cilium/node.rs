@@ -20,7 +20,7 @@ use crate::rejection::{RecordError, Rejection};
 pub struct Node {
     /// Unique within the cluster.
     pub name: ObjectName,
-    /// Addresses of the node itself. Tunnels use the internal one.
+    /// The node IPs. Tunnels use the internal IP.
     pub addresses: Vec<NodeAddress>,
     /// CIDRs of the node's pods. On the wire, the first is `IPv4AllocCIDR` and the others are secondary.
     pub ipv4_pod_cidrs: Vec<Ipv4Prefix>,
@@ -39,7 +39,8 @@ pub struct Node {
     pub annotations: BTreeMap<String, String>,
     /// WireGuard public key in base64; empty for none.
     pub wireguard_public_key: String,
-    /// Changes with each boot; IPsec keys depend on it. Empty if unknown.
+    /// The node's boot ID, on which IPsec keys depend. It changes with each boot, and is empty if
+    /// unknown.
     pub boot_id: String,
 }
 
@@ -79,9 +80,9 @@ pub struct NodeAddress {
 /// The type of a node's address (Cilium `pkg/node/addressing`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressType {
-    /// For traffic between nodes.
+    /// The address for traffic between nodes.
     InternalIp,
-    /// For traffic from outside.
+    /// The address for external traffic.
     ExternalIp,
     /// Router address of the node's pods.
     CiliumInternalIp,
@@ -108,8 +109,8 @@ impl AddressType {
 }
 
 impl Node {
-    /// Larger values are refused. Labels and annotations of a Kubernetes object have at most 256 KiB
-    /// together.
+    /// The maximum size of an encoded record in bytes. The labels and annotations of a Kubernetes
+    /// object take at most 256 KiB together.
     pub const MAX_BYTES: usize = 512 << 10;
 
     /// Value of `Source` from publishers that read Kubernetes objects. Readers replace it.
@@ -123,21 +124,24 @@ impl Node {
     ///
     /// CIDRs are encoded as objects, because readers before Cilium 1.20 need this form (cilium#46924).
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
-        let (ipv4_alloc_cidr, ipv4_secondary_alloc_cidrs) = wire_prefixes(&self.ipv4_pod_cidrs);
-        let (ipv6_alloc_cidr, ipv6_secondary_alloc_cidrs) = wire_prefixes(&self.ipv6_pod_cidrs);
+        let addresses = self
+            .addresses
+            .iter()
+            .map(WireAddress::from)
+            .collect::<Vec<_>>();
+
         go_json::encode(&Wire {
             name: Zero(self.name.to_string()),
             cluster: Zero(origin.keyspace.cluster.to_string()),
-            ip_addresses: Some(self.addresses.iter().map(WireAddress::from).collect())
-                .filter(|list: &Vec<_>| !list.is_empty()),
-            ipv4_alloc_cidr,
-            ipv4_secondary_alloc_cidrs,
-            ipv6_alloc_cidr,
-            ipv6_secondary_alloc_cidrs,
-            ipv4_health_ip: Zero(text(self.ipv4_health)),
-            ipv6_health_ip: Zero(text(self.ipv6_health)),
-            ipv4_ingress_ip: Zero(text(self.ipv4_ingress)),
-            ipv6_ingress_ip: Zero(text(self.ipv6_ingress)),
+            ip_addresses: (!addresses.is_empty()).then_some(addresses),
+            ipv4_alloc_cidr: self.ipv4_pod_cidrs.first().map(WirePrefix::from),
+            ipv4_secondary_alloc_cidrs: secondary_cidrs(&self.ipv4_pod_cidrs),
+            ipv6_alloc_cidr: self.ipv6_pod_cidrs.first().map(WirePrefix::from),
+            ipv6_secondary_alloc_cidrs: secondary_cidrs(&self.ipv6_pod_cidrs),
+            ipv4_health_ip: Zero(address_text(self.ipv4_health)),
+            ipv6_health_ip: Zero(address_text(self.ipv6_health)),
+            ipv4_ingress_ip: Zero(address_text(self.ipv4_ingress)),
+            ipv6_ingress_ip: Zero(address_text(self.ipv6_ingress)),
             cluster_id: Zero(origin.cluster_id.get().into()),
             source: Zero(Self::SOURCE.to_owned()),
             encryption_key: Zero(self.encryption_key),
@@ -164,7 +168,8 @@ impl Node {
     }
 }
 
-/// Fields in Go's order. Empty lists and maps are `null`, like nil slices and maps in Go.
+/// The JSON form of a node record, with the fields in the order of Cilium's Go struct. Empty lists
+/// and maps are `null`, like nil slices and maps in Go.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Wire {
@@ -244,6 +249,7 @@ impl Wire {
         Rejection::check_cluster("Cluster", &self.cluster.0, &origin.keyspace.cluster)?;
         Rejection::check_key("Name", &self.name.0, name.as_str())?;
         Rejection::check_cluster_id("ClusterID", self.cluster_id.0, origin.cluster_id)?;
+
         Ok(Node {
             name: name.clone(),
             addresses: self
@@ -281,43 +287,49 @@ impl Wire {
     }
 }
 
-/// Splits the CIDRs into the first and the others. `None` where there are none.
-fn wire_prefixes<A: Family>(
-    prefixes: &[Prefix<A>],
-) -> (Option<WirePrefix>, Option<Vec<Option<WirePrefix>>>) {
-    let mut prefixes = prefixes.iter().map(WirePrefix::from);
-    let first = prefixes.next();
-    let others: Vec<_> = prefixes.map(Some).collect();
-    (first, Some(others).filter(|others| !others.is_empty()))
+/// Encodes all CIDRs except the first. Returns `None` if there are fewer than two CIDRs.
+fn secondary_cidrs<A: Family>(cidrs: &[Prefix<A>]) -> Option<Vec<Option<WirePrefix>>> {
+    if cidrs.len() < 2 {
+        return None;
+    }
+    Some(cidrs[1..].iter().map(WirePrefix::from).map(Some).collect())
+}
+
+impl WirePrefix {
+    /// Parses the CIDR and clears its host bits. Returns `None` if it is not a CIDR of family `A`.
+    fn parse<A: Family>(&self) -> Option<Prefix<A>> {
+        match self {
+            Self::Object { ip, mask } => Prefix::from_base64_mask(ip.parse::<A>().ok()?, mask).ok(),
+            Self::Text(text) => {
+                let (address, len) = split(text)?;
+                Prefix::containing(address.parse::<A>().ok()?, len).ok()
+            }
+        }
+    }
+
+    /// Describes the CIDR for an error message.
+    fn excerpt(&self) -> Excerpt {
+        match self {
+            Self::Object { ip, mask } => Excerpt::new(&format!("{ip} with mask {mask}")),
+            Self::Text(text) => Excerpt::new(text),
+        }
+    }
 }
 
 fn prefixes<A: Family>(
     field: &'static str,
     wire: impl IntoIterator<Item = Option<WirePrefix>>,
 ) -> Result<Vec<Prefix<A>>, Rejection> {
-    let read = |wire: WirePrefix| {
-        let (prefix, text) = match &wire {
-            WirePrefix::Object { ip, mask } => (
-                ip.parse().ok().map(|ip| Prefix::from_base64_mask(ip, mask)),
-                format!("{ip} with mask {mask}"),
-            ),
-            WirePrefix::Text(text) => {
-                let parts =
-                    split(text).and_then(|(address, len)| Some((address.parse().ok()?, len)));
-                (
-                    parts.map(|(address, len)| Prefix::containing(address, len)),
-                    text.clone(),
-                )
-            }
-        };
-        let prefix = prefix.and_then(Result::ok);
-        prefix.ok_or_else(|| Rejection::InvalidPrefix {
-            field,
-            value: Excerpt::new(&text),
-        })
-    };
     // Cilium also skips `null` in the list of secondary CIDRs.
-    wire.into_iter().flatten().map(read).collect()
+    wire.into_iter()
+        .flatten()
+        .map(|prefix| {
+            prefix.parse::<A>().ok_or_else(|| Rejection::InvalidPrefix {
+                field,
+                value: prefix.excerpt(),
+            })
+        })
+        .collect()
 }
 
 fn node_address(wire: WireAddress) -> Result<NodeAddress, Rejection> {
@@ -351,8 +363,8 @@ fn invalid_address(field: &'static str, text: &str) -> Rejection {
     }
 }
 
-/// Empty for `None`.
-fn text(address: Option<impl Into<IpAddr>>) -> String {
+/// Formats an optional address. `None` becomes the empty string.
+fn address_text(address: Option<impl Into<IpAddr>>) -> String {
     address
         .map(|address| print_address(address.into()))
         .unwrap_or_default()

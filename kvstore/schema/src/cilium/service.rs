@@ -38,8 +38,9 @@ pub struct ClusterService {
     ///
     /// Cilium's record has no such field, and Cilium ignores it.
     pub not_ready: u32,
-    /// Those of `backends` that are drained, and hidden from Cilium in a field that it ignores. Landbridge follows the
-    /// [`Drains`](crate::Drains) instead.
+    /// The addresses of the drained backends in `backends`. On the wire, these backends move to a
+    /// field that Cilium ignores, which hides them from Cilium. Landbridge readers follow the
+    /// [`Drains`](crate::Drains) record instead.
     pub withheld: BTreeSet<IpAddr>,
 }
 
@@ -77,10 +78,10 @@ impl Protocol {
     }
 
     pub(crate) fn from_wire(field: &'static str, text: &str) -> Result<Self, Rejection> {
-        let known = Self::ALL
+        let protocol = Self::ALL
             .into_iter()
             .find(|protocol| protocol.as_str() == text);
-        known.ok_or_else(|| Rejection::InvalidProtocol {
+        protocol.ok_or_else(|| Rejection::InvalidProtocol {
             field,
             value: Excerpt::new(text),
         })
@@ -104,7 +105,7 @@ impl fmt::Display for Protocol {
 /// An endpoint of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backend {
-    /// By the names of the frontend's ports.
+    /// The backend's ports, keyed by the name of the corresponding frontend port.
     pub ports: Ports,
     /// Host name within a headless service.
     pub hostname: Option<String>,
@@ -120,20 +121,19 @@ pub struct Zone {
 }
 
 impl ClusterService {
-    /// Larger values are refused. This is etcd's limit for a request.
+    /// The maximum size of an encoded record in bytes, which is etcd's request size limit.
     pub const MAX_BYTES: usize = 3 << 19;
 
     /// Returns a service without addresses and labels.
     pub fn new(name: NamespacedName) -> Self {
-        let (frontends, backends, labels, selector, withheld) = Default::default();
         Self {
             name,
-            frontends,
-            backends,
-            labels,
-            selector,
+            frontends: BTreeMap::new(),
+            backends: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            selector: BTreeMap::new(),
             not_ready: 0,
-            withheld,
+            withheld: BTreeSet::new(),
         }
     }
 
@@ -150,17 +150,26 @@ impl ClusterService {
 
     /// Encodes the record for the cluster of `origin`.
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
-        let backends = || {
-            self.backends
-                .iter()
-                .map(|(ip, backend)| (print_address(*ip), backend))
-        };
-        let hostnames =
-            backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.hostname.clone()?))));
-        let zones =
-            backends().filter_map(|(ip, backend)| Some((ip, Zero(backend.zone.as_ref()?.into()))));
-        let ports =
-            |(ip, backend): (&IpAddr, &Backend)| (print_address(*ip), wire_ports(&backend.ports));
+        let mut offered_backends = BTreeMap::new();
+        let mut withheld_backends = BTreeMap::new();
+        let mut hostnames = BTreeMap::new();
+        let mut zones = BTreeMap::new();
+        for (&ip, backend) in &self.backends {
+            let ports = wire_ports(&backend.ports);
+            if self.withheld.contains(&ip) {
+                withheld_backends.insert(print_address(ip), ports);
+            } else {
+                offered_backends.insert(print_address(ip), ports);
+            }
+
+            if let Some(hostname) = &backend.hostname {
+                hostnames.insert(print_address(ip), Zero(hostname.clone()));
+            }
+            if let Some(zone) = &backend.zone {
+                zones.insert(print_address(ip), Zero(WireZone::from(zone)));
+            }
+        }
+
         go_json::encode(&Wire {
             cluster: Zero(origin.keyspace.cluster.to_string()),
             namespace: Zero(self.name.namespace.to_string()),
@@ -171,22 +180,16 @@ impl ClusterService {
                     .map(|(ip, ports)| (print_address(*ip), wire_ports(ports)))
                     .collect(),
             ),
-            backends: Zero(self.offered().map(ports).collect()),
-            hostnames: Zero(hostnames.collect()),
-            zones: Zero(zones.collect()),
+            backends: Zero(offered_backends),
+            hostnames: Zero(hostnames),
+            zones: Zero(zones),
             labels: Zero(self.labels.clone()),
             selector: Zero(self.selector.clone()),
             include_external: true,
             shared: true,
             cluster_id: Zero(origin.cluster_id.get().into()),
             not_ready: Zero(self.not_ready),
-            withheld: Zero(
-                self.withheld
-                    .iter()
-                    .filter_map(|ip| self.backends.get_key_value(ip))
-                    .map(ports)
-                    .collect(),
-            ),
+            withheld: Zero(withheld_backends),
         })
     }
 
@@ -212,7 +215,8 @@ impl ClusterService {
 
 type WirePorts = BTreeMap<String, Zero<WirePort>>;
 
-/// Fields in Go's order. Addresses are strings, because Go sorts a map by the text of its keys.
+/// The JSON form of a service record, with the fields in the order of Cilium's Go struct. Addresses
+/// are strings, because Go sorts a map by the text of its keys.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Wire {
@@ -297,8 +301,10 @@ impl Wire {
         Rejection::check_cluster_id("clusterID", self.cluster_id.0, origin.cluster_id)?;
 
         let frontends = by_address("frontends", self.frontends.0, |_, ports| {
-            ports_of("frontends", ports)
+            decode_ports("frontends", ports)
         })?;
+
+        // Withheld backends have their own field on the wire, but are decoded into `backends`.
         let withheld = self
             .withheld
             .0
@@ -307,7 +313,7 @@ impl Wire {
             .collect();
         self.backends.0.append(&mut self.withheld.0);
         let backends = by_address("backends", self.backends.0, |ip, ports| {
-            let ports = ports_of("backends", ports)?;
+            let ports = decode_ports("backends", ports)?;
             let hostname = self.hostnames.0.remove(ip).map(|hostname| hostname.0);
             let zone = self.zones.0.remove(ip).map(|zone| zone.0.into());
             Ok(Backend {
@@ -316,6 +322,7 @@ impl Wire {
                 zone,
             })
         })?;
+
         Ok(ClusterService {
             name: name.clone(),
             frontends,
@@ -351,7 +358,7 @@ fn by_address<T>(
     Ok(entries)
 }
 
-fn ports_of(field: &'static str, wire: WirePorts) -> Result<Ports, Rejection> {
+fn decode_ports(field: &'static str, wire: WirePorts) -> Result<Ports, Rejection> {
     let read = |(name, Zero(wire)): (String, Zero<WirePort>)| {
         let protocol = Protocol::from_wire(field, &wire.protocol.0)?;
         let port = port_number(field, &name, wire.port.0)?;

@@ -21,10 +21,14 @@ use crate::{
     rfc3339,
 };
 
-/// No Service has a dot in its name.
+/// The suffix of an import's name. It cannot clash with a Service name, which never contains a dot.
 const IMPORT_SUFFIX: &str = ".clusterset";
 const DERIVED_PREFIX: &str = "derived-";
-/// A name of a Service is a DNS label.
+/// The number of hash characters in a derived service name.
+const DERIVED_HASH_LEN: usize = 10;
+/// The longest session affinity timeout that a Service can have, which is one day.
+const MAX_AFFINITY_SECONDS: u32 = 86_400;
+/// The maximum length of a Service name, which is a DNS label.
 const MAX_NAME_BYTES: usize = 63;
 const MAX_PORTS: usize = 100;
 
@@ -34,13 +38,13 @@ pub struct ExportedService {
     pub name: NamespacedName,
     /// When the `ServiceExport` was created, in whole seconds. In a conflict, the oldest one wins.
     pub created: SystemTime,
-    /// For the `ServiceImport`.
+    /// The labels to set on the `ServiceImport`.
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     pub properties: ServiceProperties,
 }
 
-/// The fields that a `ServiceImport` takes from a Service. It has the same JSON as its `spec`.
+/// The fields that a `ServiceImport` takes from a Service, in the JSON form of the import's `spec`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceProperties {
@@ -50,7 +54,8 @@ pub struct ServiceProperties {
     pub session_affinity: SessionAffinity,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_affinity_config: Option<SessionAffinityConfig>,
-    /// The preferred one first. Empty from Cilium before 1.19, which means all.
+    /// The IP families, with the preferred family first. Cilium before 1.19 leaves the list empty,
+    /// which means all families.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_families: Vec<IpFamily>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,7 +114,7 @@ impl IpFamily {
         }
     }
 
-    /// As Kubernetes writes it.
+    /// Returns the name that Kubernetes uses for the IP family.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::V4 => "IPv4",
@@ -134,7 +139,7 @@ struct Wire {
 }
 
 impl ExportedService {
-    /// Larger values are refused.
+    /// The maximum size of an encoded record in bytes. Larger values are rejected.
     pub const MAX_BYTES: usize = 64 << 10;
 
     pub fn record_name(&self) -> RecordName {
@@ -156,7 +161,8 @@ impl ExportedService {
 
     /// Decodes the record that the cluster of `keyspace` published under `name`.
     ///
-    /// Stricter than Cilium: it refuses what no Service can have, because the oldest export decides for all clusters.
+    /// Unlike Cilium, this rejects values that no Service can have, because the oldest export
+    /// determines the properties for all clusters.
     ///
     /// # Errors
     /// [`RecordError`] with the reason.
@@ -183,47 +189,15 @@ impl Wire {
         Rejection::check_cluster("cluster", &self.cluster, &keyspace.cluster)?;
         Rejection::check_key("namespace", &self.namespace, name.namespace.as_str())?;
         Rejection::check_key("name", &self.name, name.name.as_str())?;
-        let invalid = |field, value: &str| Rejection::InvalidField {
-            field,
-            value: Excerpt::new(value),
-        };
         if name.import_name().is_none() {
             return Err(invalid("name", &self.name));
         }
+
         let time = &self.export_creation_timestamp;
         let created =
             humantime::parse_rfc3339(time).map_err(|_| invalid("exportCreationTimestamp", time))?;
-        let ServiceProperties {
-            ports,
-            session_affinity_config,
-            internal_traffic_policy,
-            ..
-        } = &self.properties;
-        let mut names = BTreeSet::new();
-        let is_label = |name: &str| {
-            name.len() <= MAX_NAME_BYTES && !name.contains('.') && ObjectName::new(name).is_ok()
-        };
-        for ExportedPort { name, protocol, .. } in ports {
-            if !names.insert(name)
-                || names.len() > MAX_PORTS
-                || *protocol == Protocol::Any
-                || !(name.is_empty() || is_label(name))
-            {
-                return Err(invalid("ports", name));
-            }
-        }
-        if let Some(SessionAffinityConfig::ClientIp {
-            timeout_seconds: seconds @ (0 | 86_401..),
-        }) = session_affinity_config
-        {
-            return Err(invalid("sessionAffinityConfig", &seconds.to_string()));
-        }
-        if let Some(policy) = internal_traffic_policy
-            .as_deref()
-            .filter(|policy| !["Cluster", "Local"].contains(policy))
-        {
-            return Err(invalid("internalTrafficPolicy", policy));
-        }
+        check_properties(&self.properties)?;
+
         let Self {
             labels: Zero(labels),
             annotations: Zero(annotations),
@@ -239,6 +213,7 @@ impl Wire {
         if let Some(key) = annotations.keys().find(|key| !is_key(&key.to_lowercase())) {
             return Err(invalid("annotations", key));
         }
+
         Ok(ExportedService {
             name: name.clone(),
             created,
@@ -249,12 +224,56 @@ impl Wire {
     }
 }
 
+fn invalid(field: &'static str, value: &str) -> Rejection {
+    Rejection::InvalidField {
+        field,
+        value: Excerpt::new(value),
+    }
+}
+
+/// Rejects ports, affinity timeouts and traffic policies that a Kubernetes Service cannot have.
+fn check_properties(properties: &ServiceProperties) -> Result<(), Rejection> {
+    let mut port_names = BTreeSet::new();
+    for ExportedPort { name, protocol, .. } in &properties.ports {
+        let is_duplicate = !port_names.insert(name);
+        let has_valid_name = name.is_empty() || is_dns_label(name);
+        if is_duplicate
+            || port_names.len() > MAX_PORTS
+            || *protocol == Protocol::Any
+            || !has_valid_name
+        {
+            return Err(invalid("ports", name));
+        }
+    }
+
+    if let Some(SessionAffinityConfig::ClientIp { timeout_seconds }) =
+        properties.session_affinity_config
+        && !(1..=MAX_AFFINITY_SECONDS).contains(&timeout_seconds)
+    {
+        return Err(invalid(
+            "sessionAffinityConfig",
+            &timeout_seconds.to_string(),
+        ));
+    }
+
+    if let Some(policy) = properties.internal_traffic_policy.as_deref()
+        && !matches!(policy, "Cluster" | "Local")
+    {
+        return Err(invalid("internalTrafficPolicy", policy));
+    }
+    Ok(())
+}
+
+fn is_dns_label(name: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES && !name.contains('.') && ObjectName::new(name).is_ok()
+}
+
 /// Whether Kubernetes accepts the key of a label or annotation (`IsQualifiedName`).
 fn is_key(key: &str) -> bool {
-    key.split_once('/').map_or_else(
-        || is_segment(key),
-        |(prefix, name)| ObjectName::new(prefix).is_ok() && is_segment(name),
-    )
+    match key.split_once('/') {
+        Some((prefix, name)) => ObjectName::new(prefix).is_ok() && is_segment(name),
+        None => is_segment(key),
+    }
 }
 
 fn is_segment(text: &str) -> bool {
@@ -270,8 +289,10 @@ fn is_segment(text: &str) -> bool {
 impl NamespacedName {
     /// Returns the name of the import of this service: `web.clusterset` for `web`. `None` if no Service can have this name.
     pub fn import_name(&self) -> Option<Self> {
-        let name = Some(self.name.as_str())
-            .filter(|name| name.len() <= MAX_NAME_BYTES && !name.contains('.'))?;
+        let name = self.name.as_str();
+        if name.len() > MAX_NAME_BYTES || name.contains('.') {
+            return None;
+        }
         self.renamed(&format!("{name}{IMPORT_SUFFIX}"))
     }
 
@@ -282,12 +303,12 @@ impl NamespacedName {
 
     /// Returns the name of the [`ClusterService`](crate::ClusterService) records with the backends of this service.
     ///
-    /// That is its own name, except for an import. Cilium names these by the first characters of a hash
-    /// (`pkg/clustermesh/mcsapi`).
+    /// For an ordinary service, this is the service name. For an import, Cilium derives the name
+    /// from the first characters of a hash (`pkg/clustermesh/mcsapi`).
     pub fn shared_name(&self) -> Cow<'_, Self> {
         let derived = self.exported_name().and_then(|exported| {
             let hash = data_encoding::BASE32_DNSSEC.encode(&Sha256::digest(exported.to_string()));
-            self.renamed(&format!("{DERIVED_PREFIX}{}", &hash[..10]))
+            self.renamed(&format!("{DERIVED_PREFIX}{}", &hash[..DERIVED_HASH_LEN]))
         });
         derived.map_or(Cow::Borrowed(self), Cow::Owned)
     }

@@ -1,4 +1,5 @@
-//! Records for mTLS between workloads: which connections have it, which CAs sign, and how a node gets certificates.
+//! Records for mTLS between workloads: which connections use mTLS, which CAs are trusted, and how a
+//! node obtains certificates.
 //!
 //! ```text
 //! policies ─► AuthenticationRules ─► copy in each peer ─► the other end of a connection expects mTLS, too
@@ -23,12 +24,13 @@ const PEER_RULES: &str = "peer-authentication-rules";
 
 /// The name of a workload: `spiffe://<cluster>.landbridge.local/ns/<namespace>/sa/<service account>`.
 ///
-/// Each cluster is a trust domain (SPIFFE ID, section 2.1). The path is that of Istio.
+/// Each cluster is a trust domain (SPIFFE ID, section 2.1). The path has the same format as in Istio.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpiffeId {
     cluster: ClusterName,
     namespace: ObjectName,
-    /// That of Gateways is no name of an object.
+    /// The service account. This is a string because the account of a Gateway is not a valid object
+    /// name.
     account: String,
 }
 
@@ -46,7 +48,8 @@ impl SpiffeId {
         format!("{cluster}.landbridge.local")
     }
 
-    /// Returns the DNS name by which a certificate proves a numeric identity. Policies select these, not service accounts.
+    /// Returns the DNS name with which a certificate proves a numeric identity. Policies select
+    /// identities, not service accounts.
     pub fn identity_name(cluster: &ClusterName, identity: u32) -> String {
         format!("identity-{identity}.{}", Self::trust_domain(cluster))
     }
@@ -91,14 +94,14 @@ impl fmt::Display for SpiffeId {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrustBundle {
-    /// In PEM format. The first CA signs new certificates.
+    /// The CA certificates in PEM format. The first CA signs new certificates.
     pub certificates: Vec<String>,
 }
 
 impl LandbridgeRecord for TrustBundle {}
 
 impl TrustBundle {
-    /// A cluster has one, and two while it replaces its CA.
+    /// The maximum number of CAs in a bundle. A cluster normally has one CA, and two during rotation.
     pub const MAX_CERTIFICATES: usize = 4;
     pub const MAX_CERTIFICATE_BYTES: usize = 4 << 10;
 
@@ -117,21 +120,23 @@ impl TrustBundle {
     }
 }
 
-/// Connections that have mTLS. The rule allows nothing: it tells the other end what a policy requires.
+/// Describes connections that require mTLS. The rule does not allow any traffic. It only tells the
+/// other end of a connection what a policy requires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuthenticationRule {
-    /// The pods of the policy.
+    /// The pods that the policy applies to.
     pub subject: Selector,
-    /// Whether they are the servers.
+    /// Whether the subject pods are the servers of the connections.
     pub is_ingress: bool,
-    /// The pods at the other end.
+    /// The pods at the other end of the connections.
     pub peers: Vec<Selector>,
-    /// Ports of the servers, all for TCP.
+    /// The TCP ports of the servers.
     pub ports: Vec<PolicyPort>,
 }
 
-/// The rules of a cluster that may select pods of other clusters. Without any, there is no record.
+/// A cluster's mTLS rules that may select pods in other clusters. The record exists only if there
+/// is at least one such rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuthenticationRules {
@@ -141,7 +146,7 @@ pub struct AuthenticationRules {
 impl LandbridgeRecord for AuthenticationRules {}
 
 impl AuthenticationRules {
-    /// Each agent of each peer evaluates all of them.
+    /// The maximum number of rules. Every agent in every peer cluster evaluates all rules.
     pub const MAX_RULES: usize = 1000;
 
     pub fn key() -> LandbridgeKey {
@@ -180,10 +185,14 @@ impl Selector {
 impl PolicyRule {
     /// Returns the ports at which the rule requires mTLS.
     ///
-    /// A name stands for all ports. Both ends must agree, and a client may learn the number of a new pod too late.
+    /// A rule with a named port requires mTLS on all ports. Both ends must agree on mTLS, and a
+    /// client may learn the port number of a new pod too late.
     pub fn authenticated_ports(&self) -> Vec<PolicyPort> {
+        if !self.is_authenticated {
+            return Vec::new();
+        }
+
         match &self.ports {
-            _ if !self.is_authenticated => Vec::new(),
             Some(ports) if self.port_names.is_empty() => ports.clone(),
             _ => vec![PolicyPort {
                 protocol: Protocol::Tcp,
@@ -192,10 +201,25 @@ impl PolicyRule {
             }],
         }
     }
+
+    /// Returns selectors for the pods among the rule's peers. `cluster` is the policy's cluster.
+    fn peer_pod_selectors(&self, cluster: &ClusterName) -> Vec<Selector> {
+        self.own_peers()
+            .unwrap_or(&[PolicyPeer::Entity(Entity::All)])
+            .iter()
+            .filter_map(|peer| match peer {
+                PolicyPeer::Pods(selector) => Some(selector.clone()),
+                PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => Some(Selector::default()),
+                PolicyPeer::Entity(Entity::Cluster) => Some(Selector::of_cluster(cluster)),
+                PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
+            })
+            .collect()
+    }
 }
 
 impl Policy {
-    /// Returns what the other ends have to know about this policy of `cluster`.
+    /// Returns the mTLS requirements of this policy of `cluster`, which the other ends of the
+    /// connections need to know.
     pub fn authentication_rules(
         &self,
         cluster: &ClusterName,
@@ -204,37 +228,23 @@ impl Policy {
         let rules = directions.flat_map(|(is_ingress, rules)| {
             rules.iter().flatten().map(move |rule| (is_ingress, rule))
         });
+
         rules
             .filter(|(_, rule)| rule.is_authenticated)
-            .map(|(is_ingress, rule)| {
-                let peers = rule
-                    .own_peers()
-                    .unwrap_or(&[PolicyPeer::Entity(Entity::All)])
-                    .iter();
-                let peers = peers.filter_map(|peer| match peer {
-                    PolicyPeer::Pods(selector) => Some(selector.clone()),
-                    PolicyPeer::Entity(Entity::All | Entity::ClusterMesh) => {
-                        Some(Selector::default())
-                    }
-                    PolicyPeer::Entity(Entity::Cluster) => Some(Selector::of_cluster(cluster)),
-                    PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
-                });
-                let (subject, ports) = (self.subject.clone(), rule.authenticated_ports());
-                AuthenticationRule {
-                    subject,
-                    is_ingress,
-                    peers: peers.collect(),
-                    ports,
-                }
+            .map(|(is_ingress, rule)| AuthenticationRule {
+                subject: self.subject.clone(),
+                is_ingress,
+                peers: rule.peer_pod_selectors(cluster),
+                ports: rule.authenticated_ports(),
             })
     }
 }
 
-/// The certificates that the agent of a node asks for. It has a short lease.
+/// The workload certificates that a node's agent requests. The record has a short lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadRequests {
-    /// By numeric identity.
+    /// The certificate requests, keyed by numeric identity.
     pub requests: BTreeMap<u32, WorkloadRequest>,
 }
 
@@ -242,21 +252,21 @@ pub struct WorkloadRequests {
 pub struct WorkloadRequest {
     /// A pod of the node that has the identity.
     pub pod: NamespacedName,
-    /// PKCS #10 in PEM format.
+    /// The certificate signing request (PKCS #10) in PEM format.
     pub request: String,
 }
 
 impl LandbridgeRecord for WorkloadRequests {}
 
 impl WorkloadRequests {
-    /// The apiserver ignores further ones.
+    /// The maximum number of requests in a record. The apiserver ignores any further requests.
     pub const MAX_REQUESTS: usize = 256;
 
     pub fn key(node: &ObjectName) -> LandbridgeKey {
         key(Area::Workloads, &[node.as_str(), "requests"])
     }
 
-    /// The reverse of [`WorkloadRequests::key`].
+    /// Returns the node name in a key that [`WorkloadRequests::key`] built.
     pub fn node_of(key: &str) -> Option<ObjectName> {
         let node = key
             .strip_prefix(Area::Workloads.prefix().as_str())?
@@ -265,13 +275,13 @@ impl WorkloadRequests {
     }
 }
 
-/// The apiserver's answer to [`WorkloadRequests`]. It has a short lease, too.
+/// The apiserver's response to [`WorkloadRequests`]. The record has a short lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadCertificates {
     /// The revision at which the requests were written.
     pub revision: i64,
-    /// By numeric identity: a certificate in PEM format, or why there is none.
+    /// For each numeric identity, the certificate in PEM format or the reason why none was issued.
     pub certificates: BTreeMap<u32, Result<String, String>>,
 }
 

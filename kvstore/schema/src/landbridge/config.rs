@@ -1,4 +1,4 @@
-//! `landbridge/config/`: what apiservers remember. Only apiservers read and write it.
+//! `landbridge/config/`: the persistent state of apiservers. Only apiservers read and write it.
 
 mod allocation;
 mod invite;

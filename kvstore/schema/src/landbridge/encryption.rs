@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{LandbridgeRecord, folder, is_default, key};
 use crate::{Area, IpPrefix, KeyPrefix, LandbridgeKey, Node, ObjectName};
 
-/// UDP port of WireGuard on each node. It is that of Cilium.
+/// The UDP port of WireGuard on each node. Cilium uses the same port.
 pub const WIREGUARD_PORT: u16 = 51_871;
 
 const NODE_KEYS: &str = "node-keys";
@@ -31,9 +31,10 @@ const MAX_ENDPOINTS: usize = 4;
 pub enum EncryptionMode {
     #[default]
     Off,
-    /// The step between both others: nodes have sessions and accept encrypted packets, but send plain ones.
+    /// The transition between `Off` and `On`. Nodes have WireGuard sessions and accept encrypted
+    /// packets, but still send unencrypted packets.
     Prepared,
-    /// Nodes send and accept only encrypted packets. An unknown mode counts as this one.
+    /// Nodes send and accept only encrypted packets. An unknown mode is decoded as `On`.
     #[serde(other)]
     On,
 }
@@ -47,7 +48,7 @@ impl EncryptionMode {
         }
     }
 
-    /// The reverse of [`EncryptionMode::name`].
+    /// Parses a name that [`EncryptionMode::name`] returns.
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::Off, Self::Prepared, Self::On]
             .into_iter()
@@ -55,18 +56,20 @@ impl EncryptionMode {
     }
 }
 
-/// How agents reach the nodes of a cluster. It is part of the cluster's config, so that they know it before any node.
+/// The encryption settings for traffic to a cluster's nodes. The settings are part of the cluster
+/// config, so agents know them before they learn of any node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterEncryption {
     pub mode: EncryptionMode,
-    /// No plain packet leaves a node for these, even if no known node has its destination.
+    /// The cluster's pod CIDRs. No unencrypted packet leaves a node for these CIDRs, even if the
+    /// destination belongs to no known node.
     #[serde(rename = "podCIDRs")]
     pub pod_cidrs: Vec<IpPrefix>,
 }
 
 impl ClusterEncryption {
-    /// `None` for [`EncryptionMode::Off`].
+    /// Returns the settings for a mode, or `None` for [`EncryptionMode::Off`].
     pub fn new(mode: EncryptionMode, pod_cidrs: &[IpPrefix]) -> Option<Self> {
         (mode != EncryptionMode::Off).then(|| Self {
             mode,
@@ -128,7 +131,7 @@ impl fmt::Debug for PublicKey {
 #[serde(rename_all = "camelCase")]
 pub struct NodeKeys {
     pub current: PublicKey,
-    /// The key that it will change to.
+    /// The key that the node is about to rotate to.
     #[serde(default, skip_serializing_if = "is_default")]
     pub next: Option<PublicKey>,
 }
@@ -154,7 +157,7 @@ impl NodeKeys {
 #[serde(rename_all = "camelCase", default)]
 pub struct RetiredKeys {
     pub keys: BTreeSet<PublicKey>,
-    /// Those whose nodes do not wait for others to learn the next one.
+    /// The retired keys whose nodes rotate without waiting for other nodes to learn the next key.
     pub forced: BTreeSet<PublicKey>,
 }
 
@@ -167,7 +170,7 @@ impl RetiredKeys {
 }
 
 impl Node {
-    /// `None` without a valid key.
+    /// Returns the node's WireGuard keys, or `None` if the node has no valid current key.
     pub fn wireguard_keys(&self) -> Option<NodeKeys> {
         let next = self
             .annotations
@@ -181,17 +184,20 @@ impl Node {
 
     pub fn set_wireguard_keys(&mut self, NodeKeys { current, next }: NodeKeys) {
         self.wireguard_public_key = current.into();
-        self.annotations
-            .extend(next.map(|key| (NEXT_KEY.to_owned(), key.into())));
+        if let Some(next_key) = next {
+            self.annotations
+                .insert(NEXT_KEY.to_owned(), next_key.into());
+        }
     }
 
-    /// Where other clusters may reach WireGuard on this node, the best one first. Empty if only at its own address.
+    /// Returns the endpoints at which other clusters may reach WireGuard on this node, in order of
+    /// preference. There are none if the node is reachable only at its node IP.
     pub fn wireguard_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let texts = self
             .annotations
             .get(ENDPOINTS)
             .into_iter()
-            .flat_map(|all| all.split(','));
+            .flat_map(|list| list.split(','));
         texts
             .take(MAX_ENDPOINTS)
             .filter_map(|text| text.parse().ok())
@@ -203,7 +209,9 @@ impl Node {
             .take(MAX_ENDPOINTS)
             .map(ToString::to_string)
             .collect();
-        self.annotations
-            .extend((!texts.is_empty()).then(|| (ENDPOINTS.to_owned(), texts.join(","))));
+        if !texts.is_empty() {
+            self.annotations
+                .insert(ENDPOINTS.to_owned(), texts.join(","));
+        }
     }
 }

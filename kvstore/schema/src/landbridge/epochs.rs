@@ -17,13 +17,16 @@ use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, ObjectName};
 const CONFIRMATIONS: &str = "confirmations";
 const EPOCH_COPIES: &str = "cilium/cache/withdrawals/v1/";
 
-/// A mark among the records of a cluster. A reader that has it also has all earlier changes.
+/// A marker in a cluster's stream of records. A reader that has received an epoch has also received
+/// all earlier changes.
 ///
-/// Only a reader that had to list all records again gets their deletions a moment after the epoch.
+/// The exception is a reader that had to relist all records, which sees the deletions shortly after
+/// the epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Epoch {
-    /// Always increases. It is at least the time in milliseconds since 1970, so that it also does in a rebuilt store.
+    /// The epoch number, which always increases. It is at least the Unix time in milliseconds, so
+    /// that it keeps increasing after the store is rebuilt.
     pub number: u64,
     /// The first epoch after the last removal of a node. A new node may have the pod CIDR of that node.
     pub after_node_removal: u64,
@@ -32,8 +35,8 @@ pub struct Epoch {
 impl LandbridgeRecord for Epoch {}
 
 impl Epoch {
-    /// The key is among Cilium's records, so that one watch delivers both in order, and it is the last key in a list of them.
-    /// Cilium does not read it.
+    /// The key of the epoch. It is stored among Cilium's records so that one watch delivers records
+    /// and epochs in order, and it sorts after all of those records. Cilium does not read this key.
     pub const KEY: &str = "cilium/state/withdrawals/v1/epoch";
 
     /// Key of the copy of a peer's epoch.
@@ -48,7 +51,8 @@ impl Epoch {
     }
 }
 
-/// How far the datapath of a node follows each cluster. It has no lease, because the datapath works without the agent.
+/// The epochs that a node's datapath has applied. The record has no lease, because the datapath
+/// keeps working without the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEpochs {
@@ -78,14 +82,16 @@ impl NodeEpochs {
 pub struct Confirmations {
     /// All nodes have applied this epoch, except those in `stalled`.
     pub epoch: u64,
-    /// The nodes that do not follow, such as those without an agent, each with its last epoch.
+    /// The nodes that have stopped applying epochs, such as nodes without a running agent, and the
+    /// last epoch that each node applied.
     pub stalled: BTreeMap<ObjectName, u64>,
 }
 
 impl LandbridgeRecord for Confirmations {}
 
 impl Confirmations {
-    /// Largest number of stalled nodes in a record, so that it fits into the store with the longest names.
+    /// The maximum number of stalled nodes in a record. The record then fits into the store even if
+    /// all node names have the maximum length.
     pub const MAX_STALLED: usize = 3_000;
 
     /// Key of the record that this cluster publishes about the epochs of `peer`.
@@ -113,7 +119,8 @@ impl Confirmations {
         self.stalled.values().copied().fold(self.epoch, u64::min)
     }
 
-    /// Returns a record with at most [`Self::MAX_STALLED`] nodes, which confirms no more than this one.
+    /// Limits the record to [`Self::MAX_STALLED`] stalled nodes. If there are more, the result
+    /// confirms only the oldest epoch for all nodes.
     #[must_use]
     pub fn limited(self) -> Self {
         if self.stalled.len() <= Self::MAX_STALLED {

@@ -30,10 +30,10 @@ pub struct NodeReport {
     /// The paths that [`NodeReport::limit_paths`] has left out, by cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
-    /// The networks of the node's uplinks. Not more than a few.
+    /// The subnets of the node's uplinks. The list is limited to a few entries.
     #[serde(skip_serializing_if = "is_default")]
     pub subnets: Vec<IpPrefix>,
-    /// UDP port of its tunnels. `None` with direct routing, and for older versions.
+    /// The UDP port of the node's tunnels. `None` with direct routing, and from older agents.
     #[serde(skip_serializing_if = "is_default")]
     pub tunnel_port: Option<u16>,
     #[serde(skip_serializing_if = "is_default")]
@@ -45,12 +45,14 @@ pub struct NodeReport {
     /// Entries that did not fit into a full BPF map since the agent started, by map name. Maps without any
     /// are left out.
     pub unwritten: BTreeMap<String, u64>,
-    /// Records and objects that the agent cannot use, one sentence each. Not more than a few.
+    /// One sentence for each record or object that the agent cannot use, limited to a few entries.
     pub problems: Vec<String>,
-    /// Global services whose preferred clusters do not get all new connections from this node. Not more than a few.
+    /// The global services whose preferred clusters do not get all new connections from this node,
+    /// limited to a few entries.
     #[serde(skip_serializing_if = "is_default")]
     pub failovers: BTreeMap<NamespacedName, FailoverReport>,
-    /// Nearly all paths of the node are lossy or slow, so that the cause is probably the node itself. It avoids none of them.
+    /// Whether nearly all of the node's paths are lossy or slow. The cause is then probably the
+    /// node itself, so the node does not avoid any path.
     #[serde(skip_serializing_if = "is_default")]
     pub has_own_path_fault: bool,
     /// The services that clients on this node call over TCP. See [`NodeReport::limit_services`].
@@ -59,7 +61,8 @@ pub struct NodeReport {
     /// The drains that the node's BPF maps reflect, by the cluster of the backends.
     #[serde(skip_serializing_if = "is_default")]
     pub drains: BTreeMap<ClusterName, AppliedDrains>,
-    /// `None` until they are counted, and while no backend of the node is drained.
+    /// The open connections to the node's drained backends. `None` until the connections have been
+    /// counted, and while no backend on the node is drained.
     #[serde(skip_serializing_if = "is_default")]
     pub drained_connections: Option<DrainedConnections>,
     /// Connections that the agent has closed since it started, because their backend was gone or its node lost.
@@ -82,7 +85,7 @@ pub struct NodeReport {
     pub edge: EdgeReport,
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
-    /// The same for host policies alone.
+    /// Whether audit mode is enabled for the host firewall alone.
     #[serde(skip_serializing_if = "is_default")]
     pub host_policy_audit_mode: bool,
     /// Number of policy verdicts in audit mode that would have denied traffic, since the agent started: one
@@ -97,31 +100,33 @@ pub struct NodeReport {
     /// Validity of the certificate for mTLS that expires first. `None` if no pod of the node needs one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workload_certificate: Option<Validity>,
-    /// Serial number of the CA that the agent uses: it trusts the CA, which has signed the certificate.
+    /// The serial number of the CA that the agent uses, meaning that the agent trusts this CA and
+    /// has a certificate signed by it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub used_ca: String,
 }
 
-/// How a node handles traffic with the outside.
+/// How a node handles external traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct EdgeReport {
-    /// By name. Empty if the node should have neither XDP nor pacing.
+    /// The state of each uplink, by interface name. Empty if neither XDP nor pacing is enabled.
     pub uplinks: BTreeMap<String, UplinkReport>,
     /// Whether an uplink without XDP is a problem.
     pub needs_xdp: bool,
     /// Packets that XDP has forwarded.
     pub accelerated: u64,
-    /// For services without an annotation.
+    /// The forwarding mode for services that have no forwarding mode annotation.
     pub forwarding_mode: ForwardingMode,
-    /// Whether the network forwards packets of the node with a foreign source, as direct server return needs it. `None` if
-    /// that is not tested.
+    /// Whether the network forwards packets that the node sends with a source address other than
+    /// its own, as direct server return requires. `None` if this has not been tested.
     pub has_return_path: Option<bool>,
-    /// Number of CIDRs that the node drops.
+    /// The number of source CIDRs in the node's prefilter.
     pub prefilter_cidrs: u32,
 }
 
-/// For each feature: `None` if it is off, otherwise whether the interface has it, or why not.
+/// The state of the features of an uplink. Each field is `None` if the feature is disabled, `Ok` if
+/// the feature is active, and otherwise the reason why the feature is not active.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UplinkReport {
@@ -133,17 +138,17 @@ pub struct UplinkReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct EncryptionReport {
-    /// `None` while the node has no device that works.
+    /// The WireGuard implementation in use, or `None` while the node has no working device.
     pub device: Option<WireGuardKind>,
-    /// The clusters whose mode is not "off".
+    /// The WireGuard sessions with each cluster whose encryption mode is not "off".
     pub clusters: BTreeMap<ClusterName, EncryptedPaths>,
-    /// The first nodes that have not confirmed the next key of this one, as `cluster/node`.
+    /// The first few nodes that have not confirmed this node's next key, as `cluster/node`.
     pub key_waits_for: Vec<String>,
-    /// One sentence each. Not more than a few.
+    /// One sentence for each encryption problem, limited to a few entries.
     pub problems: Vec<String>,
 }
 
-/// What runs WireGuard.
+/// The WireGuard implementation that a node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum WireGuardKind {
@@ -166,13 +171,13 @@ impl WireGuardKind {
 pub struct EncryptedPaths {
     pub mode: EncryptionMode,
     pub nodes: u32,
-    /// Nodes with a valid session.
+    /// The number of nodes with a valid WireGuard session.
     pub sessions: u32,
-    /// Nodes without one that probes do not show as unreachable.
+    /// The number of nodes that have no session, although probes do not show them as unreachable.
     pub unready: u32,
-    /// The first nodes without one, such as "b1 at 192.0.2.1:51871".
+    /// The first few nodes that have no session, such as "b1 at 192.0.2.1:51871".
     pub missing: Vec<String>,
-    /// The longest time without a handshake. WireGuard makes one every two minutes.
+    /// The longest time since any session's last handshake. WireGuard handshakes every two minutes.
     pub oldest_handshake_seconds: u32,
 }
 
@@ -181,9 +186,9 @@ pub struct EncryptedPaths {
 #[serde(rename_all = "camelCase")]
 pub enum ProxyState {
     Running,
-    /// Pods of the node have rules for it, but it does not run.
+    /// Pods on the node have rules that need the proxy, but the proxy is not running.
     Stopped,
-    /// No pod of the node has rules for it.
+    /// No pod on the node has rules that need the proxy.
     #[default]
     #[serde(other)]
     Unused,
@@ -228,9 +233,10 @@ pub struct FailoverReport {
     pub reason: String,
 }
 
-/// What has become of the connections from one node to a service. The counts are those of the last ten seconds.
+/// The outcomes of the connections from one node to a service during the last ten seconds.
 ///
-/// A request that the proxy balances counts like a connection, except in `open`. So does a sampled UDP datagram.
+/// A request that the proxy load balances and a sampled UDP datagram each count as one connection,
+/// except in `open`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ServiceReport {
@@ -245,31 +251,33 @@ pub struct ServiceReport {
     /// Open connections, by the cluster of their backend.
     #[serde(skip_serializing_if = "is_default")]
     pub open: BTreeMap<ClusterName, u64>,
-    /// Backends that are ejected for at least one client. Not more than a few.
+    /// The backends that are ejected for at least one client, limited to a few entries.
     #[serde(skip_serializing_if = "is_default")]
     pub ejected: BTreeMap<SocketAddr, Ejection>,
 }
 
 impl ServiceReport {
-    /// Whether an operator should know about it.
+    /// Whether the service needs an operator's attention, due to errors or ejected backends.
     pub fn is_suffering(&self) -> bool {
         self.has_too_many_errors || !self.ejected.is_empty()
     }
 }
 
-/// Numbers of connections, or of their tries, that went wrong.
+/// Counts of failed connections and failed connection attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ConnectErrors {
-    /// Tries that a backend has refused.
+    /// Connection attempts that a backend refused.
     pub refused: u64,
-    /// Tries without an answer.
+    /// Connection attempts that received no response.
     pub unanswered: u64,
     /// Accepted connections whose client has sent data, and has given up without a response.
     pub stalled: u64,
-    /// Connections that no backend has accepted, and requests whose last attempt had a server error. Their client has noticed.
+    /// Failures that reached the client: connections that no backend accepted, and requests whose
+    /// last attempt ended in a server error.
     pub failed: u64,
-    /// Requests that a backend has answered with an error of its own, or not at all because it has closed the connection.
+    /// Requests for which a backend returned a server error, or closed the connection without
+    /// responding.
     #[serde(skip_serializing_if = "is_default")]
     pub server_errors: u64,
 }
@@ -284,7 +292,7 @@ impl std::ops::AddAssign for ConnectErrors {
     }
 }
 
-/// Why a backend gets no new connections from a client, or only a few on trial.
+/// Why a backend gets no new connections from a client, or only a few trial connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ejection {
@@ -322,9 +330,10 @@ impl EjectionCause {
 pub struct AppliedDrains {
     /// [`Drains::generation`](crate::Drains::generation) of the record that the cluster publishes.
     pub generation: i64,
-    /// The same for what the node's own cluster has decided about that one.
+    /// The generation of the drains that the node's own cluster has set for the backends' cluster.
     pub own_generation: i64,
-    /// Services that still use drained parts, because they have no other backends. Not more than a few.
+    /// The services that still use drained backends because they have no other backends, limited to
+    /// a few entries.
     #[serde(skip_serializing_if = "is_default")]
     pub last_resort: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
 }
@@ -333,9 +342,9 @@ pub struct AppliedDrains {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainedConnections {
-    /// [`Drains::generation`](crate::Drains::generation) when they were counted.
+    /// The [`Drains::generation`](crate::Drains::generation) at which the connections were counted.
     pub generation: i64,
-    /// Without zeros.
+    /// The number of open connections by service. Services without connections are omitted.
     pub by_service: BTreeMap<NamespacedName, u64>,
 }
 
@@ -352,14 +361,18 @@ impl Validity {
         (self.from..=self.until).contains(&now)
     }
 
-    /// Whether two thirds of the validity are over, or it has not begun: then a clock was wrong.
+    /// Whether two thirds of the validity period have passed. A certificate that is not valid yet
+    /// is also due, because a clock must have been wrong.
     pub fn is_due_for_renewal(self, now: i64) -> bool {
-        !(self.from..self.from + (self.until - self.from) / 3 * 2).contains(&now)
+        let renewal_time = self.from + (self.until - self.from) / 3 * 2;
+        !(self.from..renewal_time).contains(&now)
     }
 
-    /// Whether the certificate should have been renewed: a renewal has one percent of the validity to complete.
+    /// Whether the certificate should already have been renewed. Once due, a renewal has about one
+    /// percent of the validity period to complete.
     pub fn is_overdue(self, now: i64) -> bool {
-        (self.until - now) * 100 < (self.until - self.from) * 32
+        const MIN_REMAINING_PERCENT: i64 = 32;
+        (self.until - now) * 100 < (self.until - self.from) * MIN_REMAINING_PERCENT
     }
 }
 
@@ -371,10 +384,10 @@ pub struct PathReport {
     pub reachable: bool,
     /// Round trip of the last answered probe in microseconds, 0 if none was answered yet.
     pub round_trip_micros: u32,
-    /// Size of the largest packet that reaches the node, in bytes; 0 if all of them do.
+    /// The size of the largest packet that reaches the node in bytes, or 0 if all sizes get through.
     #[serde(skip_serializing_if = "is_default")]
     pub mtu: u32,
-    /// Share of the last probes without a reply. A probe is lost on its way there or back. An outage does not count.
+    /// The percentage of recent probes that were lost in either direction. Outages are not counted.
     #[serde(skip_serializing_if = "is_default")]
     pub loss_percent: u8,
     /// Why new connections avoid the node while there are other backends, although it is reachable.
@@ -388,12 +401,12 @@ pub struct PathReport {
 pub enum PathFault {
     Lossy,
     Slow,
-    /// It leads to a new peer, which has not answered a probe of the full size yet.
+    /// The path leads to a new peer that has not yet answered a full-size probe.
     Unproven,
 }
 
 impl PathFault {
-    /// The adjective, such as "lossy".
+    /// Returns an adjective that describes the path, such as "lossy".
     pub const fn name(self) -> &'static str {
         match self {
             Self::Lossy => "lossy",
@@ -404,13 +417,14 @@ impl PathFault {
 }
 
 impl PathReport {
-    /// Whether the node is reachable and has replied. A new one counts as reachable before that.
+    /// Whether the node is reachable and has answered a probe. A new node counts as reachable even
+    /// before its first answer.
     pub const fn is_replying(&self) -> bool {
         self.reachable && self.round_trip_micros > 0
     }
 }
 
-/// Numbers of nodes, by [`PathReport::is_replying`].
+/// The numbers of nodes that do and do not answer probes. See [`PathReport::is_replying`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PathCounts {
@@ -432,7 +446,7 @@ pub struct DropCount {
     pub direction: String,
     /// Packets since the datapath was set up.
     pub packets: u64,
-    /// Bytes of these packets.
+    /// The total size of the dropped packets in bytes.
     pub bytes: u64,
 }
 
@@ -470,45 +484,50 @@ impl NodeReport {
         if self.paths.values().map(BTreeMap::len).sum::<usize>() <= MAX_PATHS {
             return;
         }
+
         let quota = (MAX_PATHS / 2 / self.paths.len()).max(1);
         for (cluster, paths) in &mut self.paths {
-            let mut all: Vec<_> = std::mem::take(paths).into_iter().collect();
-            let longest_round_trip_micros = all
+            let mut sorted_paths: Vec<_> = std::mem::take(paths).into_iter().collect();
+            let longest_round_trip_micros = sorted_paths
                 .iter()
                 .map(|(_, path)| path.round_trip_micros)
                 .max()
                 .unwrap_or(0);
-            all.sort_by_key(|(_, path)| path.reachable && path.mtu == 0 && path.fault.is_none());
-            let (replying, silent): (Vec<_>, Vec<_>) =
-                all.into_iter().partition(|(_, path)| path.is_replying());
-            let omitted =
+
+            // `false` sorts first, so the paths with a known problem are the ones that are kept.
+            sorted_paths
+                .sort_by_key(|(_, path)| path.reachable && path.mtu == 0 && path.fault.is_none());
+            let (replying, silent): (Vec<_>, Vec<_>) = sorted_paths
+                .into_iter()
+                .partition(|(_, path)| path.is_replying());
+
+            let omitted_count =
                 |paths: &[_]| u32::try_from(paths.len().saturating_sub(quota)).unwrap_or(u32::MAX);
             let counts = PathCounts {
-                replying: omitted(&replying),
-                silent: omitted(&silent),
+                replying: omitted_count(&replying),
+                silent: omitted_count(&silent),
                 longest_round_trip_micros,
             };
             if counts.replying > 0 || counts.silent > 0 {
                 self.omitted_paths.insert(cluster.clone(), counts);
             }
-            paths.extend(
-                replying
-                    .into_iter()
-                    .take(quota)
-                    .chain(silent.into_iter().take(quota)),
-            );
+
+            paths.extend(replying.into_iter().take(quota));
+            paths.extend(silent.into_iter().take(quota));
         }
     }
 
-    /// Limits the size of the report to 32 services: those that suffer, and then those with the most connections.
+    /// Limits the report to 32 services. Services that need attention are kept first, followed by
+    /// the services with the most connections.
     pub fn limit_services(&mut self) {
         const MAX_SERVICES: usize = 32;
-        let mut all: Vec<_> = std::mem::take(&mut self.services).into_iter().collect();
-        all.sort_by_key(|(_, service)| {
+
+        let mut services: Vec<_> = std::mem::take(&mut self.services).into_iter().collect();
+        services.sort_by_key(|(_, service)| {
             let connections: u64 = service.open.values().chain(service.accepted.values()).sum();
             std::cmp::Reverse((service.is_suffering(), connections))
         });
-        self.services = all.into_iter().take(MAX_SERVICES).collect();
+        self.services = services.into_iter().take(MAX_SERVICES).collect();
     }
 
     pub fn key(node: &ObjectName) -> LandbridgeKey {

@@ -107,8 +107,9 @@ impl LandbridgeKey {
         let (area, path) = path.split_once('/').ok_or_else(|| other_keyspace(key))?;
         let area = Area::ALL
             .into_iter()
-            .find(|known| known.as_str() == area)
+            .find(|known_area| known_area.as_str() == area)
             .ok_or_else(|| other_keyspace(key))?;
+
         if !is_path(area, path) {
             return Err(invalid_name(key, area.as_str()));
         }
@@ -142,6 +143,7 @@ fn is_path(area: Area, path: &str) -> bool {
         path.split_once('/')
             .is_some_and(|(node, _)| ObjectName::new(node).is_ok())
     };
+
     path.split('/').all(is_segment) && (area != Area::Health || starts_with_node())
 }
 

@@ -50,23 +50,28 @@ const CONTROLLER_LABELS: [&str; 5] = [
 ];
 
 impl WantedLabels {
-    /// Keys that one cluster may ask for. Each makes all address records of its peers larger.
+    /// The maximum number of label keys that one cluster may request. Each key enlarges all IP
+    /// records of the cluster's peers.
     pub const MAX_KEYS: usize = 8;
-    /// Keys that a cluster publishes for all its peers together.
+    /// The maximum number of label keys that a cluster publishes for all its peers together.
     pub const MAX_PUBLISHED_KEYS: usize = 12;
-    /// Longest key, and longest value.
+    /// The maximum length of a label key or value in bytes.
     pub const MAX_TEXT_BYTES: usize = 100;
 
-    /// Takes the first `max` keys that are short enough. Those of Kubernetes' controllers come first, so that no tenant or peer
-    /// can displace them.
+    /// Keeps the first `max` label keys that are short enough. The labels that Kubernetes
+    /// controllers set come first, so that no tenant or peer can displace them.
     pub fn limited(keys: impl IntoIterator<Item = String>, max: usize) -> Self {
-        let mut seen = BTreeSet::new();
-        let (usual, others): (Vec<_>, Vec<_>) = keys
+        let mut seen_keys = BTreeSet::new();
+        let (controller_keys, other_keys): (Vec<_>, Vec<_>) = keys
             .into_iter()
-            .filter(|key| key.len() <= Self::MAX_TEXT_BYTES && seen.insert(key.clone()))
+            .filter(|key| key.len() <= Self::MAX_TEXT_BYTES && seen_keys.insert(key.clone()))
             .partition(|key| CONTROLLER_LABELS.contains(&key.as_str()));
         Self {
-            keys: usual.into_iter().chain(others).take(max).collect(),
+            keys: controller_keys
+                .into_iter()
+                .chain(other_keys)
+                .take(max)
+                .collect(),
         }
     }
 
@@ -90,12 +95,13 @@ impl WantedLabels {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoreEndpoints {
-    /// `https://<host>:<port>`
+    /// The URLs of the store, in the form `https://<host>:<port>`.
     pub urls: Vec<String>,
-    /// Certificates of the trusted CAs in PEM format, first that of the CA in use. Empty in older versions.
+    /// The trusted CA certificates in PEM format, starting with the CA in use. Older versions leave
+    /// this field empty.
     #[serde(default)]
     pub ca_certificates: String,
-    /// Missing without a flow relay, and in older versions.
+    /// The cluster's flow relay. `None` if there is no relay, and in records from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow_relay: Option<FlowRelay>,
 }
@@ -103,9 +109,9 @@ pub struct StoreEndpoints {
 /// Where peers read the flows of this cluster. The relay has the same certificate as the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowRelay {
-    /// `https://<host>:<port>`
+    /// The URLs of the relay, in the form `https://<host>:<port>`.
     pub urls: Vec<String>,
-    /// Peers that may use it. The relay refuses others.
+    /// The peers that may use the relay. The relay refuses all other peers.
     pub readers: Vec<ClusterName>,
 }
 
@@ -122,8 +128,8 @@ pub fn certificate_request_key(peer: &ClusterName) -> LandbridgeKey {
     key(Area::Shared, &["certificate-requests", peer.as_str()])
 }
 
-/// Key of the serial number of the CA of `peer` that this cluster uses: it trusts the CA, which has signed this cluster's
-/// certificate.
+/// Returns the key that holds the serial number of the CA of `peer` that this cluster uses, meaning
+/// that this cluster trusts the CA and has a certificate signed by it.
 pub fn used_ca_key(peer: &ClusterName) -> LandbridgeKey {
     key(Area::Shared, &["used-cas", peer.as_str()])
 }

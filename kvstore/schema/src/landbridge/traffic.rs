@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 use super::{LandbridgeRecord, is_default, key};
 use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName};
 
-/// Each step costs every node one write for each frontend of a service.
+/// The maximum number of steps in a ramp. Each step costs every node one write per service frontend.
 const MAX_STEPS: i64 = 20;
-const SECOND: i64 = 1000;
+const MILLIS_PER_SECOND: i64 = 1000;
 
 /// A share of traffic that changes in steps between two times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ramp {
-    /// In milliseconds since 1970.
+    /// When the ramp starts, in milliseconds since the Unix epoch.
     pub start: i64,
-    /// In milliseconds since 1970.
+    /// When the ramp ends, in milliseconds since the Unix epoch.
     pub end: i64,
     /// Share before `start`, at most [`Ramp::ALL`].
     pub from: u32,
@@ -37,7 +37,7 @@ pub struct Ramp {
 }
 
 impl Ramp {
-    /// The whole share.
+    /// The share that stands for all traffic. Shares are measured in thousandths.
     pub const ALL: u32 = 1000;
 
     /// A share that does not change.
@@ -50,16 +50,17 @@ impl Ramp {
         }
     }
 
-    /// Returns the ramp from the present share to another one. It takes `duration` milliseconds.
+    /// Returns a ramp from the current share to the share `to` over `duration` milliseconds.
     ///
-    /// A ramp to the same share continues if it ends earlier, so that a repeated command changes nothing.
+    /// If this ramp already leads to `to` and ends no later, it is kept, so that repeating a
+    /// command changes nothing.
     #[must_use]
     pub fn towards(self, to: u32, now: i64, duration: i64) -> Self {
         let end = now.saturating_add(duration);
         if self.to == to && self.end <= end {
             self
         } else if duration <= 0 {
-            // Regardless of the clock.
+            // A constant share takes effect immediately, regardless of a node's clock.
             Self::constant(to)
         } else {
             Self {
@@ -73,12 +74,17 @@ impl Ramp {
 
     /// Returns the share at a time in milliseconds since 1970.
     pub fn at(&self, now: i64) -> u32 {
-        let (from, to) = (self.from.min(Self::ALL), self.to.min(Self::ALL));
+        let from = self.from.min(Self::ALL);
+        let to = self.to.min(Self::ALL);
         if now >= self.end {
             return to;
         }
-        let left = i64::from(from) * (self.steps() - self.step(now));
-        let share = (left + i64::from(to) * self.step(now)) / self.steps();
+
+        let total_steps = self.steps();
+        let completed_steps = self.step(now);
+        let remaining_steps = total_steps - completed_steps;
+        let share =
+            (i64::from(from) * remaining_steps + i64::from(to) * completed_steps) / total_steps;
         u32::try_from(share).unwrap_or(to)
     }
 
@@ -87,13 +93,17 @@ impl Ramp {
         if now >= self.end || self.from == self.to {
             return None;
         }
+
+        // Round up, so that the next step is complete at the returned time.
         let steps = i128::from(self.steps());
-        let next = i128::from(self.step(now) + 1) * self.duration();
-        let next = i128::from(self.start) + (next + steps - 1) / steps;
-        Some(i64::try_from(next).unwrap_or(self.end).min(self.end))
+        let next_step = i128::from(self.step(now) + 1);
+        let offset_millis = (next_step * self.duration() + steps - 1) / steps;
+        let change_time = i128::from(self.start) + offset_millis;
+        Some(i64::try_from(change_time).unwrap_or(self.end).min(self.end))
     }
 
-    /// Returns the state after the ramp has ended; `None` if it has not. It is the same for a clock that is late.
+    /// Returns the final share as a constant ramp, or `None` if this ramp has not ended. A constant
+    /// ramp yields the same share on a node whose clock is behind.
     pub fn ended(&self, now: i64) -> Option<Self> {
         (now >= self.end).then_some(Self::constant(self.to))
     }
@@ -103,7 +113,7 @@ impl Ramp {
     }
 
     fn steps(&self) -> i64 {
-        let seconds = self.duration() / i128::from(SECOND);
+        let seconds = self.duration() / i128::from(MILLIS_PER_SECOND);
         i64::try_from(seconds)
             .unwrap_or(MAX_STEPS)
             .clamp(1, MAX_STEPS)
@@ -129,19 +139,21 @@ pub struct Drains {
     pub nodes: BTreeMap<ObjectName, Ramp>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<NamespacedName, Ramp>,
-    /// Services that lose even their last backends to `cluster` or `services`.
+    /// The services for which the drains in `cluster` and `services` remove even the last backends.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub forced: BTreeSet<NamespacedName>,
-    /// Services that lose even their last backends to `nodes`.
+    /// For each drained node, the services for which the drain removes even the last backends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forced_on_nodes: BTreeMap<ObjectName, BTreeSet<NamespacedName>>,
-    /// Grows with each change, so that nodes can confirm it. 0 in older versions.
+    /// A number that increases with each change, so that nodes can confirm the change. Older
+    /// versions leave it at 0.
     #[serde(skip_serializing_if = "is_default")]
     pub generation: i64,
-    /// For each part that is drained, or on the way there.
+    /// A note for each part of the cluster that is drained or being drained.
     #[serde(skip_serializing_if = "is_default")]
     pub notes: BTreeMap<DrainedPart, DrainNote>,
-    /// Drains that begin unless a cluster would lose its last backends. They move no traffic.
+    /// Proposed drains, which begin unless a cluster would lose its last backends. A proposal does
+    /// not move any traffic.
     #[serde(skip_serializing_if = "is_default")]
     pub proposals: BTreeMap<DrainedPart, Proposal>,
 }
@@ -156,7 +168,7 @@ pub enum DrainedPart {
 }
 
 impl DrainedPart {
-    /// Whether it has the backends of a service on a node.
+    /// Whether this part of the cluster includes the backends of `service` on `node`.
     pub fn contains(&self, service: &NamespacedName, node: Option<&ObjectName>) -> bool {
         match self {
             Self::Cluster => true,
@@ -199,15 +211,15 @@ impl TryFrom<String> for DrainedPart {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainNote {
-    /// As the client of the admin API has named itself.
+    /// The author of the drain, as reported by the admin API client.
     pub author: String,
     pub reason: String,
-    /// In milliseconds since 1970.
+    /// When the drain began, in milliseconds since the Unix epoch.
     pub since: i64,
-    /// The [`Drains::generation`] from which on the part gets no new connections, whatever the clock of a node says. 0 until
-    /// its ramp has ended.
+    /// The first [`Drains::generation`] in which the drained part gets no new connections,
+    /// regardless of a node's clock. This is 0 until the drain's ramp has ended.
     pub complete_in: i64,
-    /// The share of its open connections that may stay.
+    /// The share of the drained part's open connections that may stay open.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub close: Option<Ramp>,
 }
@@ -216,9 +228,10 @@ pub struct DrainNote {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Proposal {
-    /// It is deleted then, in case its apiserver has stopped. In milliseconds since 1970.
+    /// When the proposal is deleted in case its apiserver has stopped, in milliseconds since the
+    /// Unix epoch.
     pub expires: i64,
-    /// It will not begin, so other drains need not expect it.
+    /// Whether this is a dry run. Such a drain never begins, so other drains can ignore it.
     pub is_dry_run: bool,
 }
 
@@ -230,8 +243,9 @@ pub struct ClientView {
     pub generation: i64,
     /// For each proposal, the services whose last healthy backends it would take.
     pub last_backends: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
-    /// The nodes that are furthest behind, with the generation that their BPF maps reflect; `None` for a node whose agent
-    /// does not report. All others are at least as far, and at `generation` if there are fewer than [`ClientView::MAX_NODES`].
+    /// The nodes that are furthest behind, with the generation that their BPF maps reflect, or
+    /// `None` if a node's agent does not report. Unlisted nodes are at least as up to date. If
+    /// fewer than [`ClientView::MAX_NODES`] nodes are listed, all unlisted nodes are at `generation`.
     pub behind: BTreeMap<ObjectName, Option<i64>>,
     /// Services that still use drained parts, because they have no other backends.
     pub last_resort: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
@@ -275,27 +289,28 @@ impl Drains {
     /// Returns the share of new connections for the backends of a service on a node.
     pub fn share(&self, service: &NamespacedName, node: Option<&ObjectName>, now: i64) -> u32 {
         let node = node.and_then(|node| self.nodes.get(node));
-        let applicable = self
+        let applicable_ramps = self
             .cluster
             .iter()
             .chain(node)
             .chain(self.services.get(service));
-        applicable
+        applicable_ramps
             .map(|ramp| ramp.at(now))
             .min()
             .unwrap_or(Ramp::ALL)
     }
 
-    /// Whether the backends of a service on a node get no new connections, even if it has no others.
+    /// Whether the backends of a service on a node get no new connections, even if the service has
+    /// no other backends.
     pub fn removes(&self, service: &NamespacedName, node: Option<&ObjectName>, now: i64) -> bool {
-        let on_node = |node| {
+        let is_forced_off_node = |node| {
             self.forced_on_nodes
                 .get(node)
                 .is_some_and(|services| services.contains(service))
                 && self.nodes.get(node).is_some_and(|ramp| ramp.at(now) == 0)
         };
         (self.forced.contains(service) && self.share(service, None, now) == 0)
-            || node.is_some_and(on_node)
+            || node.is_some_and(is_forced_off_node)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -306,7 +321,7 @@ impl Drains {
             }
     }
 
-    /// All parts with a ramp.
+    /// Returns every part of the cluster that has a ramp, together with that ramp.
     pub fn parts(&self) -> impl Iterator<Item = (DrainedPart, &Ramp)> {
         let nodes = self
             .nodes
@@ -323,20 +338,26 @@ impl Drains {
             .chain(services)
     }
 
-    /// Applies a change. If the record is different then, it gets a new generation, and its notes follow the ramps.
+    /// Applies `change` and updates the notes to match the ramps. If the record has changed, it
+    /// gets a new generation.
     ///
-    /// `now` is in milliseconds since 1970. It keeps the generation growing if the record was deleted meanwhile.
+    /// `now` is in milliseconds since the Unix epoch. The new generation is at least `now`, so that
+    /// generations keep increasing even if the record was deleted in the meantime.
     pub fn change<T>(&mut self, now: i64, change: impl FnOnce(&mut Self) -> T) -> T {
-        let before = self.clone();
+        let old_drains = self.clone();
         let result = change(self);
-        let drained = self.parts().filter(|(_, ramp)| ramp.to == 0);
-        let drained: BTreeMap<_, _> = drained
+
+        let completion_by_part: BTreeMap<_, _> = self
+            .parts()
+            .filter(|(_, ramp)| ramp.to == 0)
             .map(|(part, ramp)| (part, *ramp == Ramp::constant(0)))
             .collect();
         let generation = self.generation.saturating_add(1).max(now);
-        self.notes.retain(|part, _| drained.contains_key(part));
-        for (part, is_complete) in drained {
-            // An older version has left none.
+
+        self.notes
+            .retain(|part, _| completion_by_part.contains_key(part));
+        for (part, is_complete) in completion_by_part {
+            // A drain that an older version started has no note.
             let note = self.notes.entry(part).or_insert_with(|| DrainNote {
                 since: now,
                 ..DrainNote::default()
@@ -345,7 +366,8 @@ impl Drains {
                 note.complete_in = generation;
             }
         }
-        if *self != before {
+
+        if *self != old_drains {
             self.generation = generation;
         }
         result
@@ -358,12 +380,15 @@ impl Drains {
             .chain(self.services.values())
     }
 
-    /// Makes ended ramps independent of the clock, and removes those that have returned to the whole share.
+    /// Replaces ended ramps with constants that do not depend on the clock. Removes the ramps that
+    /// have returned to the full share, and expired proposals.
     pub fn settle(&mut self, now: i64) {
+        // Settles one ramp, and returns whether the ramp is still needed.
         let settle = |ramp: &mut Ramp| {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
             *ramp != Ramp::constant(Ramp::ALL)
         };
+
         self.change(now, |drains| {
             drains.cluster.take_if(|ramp| !settle(ramp));
             drains.nodes.retain(|_, ramp| settle(ramp));
@@ -375,7 +400,7 @@ impl Drains {
     }
 }
 
-/// Decisions for the clients of this cluster.
+/// The drains and weights that apply only to the clients in this cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClientTraffic {
@@ -399,19 +424,20 @@ impl ClientTraffic {
         self.peers.values().flat_map(Drains::ramps).chain(weights)
     }
 
-    /// See [`Drains::settle`].
+    /// Replaces ended ramps with constants, and removes empty drains. See [`Drains::settle`].
     pub fn settle(&mut self, now: i64) {
-        self.peers
-            .values_mut()
-            .for_each(|drains| drains.settle(now));
+        for drains in self.peers.values_mut() {
+            drains.settle(now);
+        }
         self.peers.retain(|_, drains| !drains.is_empty());
+
         for ramp in self.weights.values_mut().flat_map(BTreeMap::values_mut) {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
         }
     }
 }
 
-/// All records of this module in the store of one cluster. Times are in milliseconds since 1970.
+/// All drain and weight records in one cluster's store. Times are Unix times in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrafficRecords {
     /// What this cluster and its peers take out of service.
@@ -446,7 +472,7 @@ impl TrafficRecords {
             .any(|drains| drains.removes(service, node, now))
     }
 
-    /// Whether the backends of a service on a node are out of service, on the way there, or proposed for it.
+    /// Whether the backends of a service on a node are drained, being drained, or in a proposed drain.
     pub fn is_leaving(
         &self,
         service: &NamespacedName,
@@ -459,7 +485,8 @@ impl TrafficRecords {
                 .any(|(part, proposal)| !proposal.is_dry_run && part.contains(service, node))
     }
 
-    /// What a cluster takes out of service, and what this one has decided about it.
+    /// Returns the drains that `cluster` publishes, and the drains that the local cluster has set
+    /// for `cluster`.
     pub fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
         self.drains
             .get(cluster)
@@ -468,7 +495,8 @@ impl TrafficRecords {
     }
 }
 
-/// Whether a key has a record of this module in `landbridge/local/`, where the publisher deletes unknown records.
+/// Whether `key` holds a drain or weight record in `landbridge/local/`, where the publisher deletes
+/// unknown records.
 pub fn is_local_traffic_key(key: &str) -> bool {
     key == ClientTraffic::key().to_string() || Drains::copies().contains(key.as_bytes())
 }

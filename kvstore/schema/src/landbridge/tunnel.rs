@@ -5,19 +5,20 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Both add 50 bytes to a packet over IPv4, and carry the identity of the sender in their VNI.
+/// The encapsulation of tunnels between nodes. Both protocols add 50 bytes to a packet over IPv4,
+/// and carry the sender's identity in the VNI.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TunnelProtocol {
-    /// RFC 7348
+    /// VXLAN (RFC 7348).
     #[default]
     Vxlan,
-    /// RFC 8926, without options
+    /// Geneve (RFC 8926), without options.
     Geneve,
 }
 
 impl TunnelProtocol {
-    /// Its name in settings. The kernel's module has it, too.
+    /// Returns the protocol's name in settings, which is also the name of its kernel module.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Vxlan => "vxlan",
@@ -49,7 +50,7 @@ impl FromStr for TunnelProtocol {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         [Self::Vxlan, Self::Geneve]
             .into_iter()
-            .find(|known| known.name() == text)
+            .find(|protocol| protocol.name() == text)
             .ok_or("use vxlan or geneve")
     }
 }

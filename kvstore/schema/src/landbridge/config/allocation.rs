@@ -60,14 +60,14 @@ pub fn pod_cidr_prefix() -> KeyPrefix {
     folder(Area::Config, POD_CIDRS)
 }
 
-/// The records that keep an allocator from reusing a value soon, also after a restart.
+/// The records that keep an allocator from reusing a value too soon, even after a restart.
 #[derive(Clone, Copy, Debug)]
 pub enum ReuseRecord {
     /// The addresses and ports that a standalone cluster has released, as JSON.
     Allocations,
     /// The load balancer addresses that a Kubernetes cluster has released, as JSON.
     LoadBalancerIps,
-    /// How many identity numbers the allocator has passed.
+    /// The position of the identity allocator, as a count of the identity numbers it has passed.
     IdentityCursor,
 }
 

@@ -13,15 +13,16 @@ const INVITES: &str = "invites";
 pub struct Invite {
     /// SHA-256 of the secret in the token, as lower-case hex.
     pub secret_hash: String,
-    /// In seconds since 1970.
+    /// When the invite expires, in seconds since the Unix epoch.
     pub expires: i64,
-    /// The only cluster that may use it. `None` until the first one uses it.
+    /// The only cluster that may use the invite. `None` until the first cluster uses the invite.
     #[serde(default)]
     pub cluster: Option<ClusterName>,
-    /// Number of the certificates that it was used for.
+    /// The number of certificates that were issued for this invite.
     #[serde(default)]
     pub certificates: u32,
-    /// The node CIDRs of the invited cluster. Without any, it gets the private ones of those that it describes.
+    /// The node CIDRs of the invited cluster. If the list is empty, the invited cluster gets the
+    /// private CIDRs among the node CIDRs that it reports.
     #[serde(default, rename = "nodeRanges", skip_serializing_if = "Vec::is_empty")]
     pub node_cidrs: Vec<IpPrefix>,
 }

@@ -20,15 +20,15 @@ const READERS: &str = "readers";
 pub struct Peer {
     /// The peer's cluster ID. Identities outside of this ID's range are refused.
     pub id: u16,
-    /// URLs of its store.
+    /// The URLs of the peer's store.
     pub endpoints: Vec<String>,
-    /// CA certificate in PEM: the only CA that its store's certificate is verified with.
+    /// The CA certificate in PEM format. The peer's store is verified against this CA only.
     pub ca_certificate: String,
-    /// Addresses outside of these CIDRs are refused.
+    /// The peer's pod CIDRs. Addresses outside these CIDRs are rejected.
     #[serde(rename = "podRanges")]
     pub pod_cidrs: Vec<IpPrefix>,
-    /// Node addresses outside of these CIDRs are refused. `None` in the record of an older version, until the publisher has
-    /// derived them from the nodes.
+    /// The peer's node CIDRs. Node IPs outside these CIDRs are rejected. In a record from an older
+    /// version, this is `None` until the publisher has derived the CIDRs from the nodes.
     #[serde(
         default,
         rename = "nodeRanges",
@@ -41,15 +41,16 @@ pub struct Peer {
     /// When an unconfirmed peer is removed, in seconds since 1970. `None` once it is confirmed.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
-    /// URLs of its flow relay. Empty if this cluster may not read its flows.
+    /// The URLs of the peer's flow relay. Empty if this cluster may not read the peer's flows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flow_relays: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionMode,
-    /// It runs Cilium, and so neither reads nor writes the records in `landbridge/shared/`.
+    /// Whether the peer runs Cilium, and so neither reads nor writes `landbridge/shared/`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_cilium: bool,
-    /// The URLs of our store that a peer with Cilium was given. It learns no others by itself.
+    /// The URLs of this cluster's store that a Cilium peer was given. Such a peer does not discover
+    /// new URLs by itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_urls: Vec<String>,
 }
@@ -74,7 +75,7 @@ pub struct Grantee {
     /// When an unconfirmed grantee is removed, in seconds since 1970. `None` once it is confirmed.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
-    /// Whether it may also read the flows of all nodes, from the flow relay.
+    /// Whether the grantee may also read the flows of all nodes from the flow relay.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_flows: bool,
 }

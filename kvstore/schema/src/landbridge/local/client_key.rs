@@ -1,13 +1,15 @@
-//! The public keys in certificates of clients: those that are revoked, and those that clients have requested certificates for.
+//! Records of the public keys in client certificates: revoked keys, and keys for which clients have
+//! requested certificates.
 
 use std::fmt::Write;
 
 use super::super::folder;
 use crate::{Area, KeyPrefix};
 
-/// The public key of a user. It stays when a certificate is renewed.
+/// The public key of a user. The key stays the same when a certificate is renewed.
 ///
-/// The user is part of it, because a connected cluster can get a certificate for the public key of somebody else.
+/// The user name is included because a connected cluster can obtain a certificate for somebody
+/// else's public key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientKey {
     /// The common name of the certificate.
@@ -27,14 +29,13 @@ impl ClientKey {
         folder(Area::Config, "issued-keys")
     }
 
-    /// Key of the record below one of these prefixes.
+    /// Returns the store key of this public key below [`Self::revoked`] or [`Self::issued`].
     pub fn key(&self, prefix: &KeyPrefix) -> String {
-        self.fingerprint
-            .iter()
-            .fold(format!("{prefix}{}/", self.user), |mut key, byte| {
-                write!(key, "{byte:02x}").expect("writing to a string cannot fail");
-                key
-            })
+        let mut key = format!("{prefix}{}/", self.user);
+        for byte in self.fingerprint {
+            write!(key, "{byte:02x}").expect("writing to a string cannot fail");
+        }
+        key
     }
 
     /// Parses the result of [`ClientKey::key`].

@@ -13,7 +13,7 @@ const FOLDER: &str = "direct-peers";
 /// A peer, with the credentials for its store in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectPeer {
-    /// Its `node_addresses` are those that belong to it now.
+    /// The peer's settings, with `node_addresses` updated to the peer's current node IPs.
     pub peer: Peer,
     pub ca: String,
     pub certificate: String,
@@ -23,7 +23,7 @@ pub struct DirectPeer {
 impl LandbridgeRecord for DirectPeer {}
 
 impl DirectPeer {
-    /// Also has [`Addresses::key`].
+    /// Returns the prefix of all direct peer records, which also covers [`Addresses::key`].
     pub fn prefix() -> KeyPrefix {
         folder(Area::Local, FOLDER)
     }
@@ -32,7 +32,7 @@ impl DirectPeer {
         key(Area::Local, &[FOLDER, "clusters", peer.as_str()])
     }
 
-    /// The reverse of [`DirectPeer::key`].
+    /// Returns the cluster name in a key that [`DirectPeer::key`] built.
     pub fn name_in(key: &str) -> Option<ClusterName> {
         ClusterName::new(key.strip_prefix("landbridge/local/direct-peers/clusters/")?).ok()
     }
@@ -43,9 +43,9 @@ impl DirectPeer {
 #[serde(rename_all = "camelCase")]
 pub struct Addresses {
     pub pod_cidrs: Vec<IpPrefix>,
-    /// Valid inside of the cluster only, so that two clusters may have the same.
+    /// The service CIDRs. They are valid only inside the cluster, so two clusters may share them.
     pub service_cidrs: Vec<IpPrefix>,
-    /// Underlay addresses of its nodes.
+    /// The underlay addresses of the cluster's nodes.
     pub nodes: BTreeSet<IpAddr>,
 }
 
@@ -70,13 +70,13 @@ impl Addresses {
         self.overlaps(range).next()
     }
 
-    /// Likewise, but all of them.
+    /// Returns all CIDRs and node IPs of this cluster that overlap `range`.
     pub fn overlaps(&self, range: &IpPrefix) -> impl Iterator<Item = IpPrefix> {
         let cidrs = self
             .pod_cidrs
             .iter()
             .chain(&self.service_cidrs)
-            .filter(|used| used.contains(range.network()) || range.contains(used.network()));
+            .filter(|cidr| cidr.contains(range.network()) || range.contains(cidr.network()));
         let nodes = self
             .nodes
             .range(range.network()..)

@@ -16,13 +16,14 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "String", into = "String")]
 pub struct DnsPattern(String);
 
-/// Why a text is no [`DnsPattern`].
+/// A string that is not a valid [`DnsPattern`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid DNS name {0:?}, use 1 to 255 letters, digits, and the characters - _ . *")]
 pub struct InvalidDnsPattern(String);
 
 impl DnsPattern {
-    /// Whether a byte can be part of a label that patterns match. Other labels match only `*` alone.
+    /// Whether a byte may occur in a DNS label that patterns match. A name with other bytes in a
+    /// label matches only the pattern `*`.
     pub const fn is_plain(byte: u8) -> bool {
         byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_'
     }
@@ -35,7 +36,7 @@ impl DnsPattern {
         self.0 == "*"
     }
 
-    /// The last labels, up to one with a wildcard. Each name that matches ends with them.
+    /// Returns the labels after the last label with a wildcard. Every matching name ends with them.
     pub fn suffix(&self) -> &str {
         match self.0.rsplit_once('*') {
             Some((_, rest)) => rest.split_once('.').map_or("", |(_, labels)| labels),
@@ -43,42 +44,53 @@ impl DnsPattern {
         }
     }
 
-    /// Whether it matches a name in lower case, without the final dot. A dot within a label has to be escaped.
+    /// Whether the pattern matches `name`, which must be in lower case and have no trailing dot. A
+    /// dot within a label must be escaped.
     pub fn matches(&self, name: &str) -> bool {
         if self.is_all() {
             return true;
         }
-        let (is_deep, pattern) = self
-            .0
-            .strip_prefix("**.")
-            .map_or((false, self.as_str()), |rest| (true, rest));
-        let mut labels = name.rsplit('.');
-        name.bytes()
+        if !name
+            .bytes()
             .all(|byte| byte == b'.' || Self::is_plain(byte))
-            && pattern.rsplit('.').all(|wanted| {
-                labels
-                    .next()
-                    .is_some_and(|label| matches_label(wanted, label))
-            })
-            && labels.next().is_some() == is_deep
+        {
+            return false;
+        }
+
+        let parent_pattern = self.0.strip_prefix("**.");
+        let pattern = parent_pattern.unwrap_or(self.as_str());
+        let mut labels = name.rsplit('.');
+        for label_pattern in pattern.rsplit('.') {
+            let is_match = labels
+                .next()
+                .is_some_and(|label| matches_label(label_pattern, label));
+            if !is_match {
+                return false;
+            }
+        }
+
+        // A pattern that starts with `**.` requires further labels. Other patterns allow none.
+        labels.next().is_some() == parent_pattern.is_some()
     }
 }
 
 fn matches_label(pattern: &str, label: &str) -> bool {
-    let Some((begin, rest)) = pattern.split_once('*') else {
+    let Some((prefix, rest)) = pattern.split_once('*') else {
         return pattern == label;
     };
-    let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
-    // The first place of each part leaves the most text for the others.
-    let after = |text| {
-        middle
-            .split('*')
-            .try_fold(text, |text: &str, part| Some(text.split_once(part)?.1))
+    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let Some(mut unmatched_text) = label.strip_prefix(prefix) else {
+        return false;
     };
-    label
-        .strip_prefix(begin)
-        .and_then(after)
-        .is_some_and(|rest| rest.ends_with(end))
+
+    // Matching each part at its first occurrence leaves the most text for the remaining parts.
+    for part in middle.split('*') {
+        let Some((_, text_after_part)) = unmatched_text.split_once(part) else {
+            return false;
+        };
+        unmatched_text = text_after_part;
+    }
+    unmatched_text.ends_with(suffix)
 }
 
 impl TryFrom<String> for DnsPattern {
@@ -93,6 +105,7 @@ impl TryFrom<String> for DnsPattern {
         {
             return Err(InvalidDnsPattern(text));
         }
+
         Ok(Self(if name.bytes().all(|byte| byte == b'*') {
             "*".to_owned()
         } else {

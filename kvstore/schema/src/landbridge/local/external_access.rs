@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::IpPrefix;
 use crate::landbridge::is_default;
 
-/// The valid node ports of a cluster, as `--service-node-port-range` of Kubernetes and with its default. Never empty.
+/// The non-empty range of valid node ports in a cluster. It has the same meaning and default as
+/// `--service-node-port-range` in Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodePortRange {
     first: u16,
@@ -38,12 +39,12 @@ impl Default for NodePortRange {
     }
 }
 
-/// `FIRST-LAST`, or `FIRST,LAST` as in Cilium's chart.
+/// Parses `FIRST-LAST`, or `FIRST,LAST` as in Cilium's Helm chart.
 impl FromStr for NodePortRange {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parsed = |(first, last): (&str, &str)| {
+        let parse_bounds = |(first, last): (&str, &str)| {
             Some(Self {
                 first: first.parse().ok()?,
                 last: last.parse().ok()?,
@@ -51,7 +52,7 @@ impl FromStr for NodePortRange {
         };
         let range = text
             .split_once(['-', ','])
-            .and_then(parsed)
+            .and_then(parse_bounds)
             .filter(|range| (1..=range.last).contains(&range.first));
         range.ok_or("invalid port range, use FIRST-LAST such as 30000-32767")
     }
@@ -74,10 +75,11 @@ pub struct ExternalAccess {
     /// nodes, except for those in `announced`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub addresses: BTreeSet<IpAddr>,
-    /// Those of `addresses` that a load balancer has assigned. Users of a namespace cannot choose them.
+    /// The subset of `addresses` that a load balancer assigned. Users of a namespace cannot choose
+    /// these addresses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub assigned: BTreeSet<IpAddr>,
-    /// Those of `addresses` that nodes announce by ARP and NDP, because they come from the pool of the cluster.
+    /// The subset of `addresses` from the cluster's pool, which nodes announce with ARP and NDP.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced: BTreeSet<IpAddr>,
     /// Backends for external clients, at these addresses and at node ports (`externalTrafficPolicy`).
@@ -100,6 +102,6 @@ pub enum TrafficPolicy {
     /// Backends on any node, by the service's affinity.
     #[default]
     Cluster,
-    /// Only backends on the node itself. Without any, it refuses the connection.
+    /// Only backends on the node itself. A node without local backends refuses the connection.
     Local,
 }

@@ -14,8 +14,8 @@ pub struct Failover {
     /// Clusters that are not listed come last, all together. [`Failover::LOCAL`] stands for the cluster of the client.
     #[serde(skip_serializing_if = "is_default")]
     pub order: Vec<ClusterName>,
-    /// A cluster gets fewer connections if a smaller part of its backends is healthy (`landbridge.io/min-healthy`). With
-    /// 0, one healthy backend is enough.
+    /// A cluster gets fewer connections if less than this percentage of its backends is healthy
+    /// (`landbridge.io/min-healthy`). With 0, one healthy backend is enough.
     #[serde(skip_serializing_if = "is_default")]
     pub min_healthy_percent: u8,
     /// How long a backend that becomes healthy gets fewer connections than others, at most
@@ -32,7 +32,8 @@ pub struct Failover {
 pub struct PassiveHealth {
     /// How many backends a connection tries, 1 to [`PassiveHealth::MAX_TRIES`] (`landbridge.io/connect-tries`).
     pub connect_tries: u8,
-    /// Failures of one client after which a backend is ejected for it; 0 ejects none (`landbridge.io/eject-after`).
+    /// The number of failures after which a backend is ejected for the client that saw them, or 0
+    /// to disable ejection (`landbridge.io/eject-after`).
     pub eject_after: u32,
     /// Duration of the first ejection. The second takes twice as long, and so on (`landbridge.io/ejection-time`).
     pub ejection_seconds: u32,
@@ -40,7 +41,8 @@ pub struct PassiveHealth {
     pub max_ejected_percent: u8,
     /// Limit of open connections from one node to one backend; 0 for none (`landbridge.io/max-connections`).
     pub max_connections: u32,
-    /// A larger share of failing tries is a problem in the status (`landbridge.io/max-errors`).
+    /// The percentage of failed attempts above which the status reports a problem
+    /// (`landbridge.io/max-errors`).
     pub max_errors_percent: u8,
 }
 
@@ -48,7 +50,8 @@ impl PassiveHealth {
     pub const MAX_TRIES: u8 = 3;
 }
 
-/// Five failures as in Envoy (`consecutive_5xx`). It ejects at most 10 %, which is less than one cluster of ten.
+/// Ejects a backend after five failures, like Envoy (`consecutive_5xx`). Envoy ejects at most 10 %
+/// of the backends, which is less than one cluster out of ten, so the limit here is higher.
 impl Default for PassiveHealth {
     fn default() -> Self {
         Self {
@@ -68,7 +71,7 @@ impl Failover {
     pub const MAX_SLOW_START_SECONDS: u32 = 3600;
 }
 
-/// Key of the mark that an operator has stopped the fault of a drill. It has a lease.
+/// Returns the key that records that an operator has stopped a drill's fault. The key has a lease.
 pub fn stopped_fault_key(id: &str) -> LandbridgeKey {
     key(Area::Lock, &["stopped-faults", id])
 }

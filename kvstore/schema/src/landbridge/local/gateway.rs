@@ -1,7 +1,7 @@
-//! Gateways, and the keys that they use.
+//! Gateways and their TLS certificates.
 //!
-//! Each node serves each Gateway. Like a pod, the Gateway has an address, an interface, an identity and policies there.
-//! The proxy owns its sockets.
+//! Every node serves every Gateway. On each node, a Gateway has an address, an interface, an
+//! identity and policies, just like a pod. The proxy owns the Gateway's sockets.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,10 +14,11 @@ use crate::{Area, KeyPrefix, LandbridgeKey, LandbridgeRecord, NamespacedName, Ob
 
 const NODES_FOLDER: &str = "node-gateways";
 const LEASES_FOLDER: &str = "gateway-leases";
-/// Between the name of a Gateway and that of a node, in the name of its pod.
+/// Separates the Gateway name from the node name in the name of a Gateway's pod.
 const POD_INFIX: &str = ".gateway.";
 
-/// Names a record below [`RoutingKey::prefix`]. Each kind refers only to those before it, and its keys sort after theirs.
+/// Names a record below [`RoutingKey::prefix`]. Each kind of record refers only to the kinds listed
+/// before it, and the keys sort in the same order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoutingKey {
     /// [`Certificates`], such as `secret/shop/tls`.
@@ -31,11 +32,11 @@ pub enum RoutingKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Gateway {
-    /// The Service with its addresses, in the same namespace.
+    /// The name of the Service that has the Gateway's addresses, in the Gateway's namespace.
     pub service: String,
-    /// No two have the same port, transport and host name.
+    /// The listeners. No two listeners have the same port, transport protocol and host name.
     pub listeners: Vec<Listener>,
-    /// The [`Certificates`] that it shows to backends.
+    /// The name of the [`Certificates`] record that the Gateway presents to backends.
     #[serde(skip_serializing_if = "is_default")]
     pub client_certificate: Option<String>,
 }
@@ -43,19 +44,20 @@ pub struct Gateway {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Listener {
-    /// Unique in its Gateway.
+    /// The name of the listener, which is unique within its Gateway.
     pub name: String,
     pub port: u16,
     pub protocol: ListenerProtocol,
-    /// Lower case, maybe with `*.` at the start. Empty for all.
+    /// The host name in lower case, optionally starting with `*.`. An empty name matches all hosts.
     pub hostname: String,
-    /// Names of [`Certificates`] with a key.
+    /// The names of the [`Certificates`] records with the server certificates and private keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub certificates: Vec<String>,
-    /// Names of [`Certificates`]. If there are any, clients need a certificate of one of these CAs.
+    /// The names of the [`Certificates`] records with client CAs. If the list is not empty, clients
+    /// need a certificate from one of these CAs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub client_cas: Vec<String>,
-    /// Clients are asked for a certificate of `client_cas`, but need none.
+    /// Whether a client certificate from `client_cas` is requested but not required.
     #[serde(default, skip_serializing_if = "is_default")]
     pub accepts_any_client: bool,
 }
@@ -65,15 +67,15 @@ pub struct Listener {
 pub enum ListenerProtocol {
     Http,
     Https,
-    /// It decrypts, and forwards the bytes.
+    /// The listener terminates TLS and forwards the decrypted stream.
     Tls,
-    /// It forwards by the server name, and decrypts nothing.
+    /// The listener routes by server name (SNI) without terminating TLS.
     TlsPassthrough,
     Tcp,
     Udp,
 }
 
-/// A chain with its private key, or CAs without one. Both are PEM.
+/// A certificate chain with its private key, or CA certificates without a key, in PEM format.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificates {
@@ -82,13 +84,13 @@ pub struct Certificates {
     pub key: String,
 }
 
-/// What a node has set up for Gateways. Its agent writes this.
+/// The state of the Gateways on one node, written by the node's agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeGateways {
-    /// One of each IP family, from the pod CIDRs of the node.
+    /// The addresses of each Gateway: one per IP family, allocated from the node's pod CIDRs.
     pub addresses: BTreeMap<NamespacedName, Vec<IpAddr>>,
-    /// Whether its proxy runs.
+    /// Whether the node's proxy is running.
     pub is_ready: bool,
 }
 
@@ -108,7 +110,7 @@ impl RoutingKey {
         folder(Area::Local, "routing")
     }
 
-    /// Returns `None` for other keys.
+    /// Parses a store key. Returns `None` if the key is not a routing key.
     pub fn parse(key: &str) -> Option<Self> {
         match key.strip_prefix(Self::prefix().as_str())?.split_once('/')? {
             ("certificates", name) => Some(Self::Certificates(name.to_owned())),
@@ -147,13 +149,13 @@ impl Gateway {
 }
 
 impl ListenerProtocol {
-    /// Whether its clients begin with a `ClientHello`.
+    /// Whether clients of this protocol start with a TLS `ClientHello`.
     pub const fn has_tls(self) -> bool {
         matches!(self, Self::Https | Self::Tls | Self::TlsPassthrough)
     }
 }
 
-/// Leaves out the key.
+/// Omits the private key from debug output.
 impl fmt::Debug for Certificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Certificates")

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// In the order of their keys.
+/// The names of all Kafka APIs, separated by spaces and ordered by API key.
 const NAMES: &str = "\
     Produce Fetch ListOffsets Metadata LeaderAndIsr StopReplica UpdateMetadata ControlledShutdown OffsetCommit OffsetFetch \
     FindCoordinator JoinGroup Heartbeat LeaveGroup SyncGroup DescribeGroups ListGroups SaslHandshake ApiVersions \
@@ -31,8 +31,11 @@ impl KafkaApi {
     pub const FETCH: Self = Self(1);
     pub const SASL_HANDSHAKE: Self = Self(17);
     pub const API_VERSIONS: Self = Self(18);
+    const SASL_AUTHENTICATE: Self = Self(36);
+    const GET_TELEMETRY_SUBSCRIPTIONS: Self = Self(71);
+    const PUSH_TELEMETRY: Self = Self(72);
 
-    /// Finds an API by Kafka's or Cilium's name, in any case.
+    /// Finds an API by its name in Kafka or Cilium, ignoring case.
     pub fn named(name: &str) -> Option<Self> {
         let name = if name.eq_ignore_ascii_case("offsets") {
             "ListOffsets"
@@ -41,7 +44,7 @@ impl KafkaApi {
         };
         (0..)
             .zip(NAMES.split(' '))
-            .find(|(_, known)| known.eq_ignore_ascii_case(name))
+            .find(|(_, known_name)| known_name.eq_ignore_ascii_case(name))
             .map(|(key, _)| Self(key))
     }
 
@@ -49,18 +52,27 @@ impl KafkaApi {
         NAMES.split(' ').nth(self.0.try_into().ok()?)
     }
 
-    /// Whether clients need it for any work: versions, SASL and telemetry. It needs no rule.
+    /// Whether the API is allowed without a rule because all clients need it. This covers version
+    /// negotiation, SASL and telemetry.
     pub const fn is_always_allowed(self) -> bool {
-        matches!(self.0, 17 | 18 | 36 | 71 | 72)
+        matches!(
+            self,
+            Self::SASL_HANDSHAKE
+                | Self::API_VERSIONS
+                | Self::SASL_AUTHENTICATE
+                | Self::GET_TELEMETRY_SUBSCRIPTIONS
+                | Self::PUSH_TELEMETRY
+        )
     }
 
-    /// False for the APIs that only coordinate groups and transactions, or describe them or the cluster.
+    /// Whether requests of this API may act on topics. This is false for the APIs that only
+    /// coordinate or describe groups and transactions, or describe the cluster.
     pub const fn acts_on_topics(self) -> bool {
         !matches!(self.0, 10..=16 | 22 | 25 | 26 | 60 | 68 | 76)
     }
 }
 
-/// In lower case, as in Hubble.
+/// Formats the API name in lower case, as Hubble does.
 impl fmt::Display for KafkaApi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name().unwrap_or("unknown").to_lowercase())

@@ -1,4 +1,4 @@
-//! Rules for the requests in a connection, which the proxy of a node enforces (Cilium `pkg/policy/api`).
+//! L7 policy rules, which the node's proxy enforces (Cilium `pkg/policy/api`).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DnsPattern, KafkaApi};
 
-/// Memory for the expressions of one field in a list of rules, and for the states that a thread caches. In bytes.
+/// The memory limit in bytes for the compiled regular expressions of one field in a list of rules.
+/// The same limit applies to the DFA cache of each thread.
 const MAX_REGEX_BYTES: usize = 2 << 20;
 
-/// A list of rules. One that matches allows a request.
+/// A list of L7 rules. A request is allowed if any rule matches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Layer7Rules {
-    /// The names in queries. Records have them in [`DnsRule`](crate::DnsRule).
+    /// The names that DNS queries may ask for. Records store them in a [`DnsRule`](crate::DnsRule).
     Dns(BTreeSet<DnsPattern>),
     Http(Vec<HttpRule>),
     Kafka(Vec<KafkaRule>),
@@ -23,16 +24,17 @@ pub enum Layer7Rules {
     ServerNames(BTreeSet<DnsPattern>),
 }
 
-/// Conditions on an HTTP request, which all have to hold. The first three are regular expressions for the whole value.
+/// Conditions that an HTTP request must all meet. `method`, `path` and `host` are regular
+/// expressions that must match the whole value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpRule {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
-    /// With the query.
+    /// Matches the request path, including the query string.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// With the port, if the client sends it.
+    /// Matches the host, including the port if the client sends a port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -42,11 +44,11 @@ pub struct HttpRule {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HeaderMatch {
-    /// In lower case.
+    /// The header name in lower case.
     pub name: String,
-    /// `None` matches each value.
+    /// The required header value. `None` matches any value.
     pub value: Option<String>,
-    /// With an action, the rule also matches if the header does not.
+    /// The action to take if the header does not match. With an action, the rule matches anyway.
     pub mismatch: Option<Mismatch>,
 }
 
@@ -54,9 +56,9 @@ pub struct HeaderMatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Mismatch {
-    /// The flow names the header.
+    /// The name of the header is reported in the flow.
     Log,
-    /// The value is added to the others.
+    /// The expected value is added to the header's existing values.
     Add,
     Delete,
     Replace,
@@ -81,10 +83,11 @@ pub enum KafkaRole {
 }
 
 impl HttpRule {
-    /// Compiles expressions that match whole values. Their classes are those of ASCII, as in RE2.
+    /// Compiles regular expressions that must match whole values. Character classes are ASCII-only,
+    /// as in RE2.
     ///
     /// # Errors
-    /// If one is invalid, or all together are too large.
+    /// If an expression is invalid, or the compiled expressions exceed the size limit.
     pub fn compile<'a>(
         expressions: impl IntoIterator<Item = &'a str>,
     ) -> Result<RegexSet, regex::Error> {
@@ -93,7 +96,7 @@ impl HttpRule {
 
     /// Returns an upper bound for the memory of the compiled expressions of a list of rules, in bytes.
     pub fn compiled_bytes(rules: &[Self]) -> usize {
-        // The library tells only whether expressions fit into a limit.
+        // The regex crate only reports whether expressions fit a size limit, so try several limits.
         const LIMITS: [usize; 4] = [8 << 10, 32 << 10, 128 << 10, 512 << 10];
 
         let methods = rules.iter().filter_map(|rule| rule.method.as_deref());
@@ -127,7 +130,8 @@ impl HttpRule {
     /// Checks a single expression.
     ///
     /// # Errors
-    /// If it is invalid, also if the parentheses of [`HttpRule::compile`] would complete it.
+    /// If the expression is invalid on its own, even if it would become valid inside the
+    /// parentheses that [`HttpRule::compile`] adds.
     pub fn check(expression: &str) -> Result<(), regex::Error> {
         RegexSetBuilder::new([expression])
             .unicode(false)
@@ -138,10 +142,10 @@ impl HttpRule {
 }
 
 impl KafkaRule {
-    /// Whether it allows a request for a topic.
+    /// Whether the rule allows a request for `topic`.
     ///
-    /// Without one, it decides about the rest of the request. For an API that [may act on topics](KafkaApi::acts_on_topics), that
-    /// must not depend on them.
+    /// If `topic` is `None`, the result applies to the rest of the request. For an API that
+    /// [may act on topics](KafkaApi::acts_on_topics), only a rule without a topic allows that part.
     pub fn allows(
         &self,
         api: KafkaApi,
@@ -149,26 +153,34 @@ impl KafkaRule {
         client_id: &[u8],
         topic: Option<&[u8]>,
     ) -> bool {
-        let has_topic = |own: &String| {
-            topic.map_or_else(|| !api.acts_on_topics(), |topic| own.as_bytes() == topic)
-        };
-        self.covers(api, version, client_id) && self.topic.as_ref().is_none_or(has_topic)
+        if !self.covers(api, version, client_id) {
+            return false;
+        }
+
+        match (&self.topic, topic) {
+            (None, _) => true,
+            (Some(rule_topic), Some(topic)) => rule_topic.as_bytes() == topic,
+            (Some(_), None) => !api.acts_on_topics(),
+        }
     }
 
-    /// Whether it allows such a request for any topic.
+    /// Whether the rule matches a request's API, version and client ID, regardless of the topic.
     pub fn covers(&self, api: KafkaApi, version: i16, client_id: &[u8]) -> bool {
         self.role.is_none_or(|role| role.has(api))
-            && self.api.is_none_or(|own| own == api)
-            && self.version.is_none_or(|own| own == version)
+            && self.api.is_none_or(|rule_api| rule_api == api)
+            && self
+                .version
+                .is_none_or(|rule_version| rule_version == version)
             && self
                 .client_id
                 .as_ref()
-                .is_none_or(|own| own.as_bytes() == client_id)
+                .is_none_or(|rule_client_id| rule_client_id.as_bytes() == client_id)
     }
 }
 
 impl KafkaRole {
-    /// Cilium's roles lack the APIs for idempotent writes, transactions, leader epochs and the newer kinds of groups.
+    /// Whether the role includes an API. Unlike Cilium's roles, these roles include the APIs for
+    /// idempotent writes, transactions, leader epochs and the newer kinds of groups.
     const fn has(self, KafkaApi(key): KafkaApi) -> bool {
         match self {
             Self::Produce => matches!(key, 0 | 3 | 10 | 22 | 24..=26),
@@ -177,7 +189,7 @@ impl KafkaRole {
     }
 }
 
-/// Without the values of headers, which may be secrets.
+/// Formats the rule without header values, which may be secrets.
 impl fmt::Display for HttpRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -189,11 +201,11 @@ impl fmt::Display for HttpRule {
         if let Some(host) = &self.host {
             write!(f, " at host {host}")?;
         }
-        let mut required = self
+        let mut required_headers = self
             .headers
             .iter()
             .filter(|header| header.mismatch.is_none());
-        required.try_for_each(|header| write!(f, " with header {}", header.name))
+        required_headers.try_for_each(|header| write!(f, " with header {}", header.name))
     }
 }
 
@@ -205,14 +217,16 @@ impl fmt::Display for KafkaRule {
             (None, Some(api)) => write!(f, "{api}")?,
             (None, None) => f.write_str("any request")?,
         }
-        self.version
-            .iter()
-            .try_for_each(|version| write!(f, " in version {version}"))?;
-        self.topic
-            .iter()
-            .try_for_each(|topic| write!(f, " for topic {topic}"))?;
-        self.client_id
-            .iter()
-            .try_for_each(|client| write!(f, " of client {client}"))
+
+        if let Some(version) = self.version {
+            write!(f, " in version {version}")?;
+        }
+        if let Some(topic) = &self.topic {
+            write!(f, " for topic {topic}")?;
+        }
+        if let Some(client) = &self.client_id {
+            write!(f, " of client {client}")?;
+        }
+        Ok(())
     }
 }

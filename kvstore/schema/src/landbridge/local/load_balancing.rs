@@ -13,7 +13,7 @@ use crate::landbridge::is_default;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LoadBalancing {
-    /// `service.cilium.io/lb-algorithm`.
+    /// The algorithm that selects a connection's backend (`service.cilium.io/lb-algorithm`).
     #[serde(default)]
     pub algorithm: BalanceAlgorithm,
     /// How long a client keeps its backend after its last connection, in seconds, at most a day
@@ -27,13 +27,15 @@ pub struct LoadBalancing {
     /// empty, all backends have the same share.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<ClusterName, u32>,
-    /// For global services only.
+    /// The failover settings. Failover between clusters applies only to global services.
     #[serde(default, skip_serializing_if = "is_default")]
     pub failover: Failover,
-    /// `service.cilium.io/forwarding-mode`. `None` for that of the node.
+    /// How external traffic is forwarded (`service.cilium.io/forwarding-mode`). `None` selects the
+    /// node's default mode.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forwarding_mode: Option<ForwardingMode>,
-    /// `service.cilium.io/lb-l7`. With `None`, a connection keeps its backend.
+    /// The L7 load balancing settings (`service.cilium.io/lb-l7`). With `None`, all requests on a
+    /// connection go to the same backend.
     #[serde(default, skip_serializing_if = "is_default")]
     pub per_request: Option<Box<RequestBalancing>>,
 }
@@ -47,13 +49,15 @@ impl LoadBalancing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RequestBalancing {
-    /// `service.cilium.io/lb-l7-algorithm`.
+    /// The algorithm that selects a request's backend (`service.cilium.io/lb-l7-algorithm`).
     pub algorithm: RequestAlgorithm,
-    /// Ports with another `appProtocol` than HTTP. Their connections do not pass the proxy.
+    /// The ports whose `appProtocol` is not HTTP. Connections to these ports bypass the proxy.
     pub opaque_ports: BTreeSet<u16>,
-    /// Longest time until the head of the response, for all tries; 0 for none (`landbridge.io/request-timeout`).
+    /// The timeout until the response headers arrive, across all attempts, or 0 for no timeout
+    /// (`landbridge.io/request-timeout`).
     pub timeout_millis: u32,
-    /// The same for a try that another one can follow (`landbridge.io/try-timeout`).
+    /// The response header timeout for a single attempt that can still be retried, or 0 for no
+    /// timeout (`landbridge.io/try-timeout`).
     pub try_timeout_millis: u32,
     /// An idempotent request is repeated after a response with one of these statuses (`landbridge.io/retry-codes`).
     pub retry_codes: BTreeSet<u16>,
@@ -61,29 +65,28 @@ pub struct RequestBalancing {
     pub max_requests: u32,
 }
 
-/// The limit is that of Envoy's circuit breaker (`max_requests`).
+/// The default request limit is the same as in Envoy's circuit breaker (`max_requests`).
 impl Default for RequestBalancing {
     fn default() -> Self {
-        let (algorithm, opaque_ports, retry_codes) = Default::default();
         Self {
-            algorithm,
-            opaque_ports,
+            algorithm: RequestAlgorithm::default(),
+            opaque_ports: BTreeSet::new(),
             timeout_millis: 0,
             try_timeout_millis: 0,
-            retry_codes,
+            retry_codes: BTreeSet::new(),
             max_requests: 1024,
         }
     }
 }
 
-/// How the backend of a request is selected. All keep the weights of clusters.
+/// How the backend of a request is selected. All algorithms respect the cluster weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RequestAlgorithm {
     #[default]
     RoundRobin,
     Random,
-    /// Of two backends in one cluster, the one with fewer open requests.
+    /// Compares two backends in one cluster, and selects the backend with fewer open requests.
     LeastRequest,
 }
 
@@ -98,14 +101,15 @@ pub enum BalanceAlgorithm {
     Maglev,
 }
 
-/// How a node forwards a client outside of the mesh to a backend on another node.
+/// How a node forwards external traffic to a backend on another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ForwardingMode {
     /// The backend sees the node as its client, and replies through it.
     #[default]
     Snat,
-    /// Direct server return: the backend sees the client, and its own node sends the replies there.
+    /// Direct server return: the backend sees the client address, and the backend's node replies
+    /// directly to the client.
     Dsr,
     /// Direct server return for TCP only.
     Hybrid,
@@ -125,9 +129,9 @@ impl FromStr for ForwardingMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = [Self::Snat, Self::Dsr, Self::Hybrid]
+        let mode = [Self::Snat, Self::Dsr, Self::Hybrid]
             .into_iter()
             .find(|mode| mode.name().eq_ignore_ascii_case(text));
-        found.ok_or_else(|| format!("invalid forwarding mode {text:?}, use snat, dsr or hybrid"))
+        mode.ok_or_else(|| format!("invalid forwarding mode {text:?}, use snat, dsr or hybrid"))
     }
 }

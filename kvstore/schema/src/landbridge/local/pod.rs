@@ -21,7 +21,7 @@ pub struct LocalPod {
     pub node: ObjectName,
     /// Number of the pod's security identity. Its labels are in the [`Identity`](crate::Identity) record.
     pub identity: u32,
-    /// Differs from that of an earlier pod with the same name.
+    /// The pod's UID, which distinguishes the pod from an earlier pod with the same name.
     #[serde(default)]
     pub uid: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -36,12 +36,12 @@ pub struct LocalPod {
     pub labels: BTreeMap<String, String>,
 }
 
-/// How much traffic a pod may have, in bits per second; 0 for no limit.
+/// The bandwidth limits of a pod in bits per second. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimits {
-    /// To the pod.
+    /// The limit for traffic to the pod.
     pub ingress: u64,
-    /// From the pod.
+    /// The limit for traffic from the pod.
     pub egress: u64,
 }
 
@@ -55,7 +55,7 @@ impl RateLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostPort {
-    /// `None` for all addresses of the node.
+    /// The node IP on which the port is exposed, or `None` for all node IPs.
     pub address: Option<IpAddr>,
     pub host_port: NonZeroU16,
     pub container_port: NonZeroU16,

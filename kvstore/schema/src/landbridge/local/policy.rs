@@ -20,8 +20,9 @@ use crate::{
 };
 
 const FOLDER: &str = "policies";
-/// Source and key of the label that Cilium gives to the node itself.
-const HOST_LABEL: (&str, &str) = ("reserved", "host");
+// Cilium gives the label `reserved:host` to the node itself.
+const HOST_LABEL_SOURCE: &str = "reserved";
+const HOST_LABEL_KEY: &str = "host";
 
 /// A network policy.
 ///
@@ -36,21 +37,23 @@ pub struct Policy {
     pub ingress: Option<Vec<PolicyRule>>,
     #[serde(default, with = "stored")]
     pub egress: Option<Vec<PolicyRule>>,
-    /// The ingress rules only add to other policies: without another one, what no rule denies is allowed.
+    /// Disables default deny for ingress. Unless another policy restricts the pod, all ingress
+    /// traffic that no rule denies is allowed.
     ///
     /// Agents that do not know this field allow only what a rule allows.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ingress_default_allow: bool,
-    /// Likewise for egress.
+    /// Disables default deny for egress, as `ingress_default_allow` does for ingress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub egress_default_allow: bool,
-    /// The keys in selectors that identities leave out. Pods of this cluster have them in [`LocalPod::labels`], and those of
-    /// other clusters in [`IpIdentityPair::pod_labels`](crate::IpIdentityPair::pod_labels).
+    /// The label keys that this policy's selectors use but identities omit. The values are in
+    /// [`LocalPod::labels`] for local pods, and in
+    /// [`IpIdentityPair::pod_labels`](crate::IpIdentityPair::pod_labels) for pods in other clusters.
     ///
     /// [`LocalPod::labels`]: crate::LocalPod::labels
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pod_labels: BTreeSet<String>,
-    /// Only in a policy for nodes: the ports of the apiservers, which stay open between nodes.
+    /// The apiserver ports, which stay open between nodes. Only host policies set this field.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exempt_ports: BTreeSet<u16>,
     /// The declared policy exceeds a budget of its namespace, and this record, which allows nothing, takes its place.
@@ -60,9 +63,10 @@ pub struct Policy {
 
 /// A rule matches traffic with one of `peers` or `services`, on one of `ports`, `port_names` or `icmp_types`.
 ///
-/// Agents of earlier versions know only `peers` and `ports`. They must not allow more, or deny less. So if one of the
-/// other fields has a value, `None` in `peers` or `ports` matches nothing, and a rule that denies needs it there. A
-/// rule that allows needs an empty list.
+/// Older agents know only `peers` and `ports`, and must never allow more or deny less than
+/// intended. Therefore, if one of the newer fields is set, `None` in `peers` or `ports` matches
+/// nothing, while older agents still read `None` as "everything". In that case, a deny rule must
+/// use `None` and an allow rule must use an empty list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyRule {
@@ -75,7 +79,7 @@ pub struct PolicyRule {
     /// Destination ports. `None` matches every port and protocol, an empty list none.
     #[serde(default)]
     pub ports: Option<Vec<PolicyPort>>,
-    /// Destination ports by name. The pod at the destination has their numbers.
+    /// Destination ports by name. The destination pod defines the port numbers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub port_names: Vec<PortName>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -83,17 +87,21 @@ pub struct PolicyRule {
     /// The backends of services of this cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceName>,
-    /// The addresses outside of the mesh that DNS has told the pod for these names (`toFQDNs`). Only in egress rules that allow.
+    /// Matches the external addresses that DNS has returned to the pod for these names (`toFQDNs`).
+    /// Only egress allow rules set this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<DnsPattern>,
-    /// Further ports, at which the peers may get only some queries. Only in egress rules that allow.
+    /// Additional ports on which only certain DNS queries may be sent to the peers. Only egress
+    /// allow rules set this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsRule>,
-    /// The rule allows only these requests, over TCP. In a record, it is then inside of a rule that allows nothing.
+    /// The L7 rules that restrict which requests this rule allows over TCP. In the store, such a
+    /// rule is nested inside a rule that allows nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layer7: Option<Arc<Layer7Rules>>,
-    /// The connections of the rule must have mTLS, whatever other rules allow. Its ports are for TCP, and its peers are pods or
-    /// entities. In a record, it is inside of a rule that allows nothing, too.
+    /// Whether matching connections require mTLS, regardless of what other rules allow. Such a rule
+    /// has only TCP ports, and only pods or entities as peers. In the store, the rule is nested
+    /// inside a rule that allows nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_authenticated: bool,
     /// Further peers, which depend on other objects. The apiserver replaces them before it publishes the rule.
@@ -119,49 +127,51 @@ mod stored {
         authenticated: Option<Cow<'a, PolicyRule>>,
     }
 
+    impl<'a> Rule<'a> {
+        /// Returns the stored form of `rule`. Older agents see `placeholder` instead of a rule that
+        /// they cannot enforce.
+        fn new(rule: &'a PolicyRule, placeholder: &'a PolicyRule) -> Self {
+            let mut stored_rule = Self {
+                plain: Cow::Borrowed(placeholder),
+                proxied: None,
+                authenticated: None,
+            };
+            if rule.is_authenticated {
+                stored_rule.authenticated = Some(Cow::Borrowed(rule));
+            } else if rule.layer7.is_some() {
+                stored_rule.proxied = Some(Cow::Borrowed(rule));
+            } else {
+                stored_rule.plain = Cow::Borrowed(rule);
+            }
+            stored_rule
+        }
+    }
+
     #[expect(clippy::ref_option, reason = "serde passes the field")]
     pub(super) fn serialize<S: Serializer>(
         rules: &Option<Vec<PolicyRule>>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let nothing = PolicyRule {
+        let empty_rule = PolicyRule {
             peers: Some(Vec::new()),
             ports: Some(Vec::new()),
             ..PolicyRule::default()
         };
-        let stored = rules.as_ref().map(|rules| {
-            let stored = rules.iter().map(|rule| {
-                let own = Cow::Borrowed(rule);
-                let hidden = Rule {
-                    plain: Cow::Borrowed(&nothing),
-                    proxied: None,
-                    authenticated: None,
-                };
-                match (rule.is_authenticated, &rule.layer7) {
-                    (true, _) => Rule {
-                        authenticated: Some(own),
-                        ..hidden
-                    },
-                    (false, Some(_)) => Rule {
-                        proxied: Some(own),
-                        ..hidden
-                    },
-                    (false, None) => Rule {
-                        plain: own,
-                        ..hidden
-                    },
-                }
-            });
-            stored.collect::<Vec<_>>()
+
+        let stored_rules = rules.as_ref().map(|rules| {
+            rules
+                .iter()
+                .map(|rule| Rule::new(rule, &empty_rule))
+                .collect::<Vec<_>>()
         });
-        stored.serialize(serializer)
+        stored_rules.serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Vec<PolicyRule>>, D::Error> {
-        let stored = Option::<Vec<Rule<'_>>>::deserialize(deserializer)?;
-        Ok(stored.map(|rules| {
+        let stored_rules = Option::<Vec<Rule<'_>>>::deserialize(deserializer)?;
+        Ok(stored_rules.map(|rules| {
             rules
                 .into_iter()
                 .map(|rule| {
@@ -182,7 +192,7 @@ pub enum PeerReference {
     Services(Selector, Option<ObjectName>),
     /// The addresses of a `CiliumCIDRGroup`, with exceptions.
     CidrGroup(ObjectName, Vec<IpPrefix>),
-    /// The same for all groups with these labels.
+    /// The addresses of every `CiliumCIDRGroup` with these labels, with exceptions.
     CidrGroups(Selector, Vec<IpPrefix>),
     /// The nodes with these labels.
     Nodes(Selector),
@@ -191,13 +201,13 @@ pub enum PeerReference {
 /// The names that a pod may ask DNS servers for (`rules.dns`). The node's proxy checks the queries, and learns from the answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsRule {
-    /// Single ports.
+    /// The ports of the DNS servers. Each entry is a single port, not a range.
     pub ports: Vec<PolicyPort>,
     pub names: BTreeSet<DnsPattern>,
 }
 
 impl PolicyRule {
-    /// Returns `peers`, or none if the rule has only services.
+    /// Returns `peers`, or an empty list if the rule selects only services.
     pub fn own_peers(&self) -> Option<&[PolicyPeer]> {
         let only_services = self.peers.is_none() && !self.services.is_empty();
         if only_services {
@@ -207,10 +217,10 @@ impl PolicyRule {
         }
     }
 
-    /// Returns `ports`, or none if the rule has only names or ICMP types.
+    /// Returns `ports`, or an empty list if the rule has only named ports or ICMP types.
     pub fn own_ports(&self) -> Option<&[PolicyPort]> {
-        let has_others = !self.port_names.is_empty() || !self.icmp_types.is_empty();
-        if self.ports.is_none() && has_others {
+        let has_names_or_icmp = !self.port_names.is_empty() || !self.icmp_types.is_empty();
+        if self.ports.is_none() && has_names_or_icmp {
             Some(&[])
         } else {
             self.ports.as_deref()
@@ -230,9 +240,9 @@ pub enum PolicyPeer {
         range: IpPrefix,
         #[serde(default)]
         except: Vec<IpPrefix>,
-        /// Also addresses of pods and nodes.
+        /// Whether the range also matches the addresses of pods and nodes.
         ///
-        /// Agents that do not know this field leave them out. So a rule that denies must not have it.
+        /// Older agents ignore this field, so a deny rule must not set it.
         #[serde(default, skip_serializing_if = "is_default")]
         mesh: bool,
     },
@@ -287,7 +297,7 @@ pub struct IcmpType {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ServiceName {
-    /// `None` for all services with the name.
+    /// The namespace of the service. `None` matches services with this name in all namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<ObjectName>,
     pub name: ObjectName,
@@ -303,25 +313,30 @@ pub struct Selector {
 impl Selector {
     /// Returns the subject of a host policy, for the nodes whose labels these conditions select.
     ///
-    /// It asks for the label `reserved:host`. No pod has that, so agents of earlier versions ignore the policy.
+    /// The selector requires the label `reserved:host`. No pod has this label, so older agents
+    /// ignore the policy.
     pub fn of_nodes(labels: Self) -> Self {
         let key = LabelKey {
-            source: Some(HOST_LABEL.0.to_owned()),
-            key: HOST_LABEL.1.to_owned(),
+            source: Some(HOST_LABEL_SOURCE.to_owned()),
+            key: HOST_LABEL_KEY.to_owned(),
         };
         let host = LabelExpression {
             key,
             operator: LabelOperator::Exists,
             values: Vec::new(),
         };
+
         // The labels of nodes have no source.
-        let labels = labels.expressions.into_iter().map(|one| LabelExpression {
-            key: LabelKey {
-                source: None,
-                ..one.key
-            },
-            ..one
-        });
+        let labels = labels
+            .expressions
+            .into_iter()
+            .map(|expression| LabelExpression {
+                key: LabelKey {
+                    source: None,
+                    ..expression.key
+                },
+                ..expression
+            });
         Self {
             expressions: [host].into_iter().chain(labels).collect(),
         }
@@ -330,14 +345,19 @@ impl Selector {
     /// Returns the conditions on the labels of nodes, if this is the subject of a host policy.
     pub fn on_nodes(&self) -> Option<&[LabelExpression]> {
         let (LabelExpression { key, .. }, labels) = self.expressions.split_first()?;
-        (key.source.as_deref() == Some(HOST_LABEL.0) && key.key == HOST_LABEL.1).then_some(labels)
+        let is_host_label =
+            key.source.as_deref() == Some(HOST_LABEL_SOURCE) && key.key == HOST_LABEL_KEY;
+        is_host_label.then_some(labels)
     }
 
     /// Whether this is the subject of a host policy for a node with these labels.
     pub fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
-        let none = Labels::default();
-        self.on_nodes()
-            .is_some_and(|all| all.iter().all(|one| one.holds_for_pod(&none, labels)))
+        let no_identity_labels = Labels::default();
+        self.on_nodes().is_some_and(|expressions| {
+            expressions
+                .iter()
+                .all(|expression| expression.holds_for_pod(&no_identity_labels, labels))
+        })
     }
 
     /// Whether all conditions hold for the labels.
@@ -354,7 +374,7 @@ impl Selector {
 pub struct LabelExpression {
     pub key: LabelKey,
     pub operator: LabelOperator,
-    /// For `In` and `NotIn`. Empty for the other operators.
+    /// The values that `In` and `NotIn` compare the label with. Empty for the other operators.
     #[serde(default)]
     pub values: Vec<String>,
 }
@@ -365,20 +385,18 @@ impl LabelExpression {
         self.holds_for_pod(labels, &BTreeMap::new())
     }
 
-    /// Whether the condition holds for a pod. `labels` are those of its identity, and `others` those that identities leave out.
-    pub fn holds_for_pod(&self, labels: &Labels, others: &BTreeMap<String, String>) -> bool {
+    /// Whether the condition holds for a pod. `labels` are the labels of the pod's identity, and
+    /// `pod_labels` are the pod's Kubernetes labels that identities omit.
+    pub fn holds_for_pod(&self, labels: &Labels, pod_labels: &BTreeMap<String, String>) -> bool {
         let LabelKey { source, key } = &self.key;
-        let has_source = |found: &str| source.as_ref().is_none_or(|source| source == found);
-        let label = labels
-            .get(key)
-            .filter(|label| has_source(label.source()))
-            .map(|label| label.value());
-        let label = label.or_else(|| {
-            others
-                .get(key)
-                .filter(|_| has_source("k8s"))
-                .map(String::as_str)
-        });
+        let accepts_source =
+            |label_source: &str| source.as_ref().is_none_or(|source| source == label_source);
+        let label = match labels.get(key) {
+            Some(label) if accepts_source(label.source()) => Some(label.value()),
+            _ if accepts_source("k8s") => pod_labels.get(key).map(String::as_str),
+            _ => None,
+        };
+
         let is_listed =
             || label.is_some_and(|label| self.values.iter().any(|value| value == label));
         match self.operator {
@@ -413,18 +431,14 @@ impl FromStr for LabelKey {
     type Err = std::convert::Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(match text.split_once(':') {
-            None | Some(("any" | "", _)) => {
-                let key = text.split_once(':').map_or(text, |(_, key)| key);
-                Self {
-                    source: None,
-                    key: key.to_owned(),
-                }
-            }
-            Some((source, key)) => Self {
-                source: Some(source.to_owned()),
-                key: key.to_owned(),
-            },
+        let (source, key) = text.split_once(':').unwrap_or(("any", text));
+        let source = match source {
+            "any" | "" => None,
+            _ => Some(source.to_owned()),
+        };
+        Ok(Self {
+            source,
+            key: key.to_owned(),
         })
     }
 }

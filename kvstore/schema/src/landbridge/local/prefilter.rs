@@ -14,7 +14,8 @@ pub struct PrefilterRecord {
 impl LandbridgeRecord for PrefilterRecord {}
 
 impl PrefilterRecord {
-    /// So many of the longest CIDRs fit into a record, and into an object of Kubernetes.
+    /// The maximum number of CIDRs. Even the longest CIDRs then fit into a record and into a
+    /// Kubernetes object.
     pub const MAX_CIDRS: usize = 20_000;
 
     pub fn key(name: &ObjectName) -> LandbridgeKey {

@@ -16,7 +16,7 @@ const MAX_PATTERN_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Route {
-    /// RFC 3339, or empty. Among equal matches, that of the oldest route counts.
+    /// The creation time in RFC 3339 format, or empty. If routes match equally well, the oldest wins.
     #[serde(skip_serializing_if = "is_default")]
     pub created: String,
     pub parents: Vec<RouteParent>,
@@ -26,13 +26,14 @@ pub struct Route {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RouteParent {
-    /// The host names have the form of [`Listener::hostname`](super::Listener::hostname), and lie within it.
+    /// A Gateway listener. `hostnames` have the format of
+    /// [`Listener::hostname`](super::Listener::hostname), and are covered by the listener's host name.
     Listener {
         gateway: NamespacedName,
         listener: String,
         hostnames: Vec<String>,
     },
-    /// With `clients`, it applies only to the pods of that namespace.
+    /// A Service. If `clients` is set, the route applies only to client pods in that namespace.
     Service {
         service: NamespacedName,
         ports: BTreeSet<u16>,
@@ -43,24 +44,26 @@ pub enum RouteParent {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RouteRule {
-    /// One of them has to fit. A connection counts as a request for `/` of its server name.
+    /// The rule applies if any of these conditions matches. A connection is matched like a request
+    /// for the path `/`, with the connection's server name as the host.
     pub matches: Vec<RouteMatch>,
     #[serde(skip_serializing_if = "is_default")]
     pub filters: Option<Box<Filters>>,
     pub backends: Vec<RouteBackend>,
-    /// Longest time until the head of the response; 0 for none. With `None`, that of the service applies.
+    /// The timeout until the response headers arrive, or 0 for no timeout. With `None`, the
+    /// service's timeout applies.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_millis: Option<u32>,
 }
 
-/// All conditions have to hold.
+/// Conditions that a request must all meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RouteMatch {
     pub path: PathMatch,
     #[serde(skip_serializing_if = "is_default")]
     pub method: Option<String>,
-    /// With names in lower case.
+    /// The header conditions, with header names in lower case.
     #[serde(skip_serializing_if = "is_default")]
     pub headers: Vec<ValueMatch>,
     #[serde(skip_serializing_if = "is_default")]
@@ -88,25 +91,26 @@ pub struct ValueMatch {
 pub enum MatchKind {
     #[default]
     Exact,
-    /// Whole segments of a path.
+    /// Matches a prefix that consists of whole path segments.
     PathPrefix,
-    /// See [`RouteMatch::pattern`].
+    /// Matches a regular expression. See [`RouteMatch::pattern`].
     RegularExpression,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RouteBackend {
-    /// Above 0.
+    /// The relative weight of the backend, which is always greater than 0.
     pub weight: u32,
-    /// `None` if the reference is invalid. Its share of the traffic fails.
+    /// The service port, or `None` if the reference is invalid. The share of traffic for an invalid
+    /// backend fails.
     pub port: Option<BackendPort>,
     #[serde(skip_serializing_if = "is_default")]
     pub filters: Option<Box<Filters>>,
-    /// Whether a Gateway speaks HTTP/2 with it.
+    /// Whether a Gateway uses HTTP/2 to connect to the backend.
     #[serde(skip_serializing_if = "is_default")]
     pub is_http2: bool,
-    /// For Gateways only.
+    /// The TLS settings for connections to the backend. Only Gateways use them.
     #[serde(skip_serializing_if = "is_default")]
     pub tls: Option<Box<BackendTls>>,
 }
@@ -121,15 +125,15 @@ pub struct BackendPort {
     pub is_udp: bool,
 }
 
-/// What a `BackendTLSPolicy` demands. Without any CA, no connection succeeds.
+/// The requirements of a `BackendTLSPolicy`. If there is no CA, all connections fail.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackendTls {
-    /// The server name. The certificate needs it, unless there are `names`.
+    /// The server name (SNI). The backend's certificate must contain it if `names` is empty.
     pub hostname: String,
-    /// Names of [`Certificates`](super::Certificates).
+    /// The names of the [`Certificates`](super::Certificates) records with the trusted CAs.
     pub cas: Vec<String>,
-    /// DNS names and URIs. The certificate needs one of them.
+    /// DNS names and URIs, at least one of which the backend's certificate must contain.
     pub names: Vec<String>,
 }
 
@@ -171,7 +175,7 @@ pub struct Redirect {
     pub hostname: Option<String>,
     pub path: Option<PathChange>,
     pub port: Option<u16>,
-    /// 302 by default.
+    /// The status code of the redirect. The default is 302.
     pub status_code: Option<u16>,
 }
 
@@ -193,7 +197,7 @@ pub enum PathChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
     pub backend: RouteBackend,
-    /// It gets the first number of requests out of the second.
+    /// The fraction of requests that is mirrored, as numerator and denominator.
     pub fraction: [u32; 2],
 }
 
@@ -205,14 +209,14 @@ pub struct Cors {
     pub allow_methods: Vec<String>,
     pub allow_headers: Vec<String>,
     pub expose_headers: Vec<String>,
-    /// In seconds; 5 by default.
+    /// How long clients may cache a preflight response, in seconds. The default is 5.
     pub max_age: Option<u32>,
 }
 
 impl LandbridgeRecord for Route {}
 
 impl RouteRule {
-    /// Returns its backends, and those of its mirrors.
+    /// Returns the rule's backends, including the backends that requests are mirrored to.
     pub fn all_backends(&self) -> impl Iterator<Item = &RouteBackend> {
         let filters = self
             .filters
@@ -230,7 +234,7 @@ impl RouteMatch {
     /// Compiles a regular expression in the syntax of RE2, which has to match the whole value.
     ///
     /// # Errors
-    /// If it is invalid, or needs more than 64 KiB.
+    /// If the expression is invalid, or needs more than 64 KiB when compiled.
     pub fn pattern(text: &str) -> Result<Regex, regex::Error> {
         let build = |text: &str| {
             RegexBuilder::new(text)
@@ -239,7 +243,9 @@ impl RouteMatch {
                 .dfa_size_limit(MAX_PATTERN_BYTES)
                 .build()
         };
-        // First alone, or it could close the group.
+
+        // Validate the expression on its own first, because an unbalanced `)` in it could close the
+        // group that anchors it.
         build(text).and_then(|_| build(&format!("^(?:{text})$")))
     }
 }

@@ -34,7 +34,7 @@ pub struct LocalService {
     /// global.
     #[serde(default)]
     pub shared: bool,
-    /// `service.cilium.io/affinity`.
+    /// The clusters whose backends the service prefers (`service.cilium.io/affinity`).
     #[serde(default)]
     pub affinity: Affinity,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -57,7 +57,8 @@ pub struct LocalService {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalPort {
-    /// Empty for the only port of a service if it has no name. Ports of backends are found by this name.
+    /// The port name, by which backend ports are looked up. A service's only port may have an empty
+    /// name.
     #[serde(default)]
     pub name: String,
     pub protocol: Protocol,
@@ -76,9 +77,9 @@ pub enum Affinity {
     /// No preference.
     #[default]
     None,
-    /// This cluster's, as long as one of them is healthy.
+    /// Prefers the backends in this cluster, as long as at least one is healthy.
     Local,
-    /// Those of other clusters, as long as one of them is healthy.
+    /// Prefers the backends in other clusters, as long as at least one is healthy.
     Remote,
 }
 
@@ -86,14 +87,14 @@ pub enum Affinity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalBackend {
-    /// The node that it runs on, if known.
+    /// The node that the backend runs on, if known.
     #[serde(default)]
     pub node: Option<ObjectName>,
     /// Ports by the name of the service's port.
     pub ports: BTreeMap<String, LocalBackendPort>,
-    /// Accepts new connections.
+    /// Whether the backend accepts new connections.
     pub ready: bool,
-    /// Answers requests. A terminating backend can still do so.
+    /// Whether the backend answers requests, which a terminating backend may still do.
     pub serving: bool,
     #[serde(default)]
     pub terminating: bool,
@@ -105,9 +106,9 @@ pub struct LocalBackend {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TopologyHints {
-    /// Clients on these nodes.
+    /// The nodes whose clients should prefer the backend.
     pub nodes: Vec<ObjectName>,
-    /// Clients in these zones.
+    /// The zones whose clients should prefer the backend.
     pub zones: Vec<String>,
 }
 
@@ -130,38 +131,49 @@ impl LocalService {
         folder(Area::Local, FOLDER)
     }
 
-    /// Returns the rank of a cluster for the clients of cluster `own`, by the order or the affinity. 0 is the best.
-    pub fn preference(&self, own: &ClusterName, cluster: &ClusterName) -> usize {
-        let is_own = own == cluster;
+    /// Ranks the backends in `cluster` for clients in `client_cluster`, with 0 as the most
+    /// preferred rank. The failover order takes precedence over the affinity.
+    pub fn preference(&self, client_cluster: &ClusterName, cluster: &ClusterName) -> usize {
+        if !self.global {
+            return 0;
+        }
+
+        let is_local = client_cluster == cluster;
         let order = &self.balance.failover.order;
-        let place =
-            |name: &ClusterName| name == cluster || (is_own && name.as_str() == Failover::LOCAL);
+        if !order.is_empty() {
+            return order
+                .iter()
+                .position(|name| name == cluster || (is_local && name.as_str() == Failover::LOCAL))
+                .unwrap_or(order.len());
+        }
+
         match self.affinity {
-            _ if !self.global => 0,
-            _ if !order.is_empty() => order.iter().position(place).unwrap_or(order.len()),
             Affinity::None => 0,
-            Affinity::Local => usize::from(!is_own),
-            Affinity::Remote => usize::from(is_own),
+            Affinity::Local => usize::from(!is_local),
+            Affinity::Remote => usize::from(is_local),
         }
     }
 
     /// Returns all backends in this cluster, with their addresses.
     pub fn all_backends(&self) -> impl Iterator<Item = (&IpAddr, &LocalBackend)> {
-        let more = self.more_backends.iter();
-        let more = more
+        let more_backends = self
+            .more_backends
+            .iter()
             .flat_map(|(address, backends)| backends.iter().map(move |backend| (address, backend)));
-        self.backends.iter().chain(more)
+        self.backends.iter().chain(more_backends)
     }
 }
 
 /// Number of backends that have these addresses. A backend with an IPv4 and an IPv6 address counts once.
 pub fn count_backends<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> usize {
-    let [v4, v6] = addresses.fold([0, 0], |[v4, v6], address| {
+    let mut ipv4_count: usize = 0;
+    let mut ipv6_count: usize = 0;
+    for address in addresses {
         if address.is_ipv4() {
-            [v4 + 1, v6]
+            ipv4_count += 1;
         } else {
-            [v4, v6 + 1]
+            ipv6_count += 1;
         }
-    });
-    v4.max(v6)
+    }
+    ipv4_count.max(ipv6_count)
 }

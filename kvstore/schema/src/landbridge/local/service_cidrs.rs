@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::landbridge::{LandbridgeRecord, key};
 use crate::{Area, IpPrefix, LandbridgeKey};
 
-/// The CIDRs from which the cluster assigns cluster IPs. Nodes drop packets to those that no service has.
+/// The CIDRs from which the cluster assigns cluster IPs. Nodes drop packets to addresses in these
+/// CIDRs that belong to no service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceCidrs {
