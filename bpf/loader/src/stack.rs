@@ -49,10 +49,8 @@ struct Function {
 
 impl Instruction {
     fn decode([opcode, registers, low, high, constant @ ..]: [u8; INSTRUCTION_BYTES]) -> Self {
-        let (offset, constant) = (
-            i16::from_le_bytes([low, high]),
-            i32::from_le_bytes(constant),
-        );
+        let offset = i16::from_le_bytes([low, high]);
+        let constant = i32::from_le_bytes(constant);
         Self {
             opcode,
             destination: registers & 0xf,
@@ -230,10 +228,8 @@ fn a_frame_reaches_to_the_lowest_access_or_address() {
     };
     let store = instruction(0x7b, FRAME_POINTER, 1, -8, 0);
     let load = instruction(0x79, 1, FRAME_POINTER, -24, 0);
-    let (copy, subtract) = (
-        instruction(MOVE, 2, FRAME_POINTER, 0, 0),
-        instruction(ADD_CONSTANT, 2, 0, 0, -100),
-    );
+    let copy = instruction(MOVE, 2, FRAME_POINTER, 0, 0);
+    let subtract = instruction(ADD_CONSTANT, 2, 0, 0, -100);
     assert_eq!(frame_bytes(&[store]), 8);
     assert_eq!(frame_bytes(&[store, load, subtract]), 24);
     assert_eq!(frame_bytes(&[copy, store, subtract, load]), 100);

@@ -419,7 +419,9 @@ mod tests {
 
     #[test]
     fn invalid_masks_are_refused() {
-        let (hole, wide, empty) = ("/wD/AA==", "//////////8AAAAAAAAAAA==", "");
+        let hole = "/wD/AA==";
+        let wide = "//////////8AAAAAAAAAAA==";
+        let empty = "";
         for mask in [hole, wide, empty, "????", "////AA"] {
             assert!(
                 Prefix::from_base64_mask(Ipv4Addr::new(10, 7, 3, 0), mask).is_err(),

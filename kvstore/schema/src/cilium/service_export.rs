@@ -334,10 +334,8 @@ mod tests {
 
     #[test]
     fn exports_have_the_fields_of_cilium_and_only_valid_values() {
-        let (paris, name) = (
-            Keyspace::state("paris".parse().unwrap()),
-            "shop/cart".parse().unwrap(),
-        );
+        let paris = Keyspace::state("paris".parse().unwrap());
+        let name = "shop/cart".parse().unwrap();
         let decode = |text: &str| ExportedService::decode(&paris, &name, text.as_bytes());
         assert_eq!(decode(RECORD).unwrap().encode(&paris), RECORD.as_bytes());
         for (valid, invalid) in [
