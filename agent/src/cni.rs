@@ -46,9 +46,11 @@ Example of a call, which checks that the agent is ready:
 /// Runs the plugin. Environment and stdin are the request, stdout and the exit code the response.
 pub fn main() -> ExitCode {
     Args::parse();
+
     let mut input = Vec::new();
     let read = io::stdin().lock().read_to_end(&mut input);
     let version = invocation::version_of(&input);
+
     let outcome = read
         .map_err(|error| CniError::new(Code::Io, "cannot read stdin").with_source(&error))
         .and_then(|_| run(&input));
@@ -56,6 +58,7 @@ pub fn main() -> ExitCode {
         Ok(answer) => (answer.print(&version), ExitCode::SUCCESS),
         Err(error) => (error.print(&version), ExitCode::FAILURE),
     };
+
     // If the runtime has closed stdout, it still gets the exit code.
     let _ = io::stdout().lock().write_all(text.as_bytes());
     code
@@ -66,6 +69,7 @@ fn run(input: &[u8]) -> Result<Answer, CniError> {
     if command == Command::Version {
         return Ok(Answer::Versions(&SUPPORTED_VERSIONS));
     }
+
     let config = NetworkConfig::parse(input)?;
     let variable = |name: &str| env::var(name).ok();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -73,6 +77,7 @@ fn run(input: &[u8]) -> Result<Answer, CniError> {
         .build();
     let runtime = runtime
         .map_err(|error| CniError::new(Code::Io, "cannot start a runtime").with_source(&error))?;
+
     runtime.block_on(async {
         match command {
             Command::Add if config.chained => {

@@ -1,6 +1,6 @@
-//! Traffic with the outside: the settings, the task that fills the prefilter, and the probes for direct server return.
+//! External traffic: the settings, the prefilter task, and the probes for direct server return.
 //!
-//! The [writer](crate::datapath::writer) has XDP and pacing, because they belong to interfaces.
+//! The [writer](crate::datapath::writer) sets up XDP and pacing, because they belong to interfaces.
 
 pub(crate) mod prefilter;
 pub(crate) mod return_path;

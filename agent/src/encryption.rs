@@ -9,7 +9,8 @@
 //!
 //! - `agent/mesh` decides about peers and about the moment of a new key.
 //! - The device, its peers and the routes stay when the agent stops. Nothing changes before the store is read.
-//! - A failure here stops traffic, but reveals none: the reconciler has attached programs that drop plain packets.
+//! - A failure here stops traffic but leaks nothing, because the reconciler has attached programs
+//!   that drop unencrypted packets.
 
 mod device;
 mod key_checks;
@@ -45,14 +46,15 @@ use crate::node::NodeContext;
 
 /// How often the device is read and compared while nothing happens.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while a handshake is expected. A node with a new key has no traffic until its handshake is seen.
+/// How often the device is read while a handshake is expected. A node with a new key has no traffic
+/// until its handshake is seen.
 const FAST_INTERVAL: Duration = Duration::from_millis(40);
-/// How long that lasts after a question about a key, or after the change of this node's.
-const ATTENTION_TIME: Duration = Duration::from_secs(4);
-/// Steps take at most a part of the time, however many nodes change.
+/// How long fast polling lasts after another agent asks about a key, or the local key changes.
+const FAST_POLLING_TIME: Duration = Duration::from_secs(4);
+/// The pause after a step, as a multiple of its duration. This limits CPU use if many nodes change.
 const PAUSE_FACTOR: u32 = 3;
-/// Nodes in [`EncryptionReport::key_waits_for`].
-const FEW: usize = 5;
+/// The maximum number of nodes in [`EncryptionReport::key_waits_for`].
+const MAX_REPORTED_NODES: usize = 5;
 
 /// The flags for WireGuard. Whether traffic is encrypted is a setting of the cluster and of its connections.
 #[derive(Clone, Debug, clap::Args)]
@@ -110,11 +112,17 @@ pub(crate) fn start(
     Ok(())
 }
 
-/// What the task reads, and its way to the reconciler.
+/// The channels that connect the encryption task to the rest of the agent.
 pub(crate) struct Inputs {
     pub(crate) plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) reconciler: mpsc::Sender<NewWireGuard>,
+}
+
+/// A series of consecutive failed attempts to update WireGuard.
+struct Failure {
+    since: Instant,
+    last_error: String,
 }
 
 pub(crate) struct Encryptor {
@@ -135,9 +143,8 @@ pub(crate) struct Encryptor {
     reachability: Arc<Reachability>,
     attentive_until: Instant,
     next_audit: Instant,
-    /// Since when steps fail, and why.
-    failure: Option<(Instant, String)>,
-    /// Whether the kernel is known to have nothing of this task.
+    failure: Option<Failure>,
+    /// True if no WireGuard state is left in the kernel.
     is_clean: bool,
     report: watch::Sender<EncryptionReport>,
 }
@@ -155,8 +162,9 @@ impl Encryptor {
         inputs: Inputs,
     ) -> anyhow::Result<(Self, watch::Receiver<EncryptionReport>)> {
         let keys = block_in_place(|| KeyFiles::open(state_dir, &this, lifetime))?;
-        let ((report, reports), now) =
-            (watch::channel(EncryptionReport::default()), Instant::now());
+        let (report, reports) = watch::channel(EncryptionReport::default());
+        let now = Instant::now();
+
         let task = Self {
             this,
             inputs,
@@ -187,13 +195,12 @@ impl Encryptor {
             .publisher(store, &self.this.node, self.inputs.plans.clone());
         let stepping = async {
             loop {
-                let (begin, plan) = (
-                    Instant::now(),
-                    self.inputs.plans.borrow_and_update().clone(),
-                );
+                let begin = Instant::now();
+                let plan = self.inputs.plans.borrow_and_update().clone();
                 if self.repairs.take_due(begin) {
                     self.next_audit = begin;
                 }
+
                 let plan = match plan {
                     Some(plan) => {
                         self.step(&plan).await;
@@ -214,35 +221,42 @@ impl Encryptor {
         }
     }
 
+    /// Returns when the next step is due if no input changes before then.
+    fn next_step_time(&self, now: Instant) -> Instant {
+        let mut due = now + IDLE_INTERVAL;
+        let next_attempt = if self.device.is_some() {
+            self.peers.next_attempt()
+        } else {
+            None
+        };
+
+        if let Some(failure) = &self.failure {
+            // The retry delay grows with the duration of the failure.
+            due = due.min(now + (now - failure.since).max(FAST_INTERVAL));
+        } else {
+            if let Some((attempt_time, _)) = next_attempt {
+                due = due.min(attempt_time);
+            }
+            if let Some(rotation) = &self.rotation {
+                due = due.min(rotation.next_question());
+            }
+        }
+
+        if let Some(repair_time) = self.repairs.due() {
+            due = due.min(repair_time);
+        }
+
+        let expects_handshake = next_attempt.is_some_and(|(_, is_expected)| is_expected);
+        if expects_handshake || now < self.attentive_until {
+            due = due.min(now + FAST_INTERVAL);
+        }
+        due
+    }
+
     /// Answers other agents until the next step is due, which is not before `earliest`.
     async fn wait(&mut self, plan: &EncryptionPlan, earliest: Instant) {
         let now = Instant::now();
-        let (attempt, is_expected) = self
-            .peers
-            .next_attempt()
-            .filter(|_| self.device.is_some())
-            .unzip();
-        let is_fast = is_expected == Some(true) || now < self.attentive_until;
-        let retry = self
-            .failure
-            .as_ref()
-            .map(|(since, _)| now + (now - *since).max(FAST_INTERVAL));
-        let question = self
-            .rotation
-            .as_ref()
-            .map(Rotation::next_question)
-            .filter(|_| retry.is_none());
-        let due = [
-            attempt.filter(|_| retry.is_none()),
-            retry,
-            question,
-            self.repairs.due(),
-            is_fast.then(|| now + FAST_INTERVAL),
-        ];
-        let mut due = due
-            .into_iter()
-            .flatten()
-            .fold(now + IDLE_INTERVAL, Instant::min);
+        let mut due = self.next_step_time(now);
 
         loop {
             tokio::select! {
@@ -265,7 +279,7 @@ impl Encryptor {
                     let Some((node, _)) = plan.required().find(|(_, node)| node.router == Some(from)) else { continue };
                     match (message, &mut self.rotation) {
                         (Message::Question(key), _) if self.failure.is_none() && self.peers.knows(node, key) => {
-                            self.attentive_until = Instant::now() + ATTENTION_TIME;
+                            self.attentive_until = Instant::now() + FAST_POLLING_TIME;
                             self.checks.send(from, Message::Answer(key));
                         }
                         (Message::Answer(key), Some(rotation)) if self.keys.public().next == Some(key) => {
@@ -303,28 +317,28 @@ impl Encryptor {
         } else {
             self.update_device(plan).await
         };
-        let (now, error) = (
-            Instant::now(),
-            updated.and(rotated).err().map(|error| format!("{error:#}")),
-        );
+
+        let now = Instant::now();
+        let error = updated.and(rotated).err().map(|error| format!("{error:#}"));
         match (&error, &self.failure) {
-            (Some(error), known) if known.as_ref().is_none_or(|(_, known)| known != error) => {
+            (Some(error), failure)
+                if failure
+                    .as_ref()
+                    .is_none_or(|failure| failure.last_error != *error) =>
+            {
                 warn!(error, "WireGuard is not up to date, retrying");
             }
             (None, Some(_)) => info!("WireGuard is up to date again"),
             _ => {}
         }
-        self.failure = error.map(|error| {
-            (
-                self.failure.as_ref().map_or(now, |(since, _)| *since),
-                error,
-            )
-        });
+        let since = self.failure.as_ref().map_or(now, |failure| failure.since);
+        self.failure = error.map(|last_error| Failure { since, last_error });
+
         let waits_for = self
             .rotation
             .iter()
             .flat_map(|rotation| rotation.waits_for(now))
-            .take(FEW);
+            .take(MAX_REPORTED_NODES);
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
 
         self.report.send_replace(EncryptionReport {
@@ -334,38 +348,41 @@ impl Encryptor {
             problems: self
                 .failure
                 .iter()
-                .map(|(_, error)| error.clone())
+                .map(|failure| failure.last_error.clone())
                 .chain(self.peers.problems())
                 .collect(),
         });
     }
 
-    /// Creates the next key when it is due, and changes to it when all others are ready.
+    /// Creates the next key when it is due, and switches to it once the other nodes are ready.
     fn rotate(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
-        let (now, current) = (Instant::now(), self.keys.public().current);
+        let now = Instant::now();
+        let current = self.keys.public().current;
         if self.keys.public().next.is_none()
             && (self.keys.is_old() || plan.retired.keys.contains(&current))
         {
             block_in_place(|| self.keys.create_next())?;
         }
-        let Some(next) = self
-            .keys
-            .public()
-            .next
-            .filter(|_| plan.published == Some(self.keys.public()))
-        else {
-            self.rotation = None;
-            return Ok(());
+
+        let public_keys = self.keys.public();
+        let next = match public_keys.next {
+            Some(next) if plan.published == Some(public_keys) => next,
+            _ => {
+                self.rotation = None;
+                return Ok(());
+            }
         };
+
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
         let is_forced = plan.retired.forced.contains(&current);
-        let needed = plan.required().filter(|(name, node)| {
+        let required_nodes = plan.required().filter(|(name, node)| {
             !is_forced && node.router.is_some() && reachability.is_reachable(name)
         });
+
         match self
             .rotation
             .get_or_insert_with(|| Rotation::new(now))
-            .step(now, needed.map(|(name, _)| name))
+            .step(now, required_nodes.map(|(name, _)| name))
         {
             RotationStep::Ask(nodes) => {
                 let routers = nodes.iter().filter_map(|node| plan.nodes.get(node)?.router);
@@ -374,7 +391,8 @@ impl Encryptor {
             RotationStep::Switch => {
                 block_in_place(|| self.keys.use_next())?;
                 info!(key = %next, "the node has a new WireGuard key");
-                (self.rotation, self.attentive_until) = (None, now + ATTENTION_TIME);
+                self.rotation = None;
+                self.attentive_until = now + FAST_POLLING_TIME;
             }
         }
         Ok(())
@@ -395,6 +413,7 @@ impl Encryptor {
                 "interface is gone, down or has another MTU, setting it up again"
             );
         }
+
         if is_audit || self.device.is_none() {
             let begin = Instant::now();
             self.next_audit = begin + IDLE_INTERVAL * 2;
@@ -402,6 +421,7 @@ impl Encryptor {
             self.repairs.finished(begin, Instant::now());
             block_in_place(|| self.keys.save_endpoints(self.peers.learned()));
         }
+
         // An error here must not keep a removed node in the device.
         let blocked = self.routes.block_others(&self.netlink, plan).await;
         let mut device = match self.device.take() {
@@ -411,6 +431,7 @@ impl Encryptor {
         if device.set_key(self.keys.private()).await? {
             self.peers.restart(Instant::now());
         }
+
         let actual = device.peers().await?;
         device
             .change(&self.peers.step(
@@ -420,6 +441,7 @@ impl Encryptor {
                 &actual,
             ))
             .await?;
+
         let index = self.device.insert(device).index();
         self.routes.lead_into(&self.netlink, plan, index).await?;
         self.opener.set_kernel_parameters()?;
@@ -440,7 +462,8 @@ impl Encryptor {
 
     async fn remove_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
         if !self.is_clean {
-            (self.device, self.checks) = Default::default();
+            self.device = None;
+            self.checks = KeyChecks::default();
             self.routes.forget();
             self.peers
                 .step(Instant::now(), (&self.this, self.keys.public()), plan, &[]);

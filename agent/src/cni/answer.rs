@@ -17,7 +17,7 @@ pub(super) enum Code {
     UnknownContainer = 3,
     InvalidEnvironment = 4,
     Io = 5,
-    /// The network configuration is no valid JSON.
+    /// The network configuration is not valid JSON.
     Decode = 6,
     InvalidConfig = 7,
     TryAgainLater = 11,
@@ -71,7 +71,7 @@ impl CniError {
     }
 
     pub(super) fn print(&self, version: &str) -> String {
-        // containerd takes an error with these words for success.
+        // containerd treats an error that contains "not found" as a success.
         let text = |text: &str| text.replace("not found", "missing");
         let mut error =
             json!({ "cniVersion": version, "code": self.code as u32, "msg": text(&self.message) });
@@ -97,7 +97,7 @@ pub(super) enum Answer {
     Versions(&'static [&'static str]),
     /// The new interface, for ADD.
     Attached(Attached),
-    /// The result of the plugin before this one, for a chained ADD.
+    /// The result of the previous plugin in the chain, for a chained ADD.
     Previous(Value),
 }
 

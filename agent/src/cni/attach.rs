@@ -19,7 +19,7 @@ use crate::host::node_network::{NodeNetworkError, host_prefix_len};
 use crate::host::pod_network::set_up_host_side;
 use crate::host::sysctl;
 
-/// Number of the routing table of a further interface in a container, without the interface's index.
+/// A secondary pod interface uses the routing table with this number plus its interface index.
 const FIRST_TABLE: u32 = 1_000;
 
 /// Network settings from the agent.
@@ -51,6 +51,7 @@ pub(super) async fn add(
         )
         .with_details("call DEL first"));
     }
+
     let mut agent = connect(config).await?;
     let outcome = attach(&mut agent, config, target, pod, &namespace).await;
     if let Err(error) = &outcome
@@ -76,11 +77,14 @@ async fn attach(
         create_interface(namespace, &attachment.interface, &allocation).await?;
     activate(
         agent,
-        (config, target),
-        (host_mac, pod_mac),
+        config,
+        target,
+        host_mac,
+        pod_mac,
         allocation.rate_limits.ingress > 0,
     )
     .await?;
+
     Ok(Attached {
         host_interface: allocation.host_interface,
         host_mac,
@@ -104,11 +108,13 @@ pub(super) fn allocation_request(
     }
 }
 
-/// Returns when the policies of the pod are enforced.
+/// Asks the agent to activate the endpoint, and returns once the pod's policies are enforced.
 pub(super) async fn activate(
     agent: &mut NodeClient<Channel>,
-    (config, target): (&NetworkConfig, &Target),
-    (host_mac, pod_mac): (Mac, Mac),
+    config: &NetworkConfig,
+    target: &Target,
+    host_mac: Mac,
+    pod_mac: Mac,
     rate_limited: bool,
 ) -> Result<(), CniError> {
     let activation = node::ActivateEndpointRequest {
@@ -138,6 +144,7 @@ async fn allocate(
     let answer = answer
         .map_err(|status| refused("allocate an address", &status))?
         .into_inner();
+
     let pairs = answer.addresses.iter().zip(&answer.gateways);
     let addresses: Result<Vec<(IpAddr, IpAddr)>, _> = pairs
         .map(|(address, gateway)| Ok((address.parse()?, gateway.parse()?)))
@@ -152,6 +159,7 @@ async fn allocate(
     if addresses.is_empty() {
         return Err(refused("the agent returned no address".to_owned()));
     }
+
     let rate_limits = RateLimits {
         ingress: answer.ingress_rate,
         egress: answer.egress_rate,
@@ -185,6 +193,7 @@ async fn create_interface(
     let host = create_veth(&netlink, namespace, interface, allocation)
         .await
         .map_err(failed)?;
+
     let pod_mac = namespace.within(async |netlink| {
         let mac = set_up_container(&netlink, interface, allocation, host.mac).await?;
         let pod = netlink.existing(interface).await?;
@@ -193,6 +202,7 @@ async fn create_interface(
             .await?;
         Ok(mac)
     })?;
+
     let addresses: Vec<_> = allocation
         .addresses
         .iter()
@@ -236,6 +246,7 @@ async fn set_up_container(
 ) -> Result<Mac, NodeNetworkError> {
     let loopback = netlink.existing("lo").await?;
     netlink.set_up(loopback.index, None).await?;
+
     let pod = netlink.existing(interface).await?;
     sysctl::set_ipv6(interface, allocation.has_ipv6())?;
     for (address, _) in &allocation.addresses {
@@ -244,13 +255,15 @@ async fn set_up_container(
             .await?;
     }
     netlink.set_up(pod.index, None).await?;
+
     let routes = netlink.routes().await?;
     for (address, gateway) in &allocation.addresses {
         // Nothing replies to ARP for the gateway on this link.
         netlink.set_neighbour(pod.index, *gateway, host_mac).await?;
-        // A further interface of the pod sends only packets from its own address, such as replies.
-        let is_further = routes.iter().any(|route| is_default(route, *gateway));
-        let table = if is_further {
+
+        // A secondary interface only sends packets from its own address, such as replies.
+        let is_secondary = routes.iter().any(|route| is_default(route, *gateway));
+        let table = if is_secondary {
             FIRST_TABLE + pod.index
         } else {
             RouteHeader::RT_TABLE_MAIN.into()
@@ -258,7 +271,7 @@ async fn set_up_container(
         netlink
             .add_default_route(pod.index, *gateway, table)
             .await?;
-        if is_further {
+        if is_secondary {
             netlink.add_rule_from(*address, table).await?;
         }
     }
@@ -291,6 +304,7 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
         };
         Ok(Some((pod.up, netlink.addresses(pod.index).await?)))
     })?;
+
     let broken = |defect: String| {
         CniError::new(Code::Broken, defect)
             .with_details("delete the pod, then its controller creates a new one")
@@ -302,16 +316,18 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
             "interface {interface} of the container is down"
         )));
     }
-    for wanted in previous {
+
+    for expected_address in previous {
         if !addresses
             .iter()
-            .any(|(address, len)| format!("{address}/{len}") == wanted)
+            .any(|(address, len)| format!("{address}/{len}") == expected_address)
         {
             return Err(broken(format!(
-                "interface {interface} of the container has lost {wanted}"
+                "interface {interface} of the container has lost {expected_address}"
             )));
         }
     }
+
     let mut agent = connect(config).await?;
     let checked = agent.check_endpoint(request(
         node::CheckEndpointRequest {

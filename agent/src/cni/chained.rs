@@ -1,4 +1,4 @@
-//! ADD behind a plugin that has created the interface, with its addresses and routes.
+//! ADD in CNI chaining mode, where an earlier plugin creates the interface, addresses and routes.
 //!
 //! No container runs before all plugins have succeeded, so the interface is never in use without its policies.
 
@@ -19,7 +19,8 @@ pub(super) async fn add(
     target: &Target,
     pod: &NamespacedName,
 ) -> Result<Answer, CniError> {
-    let (previous, name) = (config.previous_addresses()?, &target.attachment.interface);
+    let previous = config.previous_addresses()?;
+    let name = &target.attachment.interface;
     let (interface, mut addresses) =
         ContainerNamespace::open(&target.namespace)?.within(async |netlink| {
             let interface = netlink.existing(name).await?;
@@ -32,24 +33,28 @@ pub(super) async fn add(
             .any(|text| text.split('/').next().unwrap_or_default().parse() == Ok(*address))
     });
     addresses.sort_unstable();
-    let unfit = |defect: &str| {
+
+    let unsupported_interface = |defect: &str| {
         CniError::new(Code::InvalidConfig, format!("interface {name} {defect}")).with_details(
             "Landbridge can follow plugins that route to each pod, such as ptp; from others, migrate",
         )
     };
     if addresses.is_empty() {
-        return Err(unfit("has no address of the previous plugin"));
+        return Err(unsupported_interface(
+            "has no address of the previous plugin",
+        ));
     }
-    let peer = interface
-        .link
-        .filter(|_| interface.kind == InterfaceKind::Veth)
-        .ok_or_else(|| unfit("is no veth pair"))?;
+    let (InterfaceKind::Veth, Some(peer)) = (interface.kind, interface.link) else {
+        return Err(unsupported_interface("is no veth pair"));
+    };
+
     let host = async { Netlink::connect()?.interface_at(peer).await }.await;
     let (host_name, host) =
         host.map_err(|error| network_error("cannot find the host side of the interface", &error))?;
     if host.has_controller {
-        return Err(unfit("is connected to a bridge"));
+        return Err(unsupported_interface("is connected to a bridge"));
     }
+
     let allocation = node::AllocateEndpointRequest {
         chained_host_interface: host_name,
         chained_addresses: addresses
@@ -66,11 +71,14 @@ pub(super) async fn add(
         .map_err(|status| refused("add the endpoint", &status))?
         .into_inner()
         .ingress_rate;
+
     // The plugin `bandwidth` may limit the rate.
     if let Err(error) = activate(
         &mut agent,
-        (config, target),
-        (host.mac, interface.mac),
+        config,
+        target,
+        host.mac,
+        interface.mac,
         limit > 0,
     )
     .await
@@ -79,6 +87,7 @@ pub(super) async fn add(
         let _ = detach::undo(&mut agent, &target.attachment).await;
         return Err(error);
     }
+
     Ok(Answer::Previous(
         config.prev_result.clone().unwrap_or_default(),
     ))

@@ -15,7 +15,7 @@ use crate::datapath::state_dir::socket_lock;
 
 /// Deadline of calls that wait for the store. The runtime itself waits for minutes.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Deadline of other calls.
+/// Deadline of calls that do not wait for the store.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longest wait of STATUS for an agent that is being restarted. The kubelet tolerates 30 s without an answer
@@ -26,7 +26,7 @@ const RESTART_INTERVAL: Duration = Duration::from_millis(200);
 /// Connects to the agent.
 ///
 /// # Errors
-/// [`Code::TryAgainLater`] if it does not run.
+/// [`Code::TryAgainLater`] if the agent is not running.
 pub(super) async fn connect(config: &NetworkConfig) -> Result<NodeClient<Channel>, CniError> {
     let socket = config.agent_socket.display();
     let endpoint = Endpoint::from_shared(format!("unix://{socket}"));
@@ -89,7 +89,7 @@ pub(super) fn request<T>(message: T, deadline: Duration) -> Request<T> {
     request
 }
 
-/// Converts the error of a call.
+/// Converts the gRPC status of a failed call to a CNI error.
 pub(super) fn refused(action: &str, status: &Status) -> CniError {
     let code = match status.code() {
         GrpcCode::Unavailable

@@ -42,6 +42,7 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
         ));
     };
     let valid: BTreeSet<Attachment> = valid.iter().cloned().map(Attachment::from).collect();
+
     let mut agent = connect(config).await?;
     let status = agent
         .get_status(request(node::GetStatusRequest {}, TIMEOUT))
@@ -50,12 +51,13 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
         .map_err(|status| refused("list endpoints", &status))?
         .into_inner()
         .endpoints;
+
     let mut outcome = Ok(Answer::Done);
     // The runtime lists the attachments to this network only, and a node may have several.
-    let of_network = endpoints
+    let network_endpoints = endpoints
         .into_iter()
         .filter(|endpoint| endpoint.network == config.name);
-    for attachment in of_network.filter_map(|endpoint| endpoint.attachment) {
+    for attachment in network_endpoints.filter_map(|endpoint| endpoint.attachment) {
         let attachment = Attachment {
             container_id: attachment.container_id,
             interface: attachment.interface,
@@ -70,8 +72,8 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
 
 /// Removes an interface and then its endpoint, if they exist.
 ///
-/// In this order, because an interface without an endpoint lets every packet through, and a released address
-/// may belong to another pod immediately.
+/// The order matters: an interface without an endpoint lets every packet through, and a released
+/// address may be assigned to another pod immediately.
 pub(super) async fn undo(
     agent: &mut NodeClient<Channel>,
     attachment: &Attachment,

@@ -40,7 +40,8 @@ const CONFIGURATION: &str = "05-landbridge.conflist";
 const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 /// How often the files are checked. Another installation may have removed them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Pods that start before the agent has seen the configuration of the other CNI have no policies.
+/// The check interval in chaining mode. It is short because pods have no policies if they start
+/// before the agent has seen the configuration of the other CNI.
 const CHAINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Directories of the node that its container runtime reads.
@@ -79,14 +80,17 @@ impl CniDirs {
             }
             view.status_changed().await;
         }
-        // The plugin has to fit this agent, so an existing one is replaced.
+
+        // The plugin has to match the agent's version, so an existing plugin is replaced.
         block_in_place(|| self.install_plugin())?;
-        let mut reported = None;
+
+        let mut reported_file = None;
         loop {
             if !self.plugins.join(PLUGIN).exists() {
                 block_in_place(|| self.install_plugin())?;
             }
             block_in_place(|| self.install_loopback())?;
+
             let takes_pods = view.status().takes_pods;
             if takes_pods == Some(false) {
                 remove(&self.configuration.join(CONFIGURATION))?;
@@ -95,31 +99,32 @@ impl CniDirs {
             {
                 info!(directory = %self.configuration.display(), "installed the CNI plugin");
             }
-            let first = self.first_configuration()?;
+
+            let active_file = self.first_configuration()?;
             if takes_pods == Some(true)
-                && first != reported
-                && first.as_deref().is_some_and(|first| first < CONFIGURATION)
+                && active_file != reported_file
+                && active_file
+                    .as_deref()
+                    .is_some_and(|active_file| active_file < CONFIGURATION)
             {
                 warn!(
-                    file = first, directory = %self.configuration.display(),
+                    file = active_file, directory = %self.configuration.display(),
                     "the container runtime uses another CNI configuration, because its name sorts first: remove it"
                 );
             }
-            reported = first;
-            let moved = async {
+            reported_file = active_file;
+
+            let migration_change = async {
                 while view.status().takes_pods == takes_pods {
                     view.status_changed().await;
                 }
             };
-            let _ = timeout(
-                if is_chained {
-                    CHAINED_CHECK_INTERVAL
-                } else {
-                    CHECK_INTERVAL
-                },
-                moved,
-            )
-            .await;
+            let check_interval = if is_chained {
+                CHAINED_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            };
+            let _ = timeout(check_interval, migration_change).await;
         }
     }
 
@@ -166,10 +171,10 @@ impl CniDirs {
         )
     }
 
-    /// Writes the configuration if it is missing or different. Returns whether it was.
+    /// Writes the configuration if it is missing or different. Returns whether it was written.
     fn install_configuration(&self, agent_socket: &Path, is_chained: bool) -> anyhow::Result<bool> {
         let plugin = json!({ "type": PLUGIN, "agentSocket": agent_socket });
-        let wanted = if is_chained {
+        let configuration = if is_chained {
             let Some(chain) = self.chain(plugin)? else {
                 return Ok(false);
             };
@@ -183,11 +188,17 @@ impl CniDirs {
                 "plugins": [plugin],
             })
         };
-        let wanted = format!("{wanted:#}\n");
+
+        let configuration = format!("{configuration:#}\n");
         let is_installed = fs::read(self.configuration.join(CONFIGURATION))
-            .is_ok_and(|now| now == wanted.as_bytes());
+            .is_ok_and(|now| now == configuration.as_bytes());
         if !is_installed {
-            install(&self.configuration, CONFIGURATION, wanted.as_bytes(), 0o644)?;
+            install(
+                &self.configuration,
+                CONFIGURATION,
+                configuration.as_bytes(),
+                0o644,
+            )?;
         }
         Ok(!is_installed)
     }
@@ -207,7 +218,8 @@ impl CniDirs {
         Ok(self.configurations()?.pop_first())
     }
 
-    /// Returns the configuration of the other CNI, with our plugin at its end. `None` while there is no valid one.
+    /// Returns the other CNI's configuration with our plugin appended, or `None` if the other CNI
+    /// has no valid configuration yet.
     fn chain(&self, mut plugin: Value) -> anyhow::Result<Option<Value>> {
         let other = self
             .configurations()?
@@ -219,15 +231,18 @@ impl CniDirs {
         let Some(mut list) = other.and_then(read).filter(Value::is_object) else {
             return Ok(None);
         };
+
         if list["plugins"].is_null() {
             list =
                 json!({"cniVersion": list["cniVersion"], "name": list["name"], "plugins": [list]});
         }
+
         plugin["chained"] = true.into();
-        let is_added = list["plugins"]
-            .as_array_mut()
-            .map(|plugins| plugins.push(plugin));
-        Ok(is_added.map(|()| list))
+        let Some(plugins) = list["plugins"].as_array_mut() else {
+            return Ok(None);
+        };
+        plugins.push(plugin);
+        Ok(Some(list))
     }
 
     fn configurations(&self) -> anyhow::Result<BTreeSet<String>> {

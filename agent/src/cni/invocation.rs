@@ -46,7 +46,7 @@ pub(super) struct NetworkConfig {
     /// Whether the plugin before this one creates the interface.
     #[serde(default)]
     pub(super) chained: bool,
-    /// The result of that plugin; for CHECK, that of ADD.
+    /// The result of the previous plugin in the chain. For CHECK, this is the result of ADD.
     #[serde(default)]
     pub(super) prev_result: Option<serde_json::Value>,
     /// Attachments in use, for GC. Runtimes send `null` if there are none.
@@ -109,7 +109,7 @@ impl Command {
             Some("STATUS") => Self::Status,
             Some("VERSION") => Self::Version,
             other => {
-                return Err(variable(
+                return Err(invalid_variable(
                     "CNI_COMMAND",
                     other,
                     "ADD, CHECK, DEL, GC, STATUS or VERSION",
@@ -163,15 +163,15 @@ impl NetworkConfig {
 pub(super) fn attachment(
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<Attachment, CniError> {
-    let valid = |name, wanted, is_valid: fn(&str) -> bool| {
+    let valid = |name, expected_format, is_valid: fn(&str) -> bool| {
         let given = environment(name);
         given
             .clone()
             .filter(|value| is_valid(value))
-            .ok_or_else(|| variable(name, given.as_deref(), wanted))
+            .ok_or_else(|| invalid_variable(name, given.as_deref(), expected_format))
     };
-    let wanted = "letters, digits, '_', '.' and '-', starting with a letter or digit";
-    let container_id = valid("CNI_CONTAINERID", wanted, is_container_id)?;
+    let expected_format = "letters, digits, '_', '.' and '-', starting with a letter or digit";
+    let container_id = valid("CNI_CONTAINERID", expected_format, is_container_id)?;
     let interface = valid(
         "CNI_IFNAME",
         "the name of an interface, up to 15 bytes",
@@ -186,9 +186,9 @@ pub(super) fn attachment(
 /// Parses container ID, interface name, network namespace and the UID of the pod.
 pub(super) fn target(environment: impl Fn(&str) -> Option<String>) -> Result<Target, CniError> {
     let namespace = environment("CNI_NETNS").filter(|path| !path.is_empty());
-    let wanted = "the file of the container's network namespace";
+    let expected_format = "the file of the container's network namespace";
     let namespace = namespace
-        .ok_or_else(|| variable("CNI_NETNS", None, wanted))?
+        .ok_or_else(|| invalid_variable("CNI_NETNS", None, expected_format))?
         .into();
     let pod_uid = argument(environment("CNI_ARGS").as_deref(), "K8S_POD_UID")
         .unwrap_or_default()
@@ -201,12 +201,12 @@ pub(super) fn target(environment: impl Fn(&str) -> Option<String>) -> Result<Tar
 }
 
 /// Finds a value in `KEY=value;KEY=value`.
-fn argument<'a>(arguments: Option<&'a str>, wanted: &str) -> Option<&'a str> {
+fn argument<'a>(arguments: Option<&'a str>, argument_name: &str) -> Option<&'a str> {
     let mut pairs = arguments?
         .split(';')
         .filter_map(|pair| pair.split_once('='));
     pairs
-        .find(|(key, value)| *key == wanted && !value.is_empty())
+        .find(|(key, value)| *key == argument_name && !value.is_empty())
         .map(|(_, value)| value)
 }
 
@@ -215,11 +215,15 @@ pub(super) fn pod(
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<NamespacedName, CniError> {
     let arguments = environment("CNI_ARGS");
-    let argument = |wanted| argument(arguments.as_deref(), wanted);
+    let argument = |argument_name| argument(arguments.as_deref(), argument_name);
     let (Some(namespace), Some(name)) = (argument("K8S_POD_NAMESPACE"), argument("K8S_POD_NAME"))
     else {
-        let wanted = "K8S_POD_NAMESPACE=<namespace>;K8S_POD_NAME=<name>";
-        return Err(variable("CNI_ARGS", arguments.as_deref(), wanted));
+        let expected_format = "K8S_POD_NAMESPACE=<namespace>;K8S_POD_NAME=<name>";
+        return Err(invalid_variable(
+            "CNI_ARGS",
+            arguments.as_deref(),
+            expected_format,
+        ));
     };
     NamespacedName::new(namespace, name).map_err(|error| {
         CniError::new(Code::InvalidEnvironment, "CNI_ARGS has an invalid pod name")
@@ -227,12 +231,12 @@ pub(super) fn pod(
     })
 }
 
-fn variable(name: &str, given: Option<&str>, wanted: &str) -> CniError {
+fn invalid_variable(name: &str, given: Option<&str>, expected_format: &str) -> CniError {
     let message = match given {
         Some(value) => format!("environment variable {name} is {value:?}"),
         None => format!("environment variable {name} is not set"),
     };
-    CniError::new(Code::InvalidEnvironment, message).with_details(format!("use {wanted}"))
+    CniError::new(Code::InvalidEnvironment, message).with_details(format!("use {expected_format}"))
 }
 
 /// CNI specification 1.1.0, section 2, "Parameters".

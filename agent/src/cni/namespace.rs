@@ -35,10 +35,9 @@ impl ContainerNamespace {
             .with_source(&error)
         };
         let file = File::open(path).map_err(missing)?;
-        let (node, container) = (
-            std::fs::metadata(NODE).map_err(missing)?,
-            file.metadata().map_err(missing)?,
-        );
+
+        let node = std::fs::metadata(NODE).map_err(missing)?;
+        let container = file.metadata().map_err(missing)?;
         if (node.dev(), node.ino()) == (container.dev(), container.ino()) {
             let message = format!("CNI_NETNS {shown} is the network namespace of the node");
             return Err(CniError::new(Code::InvalidEnvironment, message)

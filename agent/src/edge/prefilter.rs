@@ -1,4 +1,5 @@
-//! The only writer of the prefilter's map. A million CIDRs take seconds, and no other change waits for them.
+//! Writes the prefilter map. This is a separate task because writing a million CIDRs takes seconds
+//! and must not delay other changes.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tracing::{info, warn};
 
 use crate::node::NodeContext;
 
-/// Keys that are written at once. The task can be cancelled between them.
+/// The number of keys written per batch. The task can be cancelled between batches.
 const BATCH_LEN: usize = 16_384;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of problems in the node report. The log has all problems.
@@ -69,10 +70,12 @@ impl PrefilterWriter {
                         "the prefilter is not up to date: {}",
                         chain(&error)
                     ));
-                    (has_failed, cidrs) = (true, self.state.borrow().cidrs);
+                    has_failed = true;
+                    cidrs = self.state.borrow().cidrs;
                 }
                 self.publish(&PrefilterState { cidrs, problems });
             }
+
             tokio::select! {
                 Ok(()) = self.desired.changed() => {}
                 () = sleep(RETRY_INTERVAL), if has_failed => {}
@@ -82,25 +85,19 @@ impl PrefilterWriter {
         }
     }
 
-    /// Removes first, because a CIDR may cut off a new node, and because the map may be full.
+    /// Updates the map. Stale CIDRs are removed first, because they may block a new node and
+    /// because the map may be full.
     async fn write(&mut self, desired: Vec<PrefilterKey>) -> Result<(), MapError> {
         let actual = self
             .actual
             .take()
             .map_or_else(|| block_in_place(|| self.map.keys()), Ok)?;
-        let only_in = |one: &[PrefilterKey], other: &[PrefilterKey]| -> Vec<_> {
-            let mut other = other.iter().peekable();
-            let is_missing = |key: &&PrefilterKey| {
-                while other.next_if(|next| next < key).is_some() {}
-                other.next_if_eq(key).is_none()
-            };
-            block_in_place(|| one.iter().filter(is_missing).copied().collect())
-        };
-        for keys in only_in(&actual, &desired).chunks(BATCH_LEN) {
+
+        for keys in sorted_difference(&actual, &desired).chunks(BATCH_LEN) {
             block_in_place(|| self.map.remove(keys))?;
             yield_now().await;
         }
-        for keys in only_in(&desired, &actual).chunks(BATCH_LEN) {
+        for keys in sorted_difference(&desired, &actual).chunks(BATCH_LEN) {
             block_in_place(|| self.map.insert(keys))?;
             yield_now().await;
         }
@@ -109,16 +106,26 @@ impl PrefilterWriter {
     }
 
     fn publish(&self, state: &PrefilterState) {
-        let before = self.state.send_replace(state.clone());
-        if state.cidrs != before.cidrs {
+        let previous_state = self.state.send_replace(state.clone());
+        if state.cidrs != previous_state.cidrs {
             info!(cidrs = state.cidrs, "prefilter changed");
         }
         for problem in state
             .problems
             .iter()
-            .filter(|problem| !before.problems.contains(problem))
+            .filter(|problem| !previous_state.problems.contains(problem))
         {
             warn!(problem, "problem found");
         }
     }
+}
+
+/// Returns the keys that are not in `excluded_keys`. Both slices must be sorted.
+fn sorted_difference(keys: &[PrefilterKey], excluded_keys: &[PrefilterKey]) -> Vec<PrefilterKey> {
+    let mut excluded_keys = excluded_keys.iter().peekable();
+    let is_kept = |key: &&PrefilterKey| {
+        while excluded_keys.next_if(|next| next < key).is_some() {}
+        excluded_keys.next_if_eq(key).is_none()
+    };
+    block_in_place(|| keys.iter().filter(is_kept).copied().collect())
 }

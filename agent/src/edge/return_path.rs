@@ -15,33 +15,38 @@ use tracing::{debug, info, warn};
 use crate::health::icmp::{Echo, EchoSocket, Message};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-const TRIES: u16 = 3;
+const ATTEMPTS: u16 = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Publishes the result from time to time: `None` without probes, or if no node replies at all.
+/// Periodically publishes whether the network forwards packets with a foreign source address. The
+/// result is `None` if there are no probes or if no node replies at all.
 pub(crate) async fn run(
     mut probes: watch::Receiver<Vec<ReturnProbe>>,
     result: watch::Sender<Option<bool>>,
 ) -> ! {
-    let mut last = None;
+    let mut previous_result = None;
     loop {
         let current = probes.borrow_and_update().clone();
-        let both = current.iter().map(|probe| {
+        let pings = current.iter().map(|probe| {
             join(
                 has_reply(probe.foreign, probe.to),
                 has_reply(probe.own, probe.to),
             )
         });
-        let replies = join_all(both).await;
-        let found = replies
+        let replies = join_all(pings).await;
+        let has_return_path = replies
             .into_iter()
             .filter(|(foreign, own)| *foreign || *own)
             .map(|(foreign, _)| foreign)
             .max();
-        // A new node does not know this one yet, and has no tunnel for its reply.
-        let is_confirmed = std::mem::replace(&mut last, found) == found || found != Some(false);
+
+        // A failure has to occur twice in a row, because a new node does not know the local node
+        // yet and has no tunnel for its reply.
+        let is_confirmed = std::mem::replace(&mut previous_result, has_return_path)
+            == has_return_path
+            || has_return_path != Some(false);
         if is_confirmed {
-            match (result.send_replace(found), found) {
+            match (result.send_replace(has_return_path), has_return_path) {
                 (None | Some(true), Some(false)) => {
                     warn!(
                         "the network drops packets with a foreign source, direct server return fails"
@@ -53,6 +58,7 @@ pub(crate) async fn run(
                 _ => {}
             }
         }
+
         tokio::select! {
             Ok(()) = probes.changed() => {}
             () = sleep(if is_confirmed { INTERVAL } else { TIMEOUT }) => {}
@@ -75,7 +81,8 @@ async fn ping(from: IpAddr, to: IpAddr) -> io::Result<bool> {
             secret: RandomState::new().hash_one(to),
         },
     )?;
-    for sequence in 0..TRIES {
+
+    for sequence in 0..ATTEMPTS {
         socket.writable().await?;
         socket.send(to, sequence, None)?;
         let reply = async {

@@ -1,4 +1,4 @@
-//! The WireGuard interface: that of the kernel, or else one of `landbridge-wireguard`.
+//! The WireGuard interface, implemented by the kernel or in user space by `landbridge-wireguard`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
@@ -28,9 +28,9 @@ use crate::host::{sysctl, tun};
 
 /// With `rp_filter`, the kernel drops packets from an interface without any address.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 66);
-/// Longest wait for a new process.
+/// How long to wait for `landbridge-wireguard` to start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Room for the packets of 10 ms at some Gbit/s, while the process waits for a CPU.
+/// The socket buffer size. It holds 10 ms of traffic at a few Gbit/s while the process waits for a CPU.
 const SOCKET_BYTES: usize = 4 << 20;
 
 /// What may run WireGuard.
@@ -47,7 +47,7 @@ pub(crate) enum WireGuardMode {
 pub(crate) struct DeviceSettings {
     pub(crate) mode: WireGuardMode,
     pub(crate) tunnel_port: u16,
-    /// Shared with `landbridge-wireguard`.
+    /// The directory that the agent shares with `landbridge-wireguard`.
     pub(crate) folder: PathBuf,
     pub(crate) mtu: u32,
     pub(crate) has_ipv6: bool,
@@ -61,7 +61,7 @@ pub(super) struct Device {
 
 enum Backend {
     Kernel(KernelWireGuard),
-    /// With the folder of the process.
+    /// `landbridge-wireguard`, with the directory through which the agent controls it.
     UserSpace(PathBuf),
 }
 
@@ -77,7 +77,7 @@ impl Device {
         }
     }
 
-    /// Returns whether the key is another one than before.
+    /// Sets the private key of the device. Returns whether the key changed.
     pub(super) async fn set_key(&mut self, key: &PrivateKey) -> anyhow::Result<bool> {
         let is_new = *key != self.key;
         if is_new {
@@ -180,7 +180,7 @@ impl DeviceOpener {
         }
     }
 
-    /// Returns a device that is up and has the key. One that exists keeps its peers and sessions.
+    /// Returns a device that is up and uses `key`. An existing device keeps its peers and sessions.
     pub(super) async fn open(
         &mut self,
         netlink: &Netlink,
@@ -194,6 +194,7 @@ impl DeviceOpener {
                 self.create(netlink, key).await?
             }
         };
+
         let backend = match link.kind {
             InterfaceKind::WireGuard => Backend::Kernel(KernelWireGuard::connect(link.index)?),
             _ => Backend::UserSpace(self.settings.folder.clone()),
@@ -204,6 +205,7 @@ impl DeviceOpener {
             backend,
         };
         device.write_key().await?;
+
         self.set_kernel_parameters()?;
         if !link.up || link.mtu != self.settings.mtu {
             // The kernel's device opens its port now.
@@ -260,6 +262,7 @@ impl DeviceOpener {
             );
             return Ok(netlink.existing(WIREGUARD_INTERFACE).await?);
         }
+
         ensure!(
             mode != WireGuardMode::Kernel,
             "the kernel has no WireGuard: load its module, or use --wireguard auto"
@@ -271,6 +274,7 @@ impl DeviceOpener {
         let file = tun::open(WIREGUARD_INTERFACE, tun::Kind::Ip).context(
             "the kernel has no WireGuard, and /dev/net/tun cannot be used: load the module wireguard or tun",
         )?;
+
         self.start_process().await?;
         let link = netlink.existing(WIREGUARD_INTERFACE).await?;
         let start = Request::Start {
@@ -283,7 +287,8 @@ impl DeviceOpener {
         Ok(link)
     }
 
-    /// The state of the process. `None` if none runs, or one that an earlier version of the agent has started.
+    /// Returns the state of `landbridge-wireguard`, or `None` if it is not running or was started
+    /// by another version of the agent.
     fn process(&mut self) -> anyhow::Result<Option<Reply>> {
         match send_or_kill(&Request::Read, &self.settings.folder) {
             Ok(reply) => Ok(Some(reply)
@@ -301,9 +306,10 @@ impl DeviceOpener {
         if self.process()?.is_some() {
             return Ok(());
         }
+
         let program = env::current_exe()?.with_file_name("landbridge-wireguard");
         let mut command = Command::new(&program);
-        // Signals for the agent's group do not reach it.
+        // A separate process group keeps signals for the agent's group away from the child.
         command
             .arg("--dir")
             .arg(&self.settings.folder)
@@ -315,6 +321,7 @@ impl DeviceOpener {
             .with_context(|| format!("cannot start {}", program.display()))?;
         info!(pid = child.id(), "started WireGuard in user space");
         self.children.push(child);
+
         let deadline = Instant::now() + START_TIMEOUT;
         while self.process()?.is_none() {
             ensure!(
@@ -328,7 +335,7 @@ impl DeviceOpener {
     }
 }
 
-/// Returns a socket at a port of all addresses, of both IP families if the kernel has them. It does not block.
+/// Binds a non-blocking UDP socket to the wildcard address, dual-stack if the kernel has IPv6.
 pub(super) fn udp_socket(port: u16) -> io::Result<Socket> {
     let new = |domain| Socket::new(domain, Type::DGRAM.nonblocking(), None);
     let (socket, any) = match new(Domain::IPV6) {

@@ -1,6 +1,6 @@
 //! Lets agents ask each other whether they have a key. A datagram has one byte for its kind, and the key.
 //!
-//! It counts only if it comes from the tunnel, which proves the router address of its sender.
+//! Datagrams are only accepted from the tunnel, which authenticates the sender's router address.
 
 use std::future::pending;
 use std::io;
@@ -14,11 +14,14 @@ use tokio::net::UdpSocket;
 use super::device::udp_socket;
 use crate::host::node_network::OVERLAY_INTERFACE;
 
+/// The length of a datagram: one byte for the kind of message, and a 32-byte public key.
+const DATAGRAM_LEN: usize = 33;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// Does your device have this key of mine?
+    /// Asks whether the receiver's WireGuard device has this public key of the sender.
     Question(PublicKey),
-    /// Yes, and I watch for its handshake.
+    /// Confirms that the device has the key, and that the agent is watching for its handshake.
     Answer(PublicKey),
 }
 
@@ -36,7 +39,7 @@ impl KeyChecks {
         Ok(())
     }
 
-    /// Questions are repeated, so a message may get lost.
+    /// Sends a message and ignores errors. Loss is harmless because questions are repeated.
     pub(super) fn send(&self, to: IpAddr, message: Message) {
         let (kind, PublicKey(key)) = match message {
             Message::Question(key) => (b'?', key),
@@ -54,8 +57,8 @@ impl KeyChecks {
             return pending().await;
         };
         loop {
-            let mut datagram = [0; 33];
-            let Ok((33, from)) = socket.recv_from(&mut datagram).await else {
+            let mut datagram = [0; DATAGRAM_LEN];
+            let Ok((DATAGRAM_LEN, from)) = socket.recv_from(&mut datagram).await else {
                 continue;
             };
             match datagram {

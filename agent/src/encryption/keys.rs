@@ -1,4 +1,4 @@
-//! The node's WireGuard keys in the state directory. Only the public ones leave it.
+//! Stores the node's WireGuard keys in the state directory. Private keys never leave the node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,12 +22,12 @@ use crate::host::files;
 
 const KEYS: &str = "wireguard-keys.json";
 const ENDPOINTS: &str = "wireguard-endpoints.json";
-/// How often keys that the record of the node lacks are compared with the store.
+/// How often the public keys are compared with the store while the node record lacks them.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Keys {
-    /// A copy of the disk must not give another node the same key.
+    /// The node that owns the keys. A node with a cloned disk must not use the same keys.
     node: String,
     current: PrivateKey,
     next: Option<PrivateKey>,
@@ -53,8 +53,9 @@ pub(super) struct KeyFiles {
 
 impl KeyFiles {
     pub(super) fn open(folder: &Path, node: &NodeRef, lifetime: Duration) -> anyhow::Result<Self> {
-        let (path, node) = (folder.join(KEYS), node.to_string());
-        let found = match fs::read(&path) {
+        let path = folder.join(KEYS);
+        let node = node.to_string();
+        let saved_keys = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             // A new key replaces an unreadable one.
             text => serde_json::from_slice::<Keys>(
@@ -62,7 +63,8 @@ impl KeyFiles {
             )
             .ok(),
         };
-        let keys = if let Some(keys) = found.filter(|keys| keys.node == node) {
+
+        let keys = if let Some(keys) = saved_keys.filter(|keys| keys.node == node) {
             keys
         } else {
             let keys = Keys {
@@ -74,12 +76,13 @@ impl KeyFiles {
             write(folder, &keys)?;
             keys
         };
+
         let endpoints = fs::read(folder.join(ENDPOINTS))
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok());
-        let (folder, public) = (folder.to_owned(), watch::Sender::new(keys.public()));
+        let public = watch::Sender::new(keys.public());
         Ok(Self {
-            folder,
+            folder: folder.to_owned(),
             keys,
             public,
             lifetime,
@@ -95,7 +98,8 @@ impl KeyFiles {
         *self.public.borrow()
     }
 
-    /// Whether the key has reached its lifetime. That is up to a tenth shorter, so that nodes take turns.
+    /// Returns whether the key has reached its lifetime. The first byte of the public key shortens
+    /// the lifetime by up to 10%, so that nodes do not all rotate their keys at once.
     pub(super) fn is_old(&self) -> bool {
         let lifetime = self
             .lifetime
@@ -127,12 +131,13 @@ impl KeyFiles {
         Ok(())
     }
 
-    /// Where other nodes were, as of the last [`KeyFiles::save_endpoints`].
+    /// Returns the UDP endpoints of other nodes, as of the last [`KeyFiles::save_endpoints`].
     pub(super) const fn endpoints(&self) -> &BTreeMap<IpAddr, SocketAddr> {
         &self.endpoints
     }
 
-    /// Without them, a node behind NAT needs 15 s to notice that this one has a new device.
+    /// Saves the UDP endpoints of other nodes. Without saved endpoints, a node behind NAT needs
+    /// 15 s to notice that the local node has a new device.
     pub(super) fn save_endpoints(&mut self, endpoints: &BTreeMap<IpAddr, SocketAddr>) {
         if *endpoints != self.endpoints {
             self.endpoints.clone_from(endpoints);
@@ -143,14 +148,15 @@ impl KeyFiles {
         }
     }
 
-    /// Returns the task that keeps the public keys in the store. It ends with this value.
+    /// Returns the task that keeps the public keys in the store. It ends when `self` is dropped.
     pub(super) fn publisher(
         &self,
         store: KvClient,
         node: &ObjectName,
         plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
     ) -> impl Future<Output = ()> + use<> {
-        let (mut public, key) = (self.public.subscribe(), NodeKeys::key(node).to_string());
+        let mut public = self.public.subscribe();
+        let key = NodeKeys::key(node).to_string();
         async move {
             loop {
                 let keys = *public.borrow_and_update();
@@ -158,13 +164,14 @@ impl KeyFiles {
                     .borrow()
                     .as_ref()
                     .is_some_and(|plan| plan.published == Some(keys));
-                // The status names nodes without a key, where one is needed.
+                // A debug message is enough, because the status lists nodes that lack a needed key.
                 if !is_published && let Err(error) = publish(&store, &key, keys).await {
                     debug!(
                         error = chain(&error),
                         "WireGuard key not published, retrying"
                     );
                 }
+
                 if matches!(
                     timeout(PUBLISH_INTERVAL, public.changed()).await,
                     Ok(Err(_))

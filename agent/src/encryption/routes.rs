@@ -12,14 +12,26 @@ use crate::host::netlink::{Netlink, NetlinkError};
 use crate::host::routes::{self, Route, RouteTable};
 use crate::host::sysctl;
 
-/// The priority of each rule, and its table.
-const INTO_DEVICE: (u32, u32) = (76, 0x4c42);
-const UNREACHABLE: (u32, u32) = (77, 0x4c43);
+/// A policy routing rule, and the routing table that it selects.
+#[derive(Clone, Copy)]
+struct Rule {
+    priority: u32,
+    table: u32,
+}
 
-/// Both tables, as the kernel has them.
+const INTO_DEVICE: Rule = Rule {
+    priority: 76,
+    table: 0x4c42,
+};
+const UNREACHABLE: Rule = Rule {
+    priority: 77,
+    table: 0x4c43,
+};
+
+/// A copy of the kernel's two routing tables for tunnel packets.
 #[derive(Debug)]
 pub(super) struct TunnelRoutes {
-    /// Of tunnels.
+    /// The UDP port of the tunnels.
     port: u16,
     into_device: RouteTable,
     unreachable: RouteTable,
@@ -39,12 +51,12 @@ impl TunnelRoutes {
     }
 
     pub(super) async fn reload(&mut self, netlink: &Netlink) -> Result<(), NetlinkError> {
-        self.into_device = routes::read(netlink, INTO_DEVICE.1).await?;
-        self.unreachable = routes::read(netlink, UNREACHABLE.1).await?;
+        self.into_device = routes::read(netlink, INTO_DEVICE.table).await?;
+        self.unreachable = routes::read(netlink, UNREACHABLE.table).await?;
         Ok(())
     }
 
-    /// Keeps the tunnel packets for encrypted nodes from all other interfaces.
+    /// Adds unreachable routes, so that tunnel packets to encrypted nodes cannot bypass WireGuard.
     pub(super) async fn block_others(
         &mut self,
         netlink: &Netlink,
@@ -61,7 +73,8 @@ impl TunnelRoutes {
             .collect();
         write(
             netlink,
-            (UNREACHABLE, self.port),
+            UNREACHABLE,
+            self.port,
             &mut self.unreachable,
             &desired,
         )
@@ -87,15 +100,17 @@ impl TunnelRoutes {
                     },
                 )
             });
-        let before = self.into_device.len();
+
+        let previous_route_count = self.into_device.len();
         let written = write(
             netlink,
-            (INTO_DEVICE, self.port),
+            INTO_DEVICE,
+            self.port,
             &mut self.into_device,
             &desired.collect(),
         )
         .await;
-        if self.into_device.len() < before {
+        if self.into_device.len() < previous_route_count {
             // The kernel may have applied the MTU of WireGuard to the node's own route. That ends by itself after ten minutes.
             let _ = sysctl::forget_path_mtus();
         }
@@ -107,8 +122,9 @@ pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
     for rule in [INTO_DEVICE, UNREACHABLE] {
         write(
             netlink,
-            (rule, 0),
-            &mut routes::read(netlink, rule.1).await?,
+            rule,
+            0,
+            &mut routes::read(netlink, rule.table).await?,
             &RouteTable::new(),
         )
         .await?;
@@ -116,28 +132,31 @@ pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
     Ok(())
 }
 
-/// Changes a table, and has its rule for each IP family with a route. Returns the first error.
+/// Updates a routing table, and installs its rule for each IP family that has a route. Continues
+/// after a failure and returns the first error.
 async fn write(
     netlink: &Netlink,
-    (rule, port): ((u32, u32), u16),
+    rule: Rule,
+    port: u16,
     actual: &mut RouteTable,
     desired: &RouteTable,
 ) -> Result<(), NetlinkError> {
     let mut outcome = Ok(());
     for change in routes::plan(desired, actual, |_, _| true) {
         outcome = outcome.and(
-            routes::apply(netlink, rule.1, change)
+            routes::apply(netlink, rule.table, change)
                 .await
                 .map(|()| change.record(actual)),
         );
     }
+
     for is_ipv4 in [true, false] {
         let is_wanted = desired
             .keys()
             .any(|prefix| prefix.network().is_ipv4() == is_ipv4);
         outcome = outcome.and(
             netlink
-                .set_port_rule((port, is_ipv4), rule, is_wanted)
+                .set_port_rule((port, is_ipv4), (rule.priority, rule.table), is_wanted)
                 .await,
         );
     }
