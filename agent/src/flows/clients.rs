@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-/// Streams that are open at the same time.
+/// The maximum number of concurrent streams.
 pub(crate) const MAX_CLIENTS: usize = 100;
 
 #[derive(Clone, Debug)]

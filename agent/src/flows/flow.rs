@@ -6,7 +6,8 @@
 //!                               NodeView: names, policies, endpoints
 //! ```
 //!
-//! Numbers and words are those of Cilium's monitor and of Hubble, so that a message only copies fields.
+//! Flows use the codes and terms of Cilium's monitor and of Hubble, so that converting a flow to a
+//! Hubble message only copies fields.
 
 mod host_names;
 mod resolver;
@@ -14,7 +15,7 @@ mod shared;
 mod socket_owners;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -40,17 +41,17 @@ pub(crate) const ARRIVALS: [TracePoint; 5] = {
     [FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack]
 };
 
-/// Flags of a packet that created its connection's entry.
+/// The event flags of a packet that created a connection tracking entry.
 const OPENS_TRACKED: u8 = Event::OPENS | Event::TRACKED;
 
-/// A packet, or the call of a service.
+/// An observed packet, service translation, DNS message or L7 request.
 ///
 /// The agent keeps many flows in memory, so they share their names.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(crate) struct Flow {
     pub(crate) time: SystemTime,
     pub(crate) verdict: Verdict,
-    /// As seen from the endpoint.
+    /// The traffic direction, as seen from the local endpoint.
     pub(crate) direction: Direction,
     /// Set if the verdict is [`Verdict::Dropped`].
     pub(crate) drop_reason: Option<Reason>,
@@ -67,9 +68,9 @@ pub(crate) struct Flow {
 pub(crate) enum FlowDetails {
     Packet(PacketDetails),
     Socket(Box<SocketDetails>),
-    /// A query or an answer that the proxy has seen.
+    /// A DNS query or response that the proxy has seen.
     Dns(Box<DnsEvent>),
-    /// Likewise a request or a response of another protocol.
+    /// A request or response of another L7 protocol that the proxy has seen.
     Request(Box<RequestEvent>),
 }
 
@@ -77,8 +78,14 @@ pub(crate) enum FlowDetails {
 #[derive(Debug)]
 pub(crate) struct RequestCounts {
     pub(crate) time: SystemTime,
-    /// Each with its client and its server.
-    pub(crate) counts: Vec<([FlowEndpoint; 2], RequestCount)>,
+    pub(crate) counts: Vec<(ConnectionEnds, RequestCount)>,
+}
+
+/// The client and the server of a proxied connection.
+#[derive(Debug)]
+pub(crate) struct ConnectionEnds {
+    pub(crate) client: FlowEndpoint,
+    pub(crate) server: FlowEndpoint,
 }
 
 #[derive(Clone, Debug, PartialEq, Hash)]
@@ -89,17 +96,17 @@ pub(crate) struct PacketDetails {
     /// Flags of the TCP header, 0 for other protocols.
     pub(crate) tcp_flags: u8,
     pub(crate) icmp_type: Option<u16>,
-    /// Whether the packet created its connection's entry.
+    /// Whether the packet created a connection tracking entry.
     pub(crate) opens: bool,
     /// Whether the packet belongs to the reply direction of its connection, if that is known.
     pub(crate) is_reply: Option<bool>,
-    /// Whether it crosses the network in WireGuard, or has done so.
+    /// Whether the packet is encrypted with WireGuard between the nodes.
     pub(crate) is_encrypted: bool,
     /// Length of the frame in bytes.
     pub(crate) length: u16,
     /// Index of the interface with the program that reported the packet.
     pub(crate) interface: u32,
-    /// Policies that decided, if they still decide the same.
+    /// The policies that decided about the packet, if they still give the same verdict.
     pub(crate) policy: Option<Arc<PolicyExplanation>>,
 }
 
@@ -125,7 +132,7 @@ pub(crate) struct FlowEndpoint {
     pub(crate) labels: Option<Labels>,
 }
 
-/// Names for a batch of events.
+/// The resolved names, identities and policies for a batch of events.
 #[derive(Debug, Default)]
 struct FlowNames {
     addresses: BTreeMap<IpAddr, Arc<AddressName>>,
@@ -142,7 +149,7 @@ pub(crate) enum Verdict {
     Dropped,
     /// Policies deny the packet, but audit mode forwards it.
     Audit,
-    /// A socket or a new connection got a backend.
+    /// A service address was translated to a backend, for a socket or a new connection.
     Translated,
 }
 
@@ -209,7 +216,8 @@ pub(crate) const fn is_by_policy(reason: Reason) -> bool {
     )
 }
 
-/// Returns whether a packet was dropped on its way into a service, so that it still has the address that was called.
+/// Returns whether a packet was dropped before service translation, so that its destination is
+/// still the service address.
 const fn is_refused_call(event: &Event) -> bool {
     event.kind == EventKind::Drop as u8
         && matches!(
@@ -218,7 +226,8 @@ const fn is_refused_call(event: &Event) -> bool {
         )
 }
 
-/// Returns whether a packet takes WireGuard. Packets between the addresses of two nodes do not, and some were dropped for that.
+/// Returns whether a packet goes through WireGuard. Packets between two node IPs do not, and
+/// neither do packets that were dropped as unencrypted.
 fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
     let is_trace = event.kind == EventKind::Trace as u8;
     let is_plain = if is_trace {
@@ -231,6 +240,7 @@ fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
             Reason::UNENCRYPTED | Reason::INVALID_SOURCE
         )
     };
+
     let is_node = |identity| matches!(identity, identity::HOST | identity::REMOTE_NODE);
     let is_between_nodes = is_node(event.source_identity) && is_node(event.destination_identity);
     !is_plain
@@ -240,54 +250,58 @@ fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
             .any(|end| names.encrypted.contains(&(*end).into()))
 }
 
-/// Returns the question that policies answered about a packet, if they decided about it.
+/// Returns the policy lookup for a packet, or `None` if the event is not a policy decision.
 fn policy_lookup(event: &Event) -> Option<PolicyLookup> {
     let is_policy_drop =
         event.kind == EventKind::Drop as u8 && is_by_policy(Reason(event.sub_type));
-    let source = (event.source, event.source_identity);
-    let destination = (event.destination, event.destination_identity);
-    let (direction, (pod, _), (peer_address, peer)) = if event.direction == Direction::Ingress as u8
-    {
-        (Direction::Ingress, destination, source)
+    if !is_policy_drop && event.kind != EventKind::PolicyVerdict as u8 {
+        return None;
+    }
+
+    let protocol = event.protocol;
+    let port = event.destination_port;
+    Some(if event.direction == Direction::Ingress as u8 {
+        PolicyLookup {
+            pod: event.destination,
+            direction: Direction::Ingress,
+            peer: event.source_identity,
+            peer_address: event.source,
+            protocol,
+            port,
+        }
     } else {
-        (Direction::Egress, source, destination)
-    };
-    let Event {
-        protocol,
-        destination_port: port,
-        ..
-    } = *event;
-    (is_policy_drop || event.kind == EventKind::PolicyVerdict as u8).then_some(PolicyLookup {
-        pod,
-        direction,
-        peer,
-        peer_address,
-        protocol,
-        port,
+        PolicyLookup {
+            pod: event.source,
+            direction: Direction::Egress,
+            peer: event.destination_identity,
+            peer_address: event.destination,
+            protocol,
+            port,
+        }
     })
 }
 
 /// Returns the policies that decided about a packet.
 ///
-/// `None` if they say something else than the datapath did: they may have changed since, and a node may
-/// always reach its own pods.
+/// Returns `None` if the policies disagree with the datapath's verdict. They may have changed since
+/// the event, and a node is always allowed to reach its own pods.
 fn policy_explanation<'a>(
     event: &Event,
     names: &'a FlowNames,
 ) -> Option<&'a Arc<PolicyExplanation>> {
-    let answer = names.policies.get(&policy_lookup(event)?)?;
-    let is_consistent = match (Reason(event.sub_type), answer.verdict) {
+    let explanation = names.policies.get(&policy_lookup(event)?)?;
+    let is_consistent = match (Reason(event.sub_type), explanation.verdict) {
         (Reason::FORWARDED, verdict) => {
             (verdict == Some(PolicyVerdict::Allow)) != is_audited(event)
         }
         (Reason::POLICY_DENIED_BY_DENYLIST, verdict) => verdict == Some(PolicyVerdict::Deny),
         (_, verdict) => verdict.is_none(),
     };
-    is_consistent.then_some(answer)
+    is_consistent.then_some(explanation)
 }
 
 impl Flow {
-    /// Returns the type of the event. `None` for one of the proxy.
+    /// Returns the type of the datapath event, or `None` for a flow from the proxy.
     pub(crate) const fn kind(&self) -> Option<EventKind> {
         match &self.details {
             FlowDetails::Packet(packet) => Some(packet.kind),
@@ -297,50 +311,46 @@ impl Flow {
     }
 
     fn of_dns(event: DnsEvent, names: &FlowNames) -> Self {
-        let [client, server] = [event.client, event.server].map(|at| {
+        let endpoint = |address: SocketAddr| {
             let identity = names
                 .identities
-                .get(&at.ip())
+                .get(&address.ip())
                 .copied()
-                .filter(|identity| *identity != identity::UNKNOWN);
-            Some(FlowEndpoint::new(
-                at.ip(),
-                at.port(),
-                identity.unwrap_or(identity::WORLD),
-                names,
-            ))
-        });
+                .filter(|identity| *identity != identity::UNKNOWN)
+                .unwrap_or(identity::WORLD);
+            FlowEndpoint::new(address.ip(), address.port(), identity, names)
+        };
+        let client = endpoint(event.client);
+        let server = endpoint(event.server);
         let (source, destination) = if event.answer.is_some() {
             (server, client)
         } else {
             (client, server)
         };
-        let (time, verdict, protocol) = (
-            event.time,
-            event.verdict.into(),
-            if event.is_tcp { TCP } else { UDP },
-        );
-        let details = FlowDetails::Dns(Box::new(event));
+
         Self {
-            time,
-            verdict,
+            time: event.time,
+            verdict: event.verdict.into(),
             direction: Direction::Egress,
             drop_reason: None,
-            source,
-            destination,
-            protocol,
-            details,
+            source: Some(source),
+            destination: Some(destination),
+            protocol: if event.is_tcp { TCP } else { UDP },
+            details: FlowDetails::Dns(Box::new(event)),
         }
     }
 
-    /// As in Cilium, the response to a denied request counts as forwarded.
+    /// Creates the flow of an L7 request or response. As in Cilium, the response to a denied
+    /// request counts as forwarded.
     fn of_request(event: RequestEvent, names: &FlowNames) -> Self {
-        let [client, server] = FlowEndpoint::of_connection(&event.connection, names).map(Some);
+        let ConnectionEnds { client, server } =
+            FlowEndpoint::of_connection(&event.connection, names);
         let (source, destination, verdict) = if event.response.is_some() {
             (server, client, Verdict::Forwarded)
         } else {
             (client, server, event.verdict.into())
         };
+
         let direction = if event.connection.is_ingress {
             Direction::Ingress
         } else {
@@ -353,24 +363,26 @@ impl Flow {
             }
             _ => None,
         };
-        let (time, details) = (event.time, FlowDetails::Request(Box::new(event)));
+
         Self {
-            time,
+            time: event.time,
             verdict,
             direction,
             drop_reason,
-            source,
-            destination,
+            source: Some(source),
+            destination: Some(destination),
             protocol: TCP,
-            details,
+            details: FlowDetails::Request(Box::new(event)),
         }
     }
 
-    /// Returns why the programs have dropped it, or the proxy.
+    /// Returns why the BPF programs or the proxy dropped the traffic.
     pub(crate) fn denial(&self) -> Option<Reason> {
-        self.drop_reason
-            .or((self.verdict == Verdict::Dropped && self.kind().is_none())
-                .then_some(Reason::POLICY_DENIED))
+        let is_denied_by_proxy = self.verdict == Verdict::Dropped && self.kind().is_none();
+        match self.drop_reason {
+            None if is_denied_by_proxy => Some(Reason::POLICY_DENIED),
+            reason => reason,
+        }
     }
 
     pub(crate) const fn is_encrypted(&self) -> bool {
@@ -401,9 +413,10 @@ impl Flow {
         let is_trace = kind == EventKind::Trace;
         let reason = Reason(event.sub_type);
         let drop_reason = (!is_trace && reason != Reason::FORWARDED).then_some(reason);
+
         let is_icmp = matches!(event.protocol, ICMP | ICMP6);
-        let [source_port, destination_port] =
-            [event.source_port, event.destination_port].map(u16::from_be_bytes);
+        let source_port = u16::from_be_bytes(event.source_port);
+        let destination_port = u16::from_be_bytes(event.destination_port);
         let endpoint = |address: Address, port, identity| {
             FlowEndpoint::new(
                 address.into(),
@@ -418,8 +431,9 @@ impl Flow {
             event.destination_identity,
         );
         if is_refused_call(event) {
-            destination = destination.called(event.protocol, names);
+            destination = destination.with_node_port_name(event.protocol, names);
         }
+
         Some(Self {
             time: clock.time_of(event.time),
             verdict: match (drop_reason, is_audited(event)) {
@@ -476,14 +490,16 @@ impl Flow {
             let identity = names.identities.get(&address).copied().unwrap_or_default();
             FlowEndpoint::new(address, u16::from_be_bytes(port), identity, names)
         };
+
         let point = match event.point {
             point if point == SocketPoint::AfterForward as u8 => SocketPoint::AfterForward,
             point if point == SocketPoint::AfterReverse as u8 => SocketPoint::AfterReverse,
             _ => SocketPoint::BeforeForward,
         };
-        // The translation ends before the backend only if there is none.
+        // `BeforeForward` is only reported if the service has no backend.
         let has_backend = point != SocketPoint::BeforeForward;
-        let of_packet = (!event.client.is_none()).then(|| {
+
+        let packet_client = (!event.client.is_none()).then(|| {
             let client = endpoint(event.client, event.client_port);
             // The ipcache has no entries for hosts outside of the mesh.
             FlowEndpoint {
@@ -495,8 +511,9 @@ impl Flow {
                 ..client
             }
         });
-        let is_of_pod =
+        let is_pod =
             |client: &FlowEndpoint| matches!(client.name.as_deref(), Some(AddressName::Pod { .. }));
+
         Self {
             time: clock.time_of(event.time),
             verdict: if has_backend {
@@ -504,20 +521,20 @@ impl Flow {
             } else {
                 Verdict::Dropped
             },
-            direction: if of_packet.as_ref().is_none_or(is_of_pod) {
+            direction: if packet_client.as_ref().is_none_or(is_pod) {
                 Direction::Egress
             } else {
                 Direction::Ingress
             },
             drop_reason: (!has_backend).then_some(Reason::NO_SERVICE_BACKEND),
-            source: of_packet.or_else(|| {
+            source: packet_client.or_else(|| {
                 owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names))
             }),
             destination: has_backend.then(|| endpoint(backend, backend_port)),
             protocol: event.protocol,
             details: FlowDetails::Socket(Box::new(SocketDetails {
                 point,
-                service: endpoint(address, port).called(event.protocol, names),
+                service: endpoint(address, port).with_node_port_name(event.protocol, names),
                 cookie: event.socket,
                 cgroup_id: event.cgroup,
             })),
@@ -527,13 +544,14 @@ impl Flow {
 
 impl FlowEndpoint {
     fn new(address: IpAddr, port: u16, identity: u32, names: &FlowNames) -> Self {
-        // The number of a selector of toFQDNs means nothing to others.
+        // The identity of a `toFQDNs` selector has no meaning outside this node.
         let identity = if identity >= identity::FIRST_NAME {
             identity::WORLD
         } else {
             identity
         };
-        let (name, labels) = (names.addresses.get(&address), names.labels.get(&identity));
+        let name = names.addresses.get(&address);
+        let labels = names.labels.get(&identity);
         Self {
             address,
             port,
@@ -544,35 +562,37 @@ impl FlowEndpoint {
     }
 
     /// Returns the client and the server of a connection through the proxy.
-    fn of_connection(connection: &Intercepted, names: &FlowNames) -> [Self; 2] {
-        [connection.client, connection.server].map(|at| {
-            let own = names.identities.get(&at.ip()).copied();
-            let peer = if connection.peer >= identity::FIRST_LOCAL {
+    fn of_connection(connection: &Intercepted, names: &FlowNames) -> ConnectionEnds {
+        let endpoint = |address: SocketAddr| {
+            let identity = if address.ip() == connection.pod() {
+                names
+                    .identities
+                    .get(&address.ip())
+                    .copied()
+                    .unwrap_or_default()
+            } else if connection.peer >= identity::FIRST_LOCAL {
                 identity::WORLD
             } else {
                 connection.peer
             };
-            Self::new(
-                at.ip(),
-                at.port(),
-                if at.ip() == connection.pod() {
-                    own.unwrap_or_default()
-                } else {
-                    peer
-                },
-                names,
-            )
-        })
+            Self::new(address.ip(), address.port(), identity, names)
+        };
+
+        ConnectionEnds {
+            client: endpoint(connection.client),
+            server: endpoint(connection.server),
+        }
     }
 
-    /// Names the address that a client has called after the service, if it is a `NodePort`.
-    fn called(self, protocol: u8, names: &FlowNames) -> Self {
+    /// If the endpoint is a `NodePort`, replaces its name with the name of the service.
+    fn with_node_port_name(self, protocol: u8, names: &FlowNames) -> Self {
         let is_node = matches!(self.name.as_deref(), Some(AddressName::Node(_)))
             || self.identity == identity::HOST;
-        let service = names
-            .node_ports
-            .get(&(self.port, protocol))
-            .filter(|_| is_node || self.address.is_loopback());
+        if !is_node && !self.address.is_loopback() {
+            return self;
+        }
+
+        let service = names.node_ports.get(&(self.port, protocol));
         Self {
             name: service.cloned().or(self.name),
             ..self

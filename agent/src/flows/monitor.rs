@@ -34,7 +34,7 @@ const READ_INTERVAL: Duration = Duration::from_millis(100);
 const LEASE: Duration = Duration::from_secs(5);
 /// How often the lease is renewed.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Events that are resolved together.
+/// The maximum number of events whose names are resolved in one query.
 const BATCH_LEN: usize = 4096;
 /// Batches per interval, so that a flood of events does not occupy the thread.
 const MAX_BATCHES: usize = 8;
@@ -84,11 +84,10 @@ impl LiveFlows {
     /// Returns a ring that gets all flows until the receiver is dropped. `arrivals` adds traces of arriving packets.
     pub(crate) fn follow(&self, arrivals: bool) -> watch::Receiver<FlowRing> {
         if arrivals {
-            &self.with_arrivals
+            self.with_arrivals.subscribe()
         } else {
-            &self.without_arrivals
+            self.without_arrivals.subscribe()
         }
-        .subscribe()
     }
 
     fn is_followed(&self) -> bool {
@@ -172,6 +171,7 @@ impl Monitor {
             self.live.publish(&[], 0);
             return Ok(());
         }
+
         let mut lost_in_proxy = 0;
         for _ in 0..MAX_BATCHES {
             let events: Vec<DatapathEvent> = std::iter::from_fn(|| self.events.read())
@@ -180,28 +180,35 @@ impl Monitor {
             let is_last = events.len() < BATCH_LEN;
             let is_audited = |event: &&DatapathEvent| matches!(event, DatapathEvent::Packet(event) if is_audited(event));
             let mut audited = events.iter().filter(is_audited).count();
+
             if self.needs_flows() {
-                // After the events, so that it has the answers that have led to them.
-                let (mut flows, lost, counts) = self.resolver.flows_of_proxy().await;
-                if let Some((recorder, counts)) = self.recorder.as_mut().zip(counts) {
+                // The proxy is asked after reading the BPF events, so that the DNS responses that
+                // led to those packets are known.
+                let proxy_flows = self.resolver.flows_of_proxy().await;
+                lost_in_proxy += proxy_flows.lost_events;
+                if let Some(recorder) = &mut self.recorder
+                    && let Some(counts) = proxy_flows.request_counts
+                {
                     recorder.record_requests(counts);
                 }
+
+                let mut flows = proxy_flows.flows;
                 audited += flows
                     .iter()
                     .filter(|flow| flow.verdict == Verdict::Audit)
                     .count();
-                let has_two_sources = !flows.is_empty();
-                lost_in_proxy += lost;
+                let has_proxy_flows = !flows.is_empty();
                 if !events.is_empty() {
                     flows.extend(self.resolver.resolve(&events).await);
                 }
-                if has_two_sources {
+                if has_proxy_flows {
                     flows.sort_by_key(|flow| flow.time);
                 }
                 if !flows.is_empty() {
                     self.publish(flows.into_iter().map(Arc::new).collect());
                 }
             }
+
             if audited > 0 {
                 self.audited
                     .send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
@@ -210,6 +217,12 @@ impl Monitor {
                 break;
             }
         }
+
+        self.report_lost_events(lost_in_proxy)
+    }
+
+    /// Reports the events that the BPF programs and the proxy have lost since the last call.
+    fn report_lost_events(&mut self, lost_in_proxy: u64) -> Result<(), MapError> {
         let LostEvents {
             limited,
             overflowed,
@@ -220,7 +233,10 @@ impl Monitor {
             limited,
             overflowed,
         };
-        if let Some(recorder) = self.recorder.as_ref().filter(|_| lost > 0) {
+
+        if lost > 0
+            && let Some(recorder) = &self.recorder
+        {
             recorder.record_lost(lost);
         }
         self.live.publish(&[], lost);
@@ -242,6 +258,7 @@ impl Monitor {
             kinds,
             arrivals: !self.live.with_arrivals.is_closed(),
         };
+
         match &self.enabled {
             None if needed.kinds.is_empty() => return Ok(()),
             None => {
@@ -249,11 +266,14 @@ impl Monitor {
                 while self.events.read().is_some() {}
                 self.lost = self.events.lost()?;
             }
-            Some((enabled, at)) if *enabled == needed && at.elapsed() < RENEWAL_INTERVAL => {
+            Some((enabled, renewed_at))
+                if *enabled == needed && renewed_at.elapsed() < RENEWAL_INTERVAL =>
+            {
                 return Ok(());
             }
             Some(_) => {}
         }
+
         let lease = if kinds.is_empty() {
             Duration::ZERO
         } else {

@@ -1,4 +1,4 @@
-//! Finds the different connections among the recent flows.
+//! Finds the distinct connections among the recent flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 use super::ring::{CHUNK_LEN, Entry, FlowRing};
 use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
 
-/// Different connections. The reconciler checks each of them between two passes.
+/// The maximum number of distinct connections. The reconciler checks them all between two passes.
 const MAX_CONNECTIONS: usize = 8192;
 
 /// Connections that differ only in the port of the client.
@@ -29,19 +29,21 @@ pub(crate) async fn recent_connections(
     BTreeMap<SeenConnection, SimilarConnections>,
     Option<SystemTime>,
 ) {
-    let (mut found, mut oldest) = (BTreeMap::new(), None);
+    let mut connections = BTreeMap::new();
+    let mut oldest_flow_time = None;
     let mut end = ring.borrow().end();
     loop {
         let chunk = ring
             .borrow()
             .read(end.saturating_sub(CHUNK_LEN as u64)..end);
         end -= chunk.entries.len() as u64;
+
         for entry in chunk.entries.iter().rev() {
-            if found.len() == MAX_CONNECTIONS {
-                return (found, oldest);
+            if connections.len() == MAX_CONNECTIONS {
+                return (connections, oldest_flow_time);
             }
             let Entry::Flow(flow) = entry else { continue };
-            oldest = Some(flow.time);
+            oldest_flow_time = Some(flow.time);
             let Some((seen, client, server)) = connection_of(flow) else {
                 continue;
             };
@@ -50,14 +52,15 @@ pub(crate) async fn recent_connections(
                 server: server.clone(),
                 client_ports: BTreeSet::new(),
             };
-            found
+            connections
                 .entry(seen)
                 .or_insert_with(similar)
                 .client_ports
                 .insert(client.port);
         }
+
         if chunk.entries.is_empty() {
-            return (found, oldest);
+            return (connections, oldest_flow_time);
         }
         yield_now().await;
     }
@@ -65,7 +68,8 @@ pub(crate) async fn recent_connections(
 
 /// Returns the connection with its client and server; `None` if the flow does not show it as policies see it.
 fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEndpoint)> {
-    let (source, destination) = (flow.source.as_ref()?, flow.destination.as_ref()?);
+    let source = flow.source.as_ref()?;
+    let destination = flow.destination.as_ref()?;
     let (client, server, port, query) = match &flow.details {
         FlowDetails::Dns(event) if event.answer.is_none() => {
             (source, destination, None, Some(event.question.name.clone()))
@@ -85,6 +89,7 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
         },
         FlowDetails::Dns(_) | FlowDetails::Request(_) | FlowDetails::Socket(_) => return None,
     };
+
     let server_name = match server.name.as_deref() {
         Some(AddressName::Service(_)) => return None,
         Some(AddressName::Host(name)) => Some(name.clone()),

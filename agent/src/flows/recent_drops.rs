@@ -21,7 +21,8 @@ pub(crate) async fn recent_drops(
     now: SystemTime,
 ) -> Option<RecentDrops> {
     let since = now.checked_sub(PERIOD)?;
-    let (mut packets, mut last) = (0, None);
+    let mut packets = 0;
+    let mut latest_drop = None;
     let mut end = ring.borrow().end();
     'search: loop {
         let chunk = ring
@@ -31,23 +32,27 @@ pub(crate) async fn recent_drops(
         if chunk.entries.is_empty() {
             break;
         }
+
         for entry in chunk.entries.iter().rev() {
             let Entry::Flow(flow) = entry else { continue };
             if flow.time < since {
                 break 'search;
             }
-            // A request that the proxy denies has no reason, and says nothing about its connection.
-            if let Some(reason) = flow.drop_reason.filter(|_| is_drop_of(flow, packet)) {
+            // A request denied by the proxy has no drop reason and says nothing about its connection.
+            if let Some(reason) = flow.drop_reason
+                && is_drop_of(flow, packet)
+            {
                 packets += 1;
-                last.get_or_insert((flow.time, reason));
+                latest_drop.get_or_insert((flow.time, reason));
             }
         }
         yield_now().await;
     }
+
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let (last, reason) = last?;
+    let (drop_time, reason) = latest_drop?;
     let reason = Reason::name(reason).to_owned();
-    let last_millis_ago = millis(now.duration_since(last).unwrap_or_default());
+    let last_millis_ago = millis(now.duration_since(drop_time).unwrap_or_default());
     Some(RecentDrops {
         packets,
         last_millis_ago,
@@ -57,7 +62,7 @@ pub(crate) async fn recent_drops(
 }
 
 fn is_drop_of(flow: &Flow, packet: &FirstPacket) -> bool {
-    let is_at = |endpoint: &Option<FlowEndpoint>, address: Address| {
+    let has_address = |endpoint: &Option<FlowEndpoint>, address: Address| {
         endpoint
             .as_ref()
             .is_some_and(|endpoint| Address::from(endpoint.address) == address)
@@ -71,12 +76,13 @@ fn is_drop_of(flow: &Flow, packet: &FirstPacket) -> bool {
             .as_ref()
             .is_some_and(|destination| destination.port == packet.port),
     };
-    // A policy's drop also has a verdict event.
+    // A policy drop also produces a verdict event, which must not be counted a second time.
     let is_verdict = matches!(&flow.details, FlowDetails::Packet(details) if details.kind == EventKind::PolicyVerdict);
+
     flow.verdict == Verdict::Dropped
         && !is_verdict
         && flow.protocol == packet.protocol
         && is_same_port
-        && is_at(&flow.source, packet.source)
-        && is_at(&flow.destination, packet.destination)
+        && has_address(&flow.source, packet.source)
+        && has_address(&flow.destination, packet.destination)
 }

@@ -24,17 +24,17 @@ use super::hubble::message::{
 use super::ring::FlowRing;
 use crate::flows::flow::{Flow, ICMP, ICMP6, RequestCounts, TCP, trace_point_name};
 
-/// Ports with a time series of their own. Packets to others are counted for the port `other`, because a port scan could
-/// create tens of thousands.
+/// The maximum number of ports with their own time series. Further ports are labelled `other`,
+/// because a port scan could create tens of thousands of series.
 const MAX_PORTS: usize = 1000;
-/// Linux selects the ports of clients from here on (`ip_local_port_range`).
+/// The start of the ephemeral port range of Linux (`ip_local_port_range`).
 const FIRST_CLIENT_PORT: u16 = 32_768;
 
 /// Types of DNS records with a time series of their own.
 const DNS_TYPES: [&str; 12] = [
     "A", "AAAA", "ANY", "CNAME", "HTTPS", "MX", "NS", "PTR", "SOA", "SRV", "SVCB", "TXT",
 ];
-/// Answers with more addresses are counted with this number.
+/// The largest value of the label `ips_returned`. Larger DNS responses are counted with this value.
 const MAX_ADDRESSES: usize = 16;
 
 /// Name and value of each label.
@@ -122,9 +122,11 @@ impl FlowRecorder {
                 .unwrap_or_else(|| protocol_name(flow.protocol))
                 .to_owned()
         };
+
         if let Some(event) = dns(flow) {
             self.counters.count_dns(event);
         }
+
         let (kind, sub_type) = type_name(flow);
         let labels = [
             ("protocol", protocol()),
@@ -133,6 +135,7 @@ impl FlowRecorder {
             ("verdict", verdict(flow).as_str_name().to_owned()),
         ];
         flows.get_or_create(&labels).inc();
+
         if let Some(reason) = flow.drop_reason {
             let reason = DropReason::try_from(i32::from(reason.0)).unwrap_or_default();
             drops
@@ -142,6 +145,7 @@ impl FlowRecorder {
                 ])
                 .inc();
         }
+
         let Some(packet) = packet(flow) else { return };
         let family = || ("family", ip_version(flow).as_str_name().to_owned());
         if let Some(icmp_type) = packet.icmp_type {
@@ -152,16 +156,17 @@ impl FlowRecorder {
             };
             icmp.get_or_create(&[family(), ("type", name)]).inc();
         }
+
         if verdict(flow) != Verdict::Forwarded {
             return;
         }
         if flow.protocol == TCP {
-            let found = tcp_flags(packet.tcp_flags);
+            let packet_flags = tcp_flags(packet.tcp_flags);
             let names = [
-                (found.fin, "FIN"),
-                (found.syn && !found.ack, "SYN"),
-                (found.syn && found.ack, "SYN-ACK"),
-                (found.rst, "RST"),
+                (packet_flags.fin, "FIN"),
+                (packet_flags.syn && !packet_flags.ack, "SYN"),
+                (packet_flags.syn && packet_flags.ack, "SYN-ACK"),
+                (packet_flags.rst, "RST"),
             ];
             for (_, name) in names.into_iter().filter(|(is_set, _)| *is_set) {
                 flags
@@ -169,33 +174,35 @@ impl FlowRecorder {
                     .inc();
             }
         }
+
         if is_reply(flow) == Some(false) {
-            let port = flow
-                .destination
-                .as_ref()
-                .map_or(0, |destination| destination.port);
-            let port = if matches!(flow.protocol, ICMP | ICMP6) {
-                0
-            } else {
-                port
-            };
-            let is_known = self.ports.contains(&(flow.protocol, port));
-            // A packet from the middle of an unknown connection may go to the port of its client.
-            let flags = tcp_flags(packet.tcp_flags);
-            let is_server = port < FIRST_CLIENT_PORT || flags.syn && !flags.ack;
-            if !is_known && is_server && self.ports.len() < MAX_PORTS {
-                self.ports.insert((flow.protocol, port));
-            }
-            let is_counted = is_known || self.ports.contains(&(flow.protocol, port));
-            let port = if is_counted {
-                port.to_string()
-            } else {
-                "other".to_owned()
-            };
+            let port = port_label(&mut self.ports, flow, packet.tcp_flags);
             ports
                 .get_or_create(&[("protocol", protocol()), ("port", port)])
                 .inc();
         }
+    }
+}
+
+/// Returns the metric label for the destination port of a packet. A new server port is added to
+/// `known_ports` if there is room, and any other unknown port is labelled `other`.
+fn port_label(known_ports: &mut BTreeSet<(u8, u16)>, flow: &Flow, tcp_flag_bits: u8) -> String {
+    let port = match &flow.destination {
+        Some(destination) if !matches!(flow.protocol, ICMP | ICMP6) => destination.port,
+        _ => 0,
+    };
+    if known_ports.contains(&(flow.protocol, port)) {
+        return port.to_string();
+    }
+
+    // A packet from the middle of an untracked connection may be addressed to the client's port.
+    let flags = tcp_flags(tcp_flag_bits);
+    let is_server_port = port < FIRST_CLIENT_PORT || flags.syn && !flags.ack;
+    if is_server_port && known_ports.len() < MAX_PORTS {
+        known_ports.insert((flow.protocol, port));
+        port.to_string()
+    } else {
+        "other".to_owned()
     }
 }
 
@@ -209,12 +216,14 @@ impl Counters {
             ..
         }: &DnsEvent,
     ) {
-        // A pod and its server could create a series for each type and each number of addresses.
+        // The labels are bounded. Otherwise a pod and its DNS server could create a time series for
+        // every record type and every number of addresses.
         let name = |number: u16| match Question::type_name(number) {
             name if DNS_TYPES.contains(&name.as_str()) => name,
             _ => "other".to_owned(),
         };
-        let asked = ("qtypes", name(question.record_type));
+
+        let query_type_label = ("qtypes", name(question.record_type));
         let (family, code, addresses) = match answer {
             Some(answer) => (
                 &self.dns_responses,
@@ -229,13 +238,14 @@ impl Counters {
         family
             .get_or_create(&[
                 ("rcode", code.to_owned()),
-                asked.clone(),
+                query_type_label.clone(),
                 ("ips_returned", addresses.to_string()),
             ])
             .inc();
-        for found in answer.iter().flat_map(|answer| &answer.record_types) {
+
+        for record_type in answer.iter().flat_map(|answer| &answer.record_types) {
             self.dns_types
-                .get_or_create(&[("type", name(*found)), asked.clone()])
+                .get_or_create(&[("type", name(*record_type)), query_type_label.clone()])
                 .inc();
         }
     }
@@ -299,7 +309,7 @@ fn type_name(flow: &Flow) -> (&'static str, &'static str) {
                 .map_or("", trace_point_name),
         ),
         EventKind::PolicyVerdict => ("PolicyVerdict", ""),
-        // Hubble has no name for it.
+        // Hubble's metrics have no name for socket events.
         EventKind::Socket => ("Unknown", "7"),
     }
 }

@@ -19,7 +19,7 @@ use landbridge_proxy_contract::events::Details;
 
 use crate::flows::flow::{Flow, FlowDetails, RequestCounts, SocketDetails};
 
-/// Memory of a flow besides [`Flow`]: its counters, its entry in the ring, and the allocator's header.
+/// The bytes that a flow needs besides [`Flow`]: reference counts, ring entry and allocator header.
 const OVERHEAD: usize = 40;
 /// Memory of the flow of a packet, in bytes. Names are not counted: flows share them.
 pub(crate) const FLOW_BYTES: usize = size_of::<Flow>() + OVERHEAD;
@@ -30,7 +30,7 @@ const MAX_MINUTES: usize = 24 * 60;
 /// How long a namespace is listed after its last flow, as in Hubble.
 const NAMESPACE_LIFETIME: Duration = Duration::from_hours(1);
 
-/// Entries that are read at once. The monitor waits meanwhile.
+/// The maximum number of entries per read. The monitor cannot write to the ring during a read.
 pub(crate) const CHUNK_LEN: usize = 256;
 
 /// An entry of the ring.
@@ -38,7 +38,7 @@ pub(crate) const CHUNK_LEN: usize = 256;
 pub(crate) enum Entry {
     Flow(Arc<Flow>),
     Lost(Arc<LostEvents>),
-    /// Only for the traffic between workloads.
+    /// L7 request counts, which are only used for the traffic statistics between workloads.
     Requests(Arc<RequestCounts>),
 }
 
@@ -99,18 +99,19 @@ impl FlowRing {
                 pod: Some(pod),
             }) = endpoint.name.as_deref()
             {
-                let known = self
+                let last_flow_time = self
                     .namespaces
                     .get_mut(cluster)
                     .and_then(|names| names.get_mut(&pod.namespace));
-                if let Some(last) = known {
-                    *last = flow.time;
+                if let Some(time) = last_flow_time {
+                    *time = flow.time;
                 } else {
                     let names = self.namespaces.entry(cluster.clone()).or_default();
                     names.insert(pod.namespace.clone(), flow.time);
                 }
             }
         }
+
         self.append(Entry::Flow(flow));
     }
 
@@ -122,18 +123,20 @@ impl FlowRing {
         self.append(Entry::Requests(Arc::new(counts)));
     }
 
-    /// Removes all entries. Positions continue.
+    /// Removes all entries, without resetting the positions.
     pub(crate) fn clear(&mut self) {
-        (self.first, self.bytes) = (self.end(), 0);
+        self.first = self.end();
+        self.bytes = 0;
         self.entries.clear();
         self.namespaces.clear();
     }
 
-    /// Returns the first entries between these positions.
+    /// Returns up to [`CHUNK_LEN`] entries from the start of `positions`.
     pub(crate) fn read(&self, positions: Range<u64>) -> Chunk {
         let end = positions.end.min(self.end());
         let begin = positions.start.max(self.first).min(end);
         let missed = begin.saturating_sub(positions.start);
+
         let index = |position: u64| {
             usize::try_from(position.saturating_sub(self.first)).unwrap_or(usize::MAX)
         };
@@ -193,12 +196,13 @@ impl FlowRing {
     /// Returns the average number of flows per second during the last minute, or the part of it that the ring has.
     pub(crate) fn rate(&self, now: SystemTime) -> f64 {
         let begin = now.checked_sub(MINUTE).unwrap_or(SystemTime::UNIX_EPOCH);
-        // The entries are sorted well enough, and the monitor must not wait for a scan.
+        // The entries are nearly sorted by time, and a linear scan would block the monitor.
         let older = self.entries.partition_point(|entry| entry.time() < begin);
         let begin = match self.entries.front() {
             Some(oldest) if older == 0 && self.first > 0 => oldest.time(),
             _ => begin,
         };
+
         #[expect(
             clippy::cast_precision_loss,
             reason = "a ring has far fewer than 2^52 flows"
@@ -217,11 +221,12 @@ impl FlowRing {
         &self,
         now: SystemTime,
     ) -> impl Iterator<Item = (&ClusterName, &ObjectName)> {
-        let all = self
+        let namespaces = self
             .namespaces
             .iter()
             .flat_map(|(cluster, names)| names.iter().map(move |name| (cluster, name)));
-        all.filter(move |(_, (_, last))| is_recent(**last, now))
+        namespaces
+            .filter(move |(_, (_, last))| is_recent(**last, now))
             .map(|(cluster, (name, _))| (cluster, name))
     }
 
@@ -236,6 +241,7 @@ impl FlowRing {
                 self.count_overwritten(flow.time);
             }
         }
+
         self.bytes += size;
         self.entries.push_back(entry);
     }
@@ -246,6 +252,7 @@ impl FlowRing {
             *count += 1;
             return;
         }
+
         self.overwritten.insert(minute, 1);
         if self.overwritten.len() > MAX_MINUTES {
             self.overwritten.pop_first();
@@ -277,6 +284,7 @@ fn minute(time: SystemTime) -> u64 {
         / MINUTE.as_secs()
 }
 
+/// Estimates the memory that an entry uses, in bytes.
 fn size(entry: &Entry) -> usize {
     match entry {
         Entry::Flow(flow) => match &flow.details {
@@ -320,12 +328,14 @@ fn size(entry: &Entry) -> usize {
                     + event.rule.as_ref().map_or(0, String::len)
             }
         },
-        Entry::Requests(all) => {
+        Entry::Requests(requests) => {
             FLOW_BYTES
-                + all
+                + requests
                     .counts
                     .iter()
-                    .map(|one| size_of_val(one) + OVERHEAD + size_of_val(&one.1.durations[..]))
+                    .map(|count| {
+                        size_of_val(count) + OVERHEAD + size_of_val(&count.1.durations[..])
+                    })
                     .sum::<usize>()
         }
         Entry::Lost(_) => FLOW_BYTES,

@@ -32,24 +32,24 @@ use super::clients::ClientLimit;
 use super::ring::{CHUNK_LEN, Entry, FlowRing};
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How often the ring is read, so that no flows are overwritten before.
+/// How often the ring is read. Flows have to be counted before they are overwritten.
 const READ_INTERVAL: Duration = Duration::from_millis(200);
-/// How long after its time a flow may reach the ring.
+/// The longest expected delay between the timestamp of a flow and its arrival in the ring.
 const DELAY: Duration = Duration::from_millis(250);
 /// How far back clients can ask.
 const MAX_HISTORY: Duration = Duration::from_mins(1);
-/// The same in intervals.
+/// [`MAX_HISTORY`] as a number of intervals.
 const MAX_INTERVALS: usize = 30;
-/// How long flows are counted without a client. Some clients ask again and again.
+/// How long counting continues after the last client has left, because some clients poll.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// Responses that a slow client can still get.
+/// The number of responses that are buffered for a slow client.
 const QUEUE_LEN: usize = 8;
-/// Clients that wait for their first response.
+/// The number of clients that can queue for their first response.
 const WAITING_LEN: usize = 8;
 
 /// A client that wants the traffic.
 struct Subscriber {
-    /// Length of the first response.
+    /// The time span that the first response covers.
     history: Duration,
     reply: oneshot::Sender<Subscription>,
 }
@@ -59,7 +59,7 @@ struct Subscription {
     next: broadcast::Receiver<Arc<WatchResponse>>,
 }
 
-/// Returns the present ranges of the node's pods.
+/// Returns the current IP ranges of the node's pods.
 type LocalPods = Box<dyn Fn() -> Vec<IpPrefix> + Send + Sync>;
 
 /// Counts the flows in the ring while there are clients.
@@ -69,7 +69,7 @@ pub(crate) struct TrafficReader {
     pods: LocalPods,
     subscribers: mpsc::Receiver<Subscriber>,
     responses: broadcast::Sender<Arc<WatchResponse>>,
-    /// `None` without clients.
+    /// The interval that is being counted, or `None` while there are no clients.
     current: Option<CurrentInterval>,
 }
 
@@ -78,9 +78,9 @@ struct CurrentInterval {
     position: u64,
     end: SystemTime,
     counter: TrafficCounter,
-    /// The last intervals with their ends, without those before the first flow.
+    /// The end time and response of recent intervals. Intervals before the first flow are omitted.
     past: VecDeque<(SystemTime, Arc<WatchResponse>)>,
-    /// Since then, no flow was overwritten before it was counted.
+    /// The time since which every flow was counted before it was overwritten.
     complete_since: SystemTime,
     /// When there was last a client.
     used_at: Instant,
@@ -92,7 +92,7 @@ pub(crate) struct TrafficService {
     pub(crate) stop: CancellationToken,
 }
 
-/// Reaches the [`TrafficReader`].
+/// A handle for subscribing to the [`TrafficReader`].
 #[derive(Clone)]
 pub(crate) struct TrafficSubscribers(mpsc::Sender<Subscriber>);
 
@@ -117,7 +117,7 @@ impl TrafficReader {
         )
     }
 
-    /// Never returns.
+    /// Admits clients and counts flows until the future is dropped.
     pub(crate) async fn run(mut self) -> ! {
         let mut ticks = interval(READ_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -170,19 +170,24 @@ impl TrafficReader {
         );
         let position = position_of(&self.ring, begin).await;
         let is_complete = self.ring.borrow().overwritten_since(begin) == 0;
-        let first = self
+        let first_flow_time = self
             .ring
             .borrow()
             .read(position..position + 1)
             .entries
             .first()
             .map(Entry::time);
+
         self.current = Some(CurrentInterval {
             position,
             end: begin + INTERVAL,
             counter: TrafficCounter::new(self.cluster.clone(), (self.pods)()),
             past: VecDeque::new(),
-            complete_since: first.filter(|_| !is_complete).unwrap_or(begin),
+            complete_since: if is_complete {
+                begin
+            } else {
+                first_flow_time.unwrap_or(begin)
+            },
             used_at: Instant::now(),
         });
         self.read(now).await;
@@ -194,6 +199,7 @@ impl TrafficReader {
             return;
         };
         current.counter.pods = (self.pods)();
+
         loop {
             let chunk = self.ring.borrow().read(current.position..u64::MAX);
             current.position = chunk.end;
@@ -207,6 +213,7 @@ impl TrafficReader {
             }
             yield_now().await;
         }
+
         current.finish_before(now.checked_sub(DELAY).unwrap_or(now), &self.responses);
         if current.end > now + 2 * INTERVAL {
             // The clock was set back.
@@ -235,11 +242,12 @@ impl CurrentInterval {
         drop(responses.send(response));
     }
 
-    /// Returns the traffic of this time before the current interval, and at least the last interval.
+    /// Sums up the traffic of the `duration` before the current interval, at least one interval.
     fn history(&self, duration: Duration) -> Arc<WatchResponse> {
         let now = self.end.checked_sub(INTERVAL).unwrap_or(self.end);
         let duration = duration.clamp(INTERVAL, MAX_HISTORY);
         let begin = now.checked_sub(duration).unwrap_or(SystemTime::UNIX_EPOCH);
+
         let mut totals = TrafficTotals::default();
         for (_, response) in self.past.iter().filter(|(end, _)| *end > begin) {
             totals.add(WatchResponse::clone(response));
@@ -247,6 +255,7 @@ impl CurrentInterval {
         if let Some((_, last)) = self.past.back() {
             totals.add_reporting(&last.reporting_clusters);
         }
+
         let covered = now
             .duration_since(self.complete_since.max(begin))
             .unwrap_or_default();
@@ -283,6 +292,7 @@ impl Traffic for TrafficService {
             let message = format!("invalid service {service:?}: use NAMESPACE/NAME");
             return Err(Status::invalid_argument(message));
         }
+
         let client = self.clients.admit()?;
         let subscription = self
             .subscribers
@@ -290,11 +300,12 @@ impl Traffic for TrafficService {
             .await;
         let Subscription { first, next } =
             subscription.ok_or_else(|| Status::unavailable("the agent is stopping"))?;
+
         // A client that is too slow misses whole intervals.
         let next = BroadcastStream::new(next).filter_map(|response| ready(response.ok()));
         let responses = stream::iter([first]).chain(next).map(move |response| {
-            let _until_the_end = &client;
-            Ok(only(&service, &response))
+            let _client_permit = &client;
+            Ok(filter_by_service(&service, &response))
         });
         Ok(Response::new(Box::pin(
             responses.take_until(self.stop.clone().cancelled_owned()),
@@ -302,8 +313,8 @@ impl Traffic for TrafficService {
     }
 }
 
-/// Returns the response with the edges of one service, or with all.
-fn only(service: &str, response: &WatchResponse) -> WatchResponse {
+/// Returns a copy of the response with only the edges of `service`, or all edges if it is empty.
+fn filter_by_service(service: &str, response: &WatchResponse) -> WatchResponse {
     if service.is_empty() {
         return response.clone();
     }
@@ -335,14 +346,14 @@ async fn position_of(ring: &watch::Receiver<FlowRing>, time: SystemTime) -> u64 
         let chunk = ring
             .borrow()
             .read(position.saturating_sub(CHUNK_LEN as u64)..position);
-        let later = chunk
+        let later_entries = chunk
             .entries
             .iter()
             .rev()
             .take_while(|entry| entry.time() >= time)
             .count();
-        position -= later as u64;
-        if later < chunk.entries.len() || chunk.entries.is_empty() {
+        position -= later_entries as u64;
+        if later_entries < chunk.entries.len() || chunk.entries.is_empty() {
             return position;
         }
         yield_now().await;

@@ -1,4 +1,4 @@
-//! Names the workload of an address. Pure.
+//! Finds the workload that an address belongs to. This module does no I/O.
 
 use landbridge_agent_mesh::AddressName;
 use landbridge_api::traffic::{Kind, Workload};
@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 
 use crate::flows::flow::FlowEndpoint;
 
-/// Labels with the name of a workload, the best first.
+/// The labels that contain the name of a workload, in order of preference.
 const NAME_LABELS: [&str; 3] = ["app.kubernetes.io/name", "k8s-app", "app"];
 /// The characters that Kubernetes uses in generated names (`k8s.io/apimachinery/pkg/util/rand`).
 const GENERATED: &str = "bcdfghjklmnpqrstvwxz2456789";
@@ -16,11 +16,11 @@ const RANDOM_LEN: usize = 5;
 /// Lengths of the hash in the name of a `ReplicaSet`.
 const HASH_LENS: std::ops::RangeInclusive<usize> = 6..=10;
 
-/// The workload of a pod. Agents do not know the owners of pods, so it follows from names and labels.
+/// The workload of a pod. Agents do not know pod owners, so they infer it from names and labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner<'a> {
     pub(crate) name: &'a str,
-    /// `None` if the name of the pod does not show it.
+    /// The kind of the workload, or `None` if the pod name does not reveal it.
     pub(crate) kind: Option<&'static str>,
 }
 
@@ -29,7 +29,8 @@ pub(crate) fn is_pod(endpoint: &FlowEndpoint) -> bool {
     !is_outside(endpoint) && matches!(endpoint.name.as_deref(), Some(AddressName::Pod { .. }))
 }
 
-/// Whether the address is outside of the mesh. A packet from there may have the address of the node that passed it on.
+/// Returns whether the endpoint is outside the mesh. An external packet may carry the address of
+/// the node that forwarded it.
 pub(crate) fn is_outside(endpoint: &FlowEndpoint) -> bool {
     endpoint.identity == identity::WORLD
         || endpoint
@@ -38,12 +39,12 @@ pub(crate) fn is_outside(endpoint: &FlowEndpoint) -> bool {
             .is_none_or(|name| matches!(name, AddressName::Range(_) | AddressName::Host(_)))
 }
 
-/// Returns the workload with this address; `cluster` is that of this node.
+/// Returns the workload of an endpoint. `cluster` is the local cluster.
 pub(crate) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Workload {
     workload_in(endpoint, cluster.as_str())
 }
 
-/// Likewise. `cluster` is used only for services.
+/// Returns the workload of an endpoint. `cluster` is only used as the cluster name of services.
 pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
     let workload = |cluster: &str, namespace: &str, name: &str, kind: Kind| Workload {
         cluster: cluster.to_owned(),
@@ -55,6 +56,7 @@ pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
     let is_known = |name: &&AddressName| {
         matches!(name, AddressName::Range(_) | AddressName::Host(_)) || !is_outside(endpoint)
     };
+
     match endpoint.name.as_deref().filter(is_known) {
         None => world("world"),
         Some(AddressName::Range(range)) => world(&range.to_string()),
@@ -87,7 +89,7 @@ pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
 }
 
 impl<'a> Owner<'a> {
-    /// Takes the name without the parts that controllers have generated; for other pods, the name in their labels.
+    /// Infers the owner by removing generated suffixes from the pod name, or else from its labels.
     pub(crate) fn of(pod: &'a NamespacedName, endpoint: &'a FlowEndpoint) -> Self {
         let name = pod.name.as_str();
         let label = |key: &&str| {
@@ -113,6 +115,7 @@ fn without_random_part(name: &str) -> Option<Owner<'_>> {
     if random.len() != RANDOM_LEN || !is_generated(random) || owner.is_empty() {
         return None;
     }
+
     let deployment = owner.rsplit_once('-').filter(|(deployment, hash)| {
         !deployment.is_empty() && HASH_LENS.contains(&hash.len()) && is_generated(hash)
     });

@@ -1,4 +1,4 @@
-//! The names by which pods know addresses outside of the mesh. Pure.
+//! Remembers the DNS names that pods have resolved to external addresses. This module does no I/O.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,10 +9,11 @@ use landbridge_proxy_contract::dns::DnsEvent;
 
 use super::{Flow, FlowDetails, FlowEndpoint};
 
-/// Addresses in a generation. Those that no flow has had during two of them are forgotten.
+/// The number of addresses per cache generation. An address is forgotten if no flow uses it for two
+/// generations.
 const GENERATION_LEN: usize = 8192;
 
-/// By the address of the pod, and the address outside. So a pod names addresses only in its own flows.
+/// DNS names by pod IP and external IP. A pod's lookups therefore only affect its own flows.
 type Generation = HashMap<(IpAddr, IpAddr), Arc<AddressName>>;
 
 #[derive(Debug, Default)]
@@ -22,7 +23,7 @@ pub(super) struct HostNames {
 }
 
 impl HostNames {
-    /// Notes the addresses in an answer. `addresses_of` returns all addresses of the pod that has one.
+    /// Records the addresses in a DNS response. `addresses_of` maps a pod IP to all IPs of the pod.
     pub(super) fn learn<I: Iterator<Item = IpAddr>>(
         &mut self,
         event: &DnsEvent,
@@ -35,6 +36,7 @@ impl HostNames {
         else {
             return;
         };
+
         let name = Arc::new(AddressName::Host(event.question.name.clone()));
         for pod in addresses_of(event.client.ip()) {
             for address in answer
@@ -47,19 +49,18 @@ impl HostNames {
         }
     }
 
-    /// Names the end of a flow that is outside.
+    /// Adds the DNS name to the external endpoint of a flow.
     pub(super) fn apply(&mut self, flow: &mut Flow) {
         let (FlowDetails::Packet(_) | FlowDetails::Request(_), Some(source), Some(destination)) =
             (&flow.details, &mut flow.source, &mut flow.destination)
         else {
             return;
         };
-        let (from, to) = (source.address, destination.address);
-        self.name(from, destination);
-        self.name(to, source);
+        self.name(source.address, destination);
+        self.name(destination.address, source);
     }
 
-    /// Names an address outside as a pod knows it.
+    /// Gives an external endpoint the DNS name that `pod` has resolved to its address.
     pub(super) fn name(&mut self, pod: IpAddr, end: &mut FlowEndpoint) {
         if end
             .name
@@ -68,6 +69,7 @@ impl HostNames {
         {
             return;
         }
+
         let key = (pod, end.address);
         if let Some(name) = self.older.remove(&key) {
             self.insert(key, name);

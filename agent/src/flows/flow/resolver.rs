@@ -8,7 +8,7 @@ use landbridge_agent_mesh::{AddressName, PolicyExplanation};
 use landbridge_bpf_loader::DatapathEvent;
 use landbridge_kvstore_schema::NodePortRange;
 use landbridge_proxy_contract::control::Request;
-use landbridge_proxy_contract::dns::DnsEvents;
+use landbridge_proxy_contract::dns::{DnsEvent, DnsEvents};
 use landbridge_proxy_contract::events::Events;
 
 use super::host_names::HostNames;
@@ -17,10 +17,18 @@ use super::socket_owners::{SocketOwner, SocketOwners};
 use super::{
     EventClock, Flow, FlowEndpoint, FlowNames, RequestCounts, is_refused_call, policy_lookup,
 };
-use crate::datapath::view::{NameQuery, Names, NodeView};
+use crate::datapath::view::{EndpointStatus, NameQuery, Names, NodeView};
 
-/// Longest wait for the events of the proxy. Those of the programs wait meanwhile.
+/// The timeout for fetching the proxy's events. BPF events are not processed during that time.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What the proxy has reported since it was last asked.
+pub(crate) struct ProxyFlows {
+    pub(crate) flows: Vec<Flow>,
+    /// The number of events that the proxy had to discard.
+    pub(crate) lost_events: u64,
+    pub(crate) request_counts: Option<RequestCounts>,
+}
 
 pub(crate) struct FlowResolver {
     view: NodeView,
@@ -35,15 +43,14 @@ pub(crate) struct FlowResolver {
 
 impl FlowResolver {
     pub(crate) fn new(view: NodeView, router: IpAddr, node_ports: NodePortRange) -> Self {
-        let (names, policies) = (Shared::new(), Shared::new());
         Self {
             view,
             router,
             node_ports,
             owners: SocketOwners::default(),
             hosts: HostNames::default(),
-            names,
-            policies,
+            names: Shared::new(),
+            policies: Shared::new(),
         }
     }
 
@@ -54,6 +61,7 @@ impl FlowResolver {
             Some((u16::from_be_bytes(port), protocol))
                 .filter(|(port, _)| self.node_ports.contains(*port))
         };
+
         let mut query = NameQuery::default();
         query
             .addresses
@@ -76,14 +84,13 @@ impl FlowResolver {
                     [event.source, event.destination]
                 }
                 DatapathEvent::Socket(event) => {
-                    let client = (!event.client.is_none()).then_some(event.client);
-                    query.unidentified.extend(
-                        client
-                            .into_iter()
-                            .chain([event.translation.backend])
-                            .map(IpAddr::from),
-                    );
-                    query.addresses.extend(client.map(IpAddr::from));
+                    if !event.client.is_none() {
+                        query.unidentified.insert(IpAddr::from(event.client));
+                        query.addresses.insert(IpAddr::from(event.client));
+                    }
+                    query
+                        .unidentified
+                        .insert(IpAddr::from(event.translation.backend));
                     query
                         .node_ports
                         .extend(node_port(event.translation.service_port, event.protocol));
@@ -92,9 +99,11 @@ impl FlowResolver {
             };
             query.addresses.extend(addresses.map(IpAddr::from));
         }
+
         // The query fails only if the agent is stopping.
         let names = self.view.names(query).await.unwrap_or_default();
         let names = self.share(names);
+
         let clock = EventClock::now();
         let flows = events.iter().filter_map(|event| match event {
             DatapathEvent::Packet(event) => Flow::of_packet(event, &names, clock),
@@ -110,10 +119,10 @@ impl FlowResolver {
         flows
     }
 
-    /// Returns what the proxy has seen since the last call: flows, the number of those that are lost, and counts. Later flows have
-    /// the names of their addresses.
-    pub(crate) async fn flows_of_proxy(&mut self) -> (Vec<Flow>, u64, Option<RequestCounts>) {
-        // The status says if it does not run.
+    /// Returns what the proxy has seen since the last call, and remembers the DNS responses so that
+    /// later flows show host names.
+    pub(crate) async fn flows_of_proxy(&mut self) -> ProxyFlows {
+        // Errors are ignored here, because the node status reports a proxy that is not running.
         let Events {
             dns: DnsEvents { events, lost },
             streams,
@@ -122,7 +131,8 @@ impl FlowResolver {
             .ask_proxy(Request::Events, PROXY_TIMEOUT)
             .await
             .unwrap_or_default();
-        let lost = lost + streams.lost;
+        let lost_events = lost + streams.lost;
+
         let connections = streams
             .events
             .iter()
@@ -131,11 +141,20 @@ impl FlowResolver {
         let ends = events
             .iter()
             .map(|event| [event.client, event.server])
-            .chain(connections.clone().map(|one| [one.client, one.server]));
+            .chain(
+                connections
+                    .clone()
+                    .map(|connection| [connection.client, connection.server]),
+            );
         let addresses: BTreeSet<IpAddr> = ends.flatten().map(|end| end.ip()).collect();
         if addresses.is_empty() {
-            return (Vec::new(), lost, None);
+            return ProxyFlows {
+                flows: Vec::new(),
+                lost_events,
+                request_counts: None,
+            };
         }
+
         let identities = connections.map(|connection| connection.peer).collect();
         let query = NameQuery {
             unidentified: addresses.clone(),
@@ -144,31 +163,10 @@ impl FlowResolver {
             ..NameQuery::default()
         };
         let names = self.view.names(query).await.unwrap_or_default();
-        let (names, endpoints) = (
-            self.share(names),
-            self.view.endpoints().await.unwrap_or_default(),
-        );
-        let mut of_pod = BTreeMap::<&str, Vec<IpAddr>>::new();
-        for endpoint in &endpoints {
-            of_pod
-                .entry(&endpoint.record.host_interface)
-                .or_default()
-                .push(endpoint.record.address);
-        }
-        let of_address: BTreeMap<_, _> = of_pod
-            .values()
-            .flat_map(|all| all.iter().map(move |address| (*address, all)))
-            .collect();
-        for event in &events {
-            self.hosts.learn(event, |address| {
-                of_address
-                    .get(&address)
-                    .copied()
-                    .into_iter()
-                    .flatten()
-                    .copied()
-            });
-        }
+        let names = self.share(names);
+        let endpoints = self.view.endpoints().await.unwrap_or_default();
+        self.learn_host_names(&events, &endpoints);
+
         let mut requests: Vec<_> = streams
             .events
             .into_iter()
@@ -177,25 +175,47 @@ impl FlowResolver {
         for flow in &mut requests {
             self.hosts.apply(flow);
         }
+
         let counts = streams.counts.into_iter().map(|count| {
-            let [client, mut server] = FlowEndpoint::of_connection(&count.connection, &names);
-            self.hosts.name(client.address, &mut server);
-            ([client, server], count)
+            let mut ends = FlowEndpoint::of_connection(&count.connection, &names);
+            self.hosts.name(ends.client.address, &mut ends.server);
+            (ends, count)
         });
-        let counts = Some(RequestCounts {
+        let request_counts = RequestCounts {
             time: SystemTime::now(),
             counts: counts.collect(),
-        })
-        .filter(|all| !all.counts.is_empty());
-        (
-            events
-                .into_iter()
-                .map(|event| Flow::of_dns(event, &names))
-                .chain(requests)
-                .collect(),
-            lost,
-            counts,
-        )
+        };
+        let has_counts = !request_counts.counts.is_empty();
+
+        let dns_flows = events.into_iter().map(|event| Flow::of_dns(event, &names));
+        ProxyFlows {
+            flows: dns_flows.chain(requests).collect(),
+            lost_events,
+            request_counts: has_counts.then_some(request_counts),
+        }
+    }
+
+    /// Records DNS responses for every IP of the pod that asked. A dual-stack pod may send its
+    /// query over one IP family and then connect over the other.
+    fn learn_host_names(&mut self, events: &[DnsEvent], endpoints: &[EndpointStatus]) {
+        let mut ips_by_interface = BTreeMap::<&str, Vec<IpAddr>>::new();
+        for endpoint in endpoints {
+            ips_by_interface
+                .entry(&endpoint.record.host_interface)
+                .or_default()
+                .push(endpoint.record.address);
+        }
+        let pod_ips_by_address: BTreeMap<_, _> = ips_by_interface
+            .values()
+            .flat_map(|pod_ips| pod_ips.iter().map(move |address| (*address, pod_ips)))
+            .collect();
+
+        for event in events {
+            self.hosts.learn(event, |address| {
+                let pod_ips = pod_ips_by_address.get(&address).copied();
+                pod_ips.into_iter().flatten().copied()
+            });
+        }
     }
 
     fn share(&mut self, names: Names) -> FlowNames {
@@ -227,7 +247,7 @@ impl FlowResolver {
         }
     }
 
-    /// Finds the applications of socket events.
+    /// Finds the pod or node that caused each socket event, by network namespace cookie.
     async fn socket_owners(&mut self, events: &[DatapathEvent]) -> BTreeMap<u64, SocketOwner> {
         let cookies = events.iter().filter_map(|event| match event {
             DatapathEvent::Socket(event) => event.client.is_none().then_some(event.namespace),

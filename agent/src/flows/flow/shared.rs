@@ -1,4 +1,4 @@
-//! Keeps values that many flows have in common in memory once.
+//! Interns values that many flows have in common, so that each value is in memory only once.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -21,15 +21,17 @@ impl<T: Eq + Hash> Shared<T> {
         }
     }
 
-    /// Returns the existing value that is equal, or keeps this one.
+    /// Returns the interned copy of `value`, and adds it if there is none.
     pub(super) fn share(&mut self, value: T) -> Arc<T> {
         if let Some(known) = self.values.get(&value) {
             return Arc::clone(known);
         }
+
         if self.values.len() >= self.prune_at {
             self.values.retain(|value| Arc::strong_count(value) > 1);
             self.prune_at = MIN_PRUNED.max(2 * self.values.len());
         }
+
         let value = Arc::new(value);
         self.values.insert(Arc::clone(&value));
         value

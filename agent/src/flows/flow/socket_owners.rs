@@ -10,7 +10,7 @@ use crate::datapath::endpoints::record::Attachment;
 use crate::datapath::view::EndpointStatus;
 use crate::host::network_namespace;
 
-/// The pod or the node of an application.
+/// The pod or node that owns a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SocketOwner {
     /// Address of the pod, or router address of the node.
@@ -19,7 +19,7 @@ pub(super) struct SocketOwner {
     pub(super) identity: u32,
 }
 
-/// Cookies of network namespaces. Each namespace is entered once, because that needs a thread.
+/// A cache of network namespace cookies. Entering a namespace to read its cookie needs a thread.
 #[derive(Debug, Default)]
 pub(super) struct SocketOwners {
     node: Option<u64>,
@@ -36,6 +36,7 @@ impl SocketOwners {
         router: IpAddr,
     ) -> BTreeMap<u64, SocketOwner> {
         self.update(endpoints);
+
         let node = SocketOwner {
             address: router,
             identity: identity::HOST,
@@ -52,6 +53,7 @@ impl SocketOwners {
                 },
             ))
         });
+
         node.into_iter()
             .chain(pods)
             .filter(|(cookie, _)| cookies.contains(cookie))
@@ -70,10 +72,11 @@ impl SocketOwners {
         let activated: BTreeMap<_, _> = activated.collect();
         self.pods
             .retain(|attachment, _| activated.contains_key(attachment));
-        let new = activated
+
+        let new_endpoints = activated
             .into_iter()
             .filter(|(attachment, _)| !self.pods.contains_key(attachment));
-        let (attachments, paths): (Vec<_>, Vec<_>) = new
+        let (attachments, paths): (Vec<_>, Vec<_>) = new_endpoints
             .map(|(attachment, path)| (attachment.clone(), path.into()))
             .unzip();
         if self.node.is_none() || !paths.is_empty() {

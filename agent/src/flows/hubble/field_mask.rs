@@ -16,41 +16,41 @@ const FIELDS: [(&str, Clear); 37] = [
     ("l4", |flow| flow.l4 = None),
     ("source", |flow| flow.source = None),
     ("source.identity", |flow| {
-        with(&mut flow.source, |source| source.identity = 0);
+        edit_endpoint(&mut flow.source, |source| source.identity = 0);
     }),
     ("source.namespace", |flow| {
-        with(&mut flow.source, |source| source.namespace.clear());
+        edit_endpoint(&mut flow.source, |source| source.namespace.clear());
     }),
     ("source.labels", |flow| {
-        with(&mut flow.source, |source| source.labels.clear());
+        edit_endpoint(&mut flow.source, |source| source.labels.clear());
     }),
     ("source.pod_name", |flow| {
-        with(&mut flow.source, |source| source.pod_name.clear());
+        edit_endpoint(&mut flow.source, |source| source.pod_name.clear());
     }),
     ("source.cluster_name", |flow| {
-        with(&mut flow.source, |source| source.cluster_name.clear());
+        edit_endpoint(&mut flow.source, |source| source.cluster_name.clear());
     }),
     ("source.workloads", |flow| {
-        with(&mut flow.source, |source| source.workloads.clear());
+        edit_endpoint(&mut flow.source, |source| source.workloads.clear());
     }),
     ("destination", |flow| flow.destination = None),
     ("destination.identity", |flow| {
-        with(&mut flow.destination, |end| end.identity = 0);
+        edit_endpoint(&mut flow.destination, |end| end.identity = 0);
     }),
     ("destination.namespace", |flow| {
-        with(&mut flow.destination, |end| end.namespace.clear());
+        edit_endpoint(&mut flow.destination, |end| end.namespace.clear());
     }),
     ("destination.labels", |flow| {
-        with(&mut flow.destination, |end| end.labels.clear());
+        edit_endpoint(&mut flow.destination, |end| end.labels.clear());
     }),
     ("destination.pod_name", |flow| {
-        with(&mut flow.destination, |end| end.pod_name.clear());
+        edit_endpoint(&mut flow.destination, |end| end.pod_name.clear());
     }),
     ("destination.cluster_name", |flow| {
-        with(&mut flow.destination, |end| end.cluster_name.clear());
+        edit_endpoint(&mut flow.destination, |end| end.cluster_name.clear());
     }),
     ("destination.workloads", |flow| {
-        with(&mut flow.destination, |end| end.workloads.clear());
+        edit_endpoint(&mut flow.destination, |end| end.workloads.clear());
     }),
     ("Type", |flow| flow.r#type = 0),
     ("node_name", |flow| flow.node_name.clear()),
@@ -73,7 +73,7 @@ const FIELDS: [(&str, Clear); 37] = [
     ("Summary", |flow| flow.summary.clear()),
 ];
 
-fn with(endpoint: &mut Option<Endpoint>, change: impl FnOnce(&mut Endpoint)) {
+fn edit_endpoint(endpoint: &mut Option<Endpoint>, change: impl FnOnce(&mut Endpoint)) {
     if let Some(endpoint) = endpoint {
         change(endpoint);
     }

@@ -33,7 +33,7 @@ use crate::flows::flow::{ARRIVALS, Flow, ICMP, ICMP6, SCTP, TCP, UDP, Verdict};
 const IGMP: u8 = 2;
 const VRRP: u8 = 112;
 
-/// Filters and their values in a request. Each can cost time for each flow of the ring.
+/// Limits on the filters and filter values in a request. Each may be evaluated for every flow.
 const MAX_FILTERS: usize = 64;
 const MAX_VALUES: usize = 512;
 const MAX_REGEX_BYTES: usize = 256 << 10;
@@ -84,7 +84,8 @@ impl InvalidFilter {
 }
 
 impl Filters {
-    /// Parses encoded filters. `node` is this node. `has_arrivals`: the flows include traces of arriving packets.
+    /// Parses encoded filters for the local `node`. `has_arrivals` says whether the flows include
+    /// traces of arriving packets.
     ///
     /// # Errors
     /// If a filter is malformed or unknown, or asks for something that no flow has, or if there are too many.
@@ -104,19 +105,22 @@ impl Filters {
         {
             return Err(InvalidFilter::TooMany);
         }
-        let parse = |encoded: &Vec<u8>, is_wanted: bool| {
+
+        let parse = |encoded: &Vec<u8>, is_whitelist: bool| {
             let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
-            // Clients also ask for such types among others, or exclude them. That has the expected result.
+            // An unsupported event type is only an error if a whitelist filter has no other type.
+            // Clients also list such types among others or exclude them, which works as expected.
             let missing = filter
                 .event_type
                 .iter()
-                .map(|wanted| missing_type(*wanted, has_arrivals))
+                .map(|type_filter| missing_type(*type_filter, has_arrivals))
                 .collect::<Option<Vec<_>>>();
-            if let Some([missing, ..]) = missing.as_deref().filter(|_| is_wanted) {
+            if is_whitelist && let Some([missing, ..]) = missing.as_deref() {
                 return Err(InvalidFilter::Unsupported(missing));
             }
             conditions(filter, node, node_labels)
         };
+
         Ok(Self {
             whitelist: whitelist
                 .iter()
@@ -154,6 +158,7 @@ fn conditions(
 ) -> Result<Vec<Condition>, InvalidFilter> {
     let mut conditions = endpoint::conditions(&filter)?;
     conditions.extend(http::conditions(&filter)?);
+
     // Adds a condition unless the filter has no values for it.
     let mut add = |is_used: bool, condition: Condition| {
         if is_used {
@@ -167,12 +172,14 @@ fn conditions(
         protocol,
         ..
     } = filter;
-    let is_here = node_name
+
+    let matches_local_node = node_name
         .iter()
         .map(|pattern| matches_node(pattern, node))
         .collect::<Result<Vec<_>, _>>()?;
-    let is_here = is_here.contains(&true);
-    add(!node_name.is_empty(), Box::new(move |_| is_here));
+    let matches_local_node = matches_local_node.contains(&true);
+    add(!node_name.is_empty(), Box::new(move |_| matches_local_node));
+
     let selectors = filter
         .node_labels
         .iter()
@@ -182,6 +189,7 @@ fn conditions(
         .iter()
         .any(|selector| selector.matches(|| node_labels.iter()));
     add(!selectors.is_empty(), Box::new(move |_| is_selected));
+
     let protocols = protocol
         .iter()
         .map(|name| protocol_numbers(name))
@@ -189,12 +197,17 @@ fn conditions(
         .concat();
     let names = protocol.clone();
     let has_name = move |flow: &Flow| {
-        layer7_name(flow).is_some_and(|own| names.iter().any(|name| own.eq_ignore_ascii_case(name)))
+        layer7_name(flow).is_some_and(|layer7_protocol| {
+            names
+                .iter()
+                .any(|name| layer7_protocol.eq_ignore_ascii_case(name))
+        })
     };
     add(
         !protocol.is_empty(),
         Box::new(move |flow| protocols.contains(&flow.protocol) || has_name(flow)),
     );
+
     let queries = regexes(&filter.dns_query)?;
     add(
         !queries.is_empty(),
@@ -203,6 +216,7 @@ fn conditions(
             name.is_some_and(|name| queries.iter().any(|query| query.is_match(name.as_bytes())))
         }),
     );
+
     let interfaces: Vec<Option<u32>> = filter.interface.iter().map(interface_index).collect();
     add(
         !interfaces.is_empty(),
@@ -210,33 +224,45 @@ fn conditions(
             packet(flow).is_some_and(|packet| interfaces.contains(&Some(packet.interface)))
         }),
     );
+
     add(
         !types.is_empty(),
-        Box::new(move |flow| types.iter().any(|wanted| has_type(flow, *wanted))),
+        Box::new(move |flow| types.iter().any(|type_filter| has_type(flow, *type_filter))),
     );
     add(
         !flags.is_empty(),
-        Box::new(move |flow| flags.iter().any(|wanted| has_flags(flow, *wanted))),
+        Box::new(move |flow| {
+            flags
+                .iter()
+                .any(|required_flags| has_flags(flow, *required_flags))
+        }),
     );
-    let (verdicts, directions) = (filter.verdict, filter.traffic_direction);
+
+    let verdicts = filter.verdict;
     add(
         !verdicts.is_empty(),
         Box::new(move |flow| verdicts.contains(&verdict(flow).into())),
     );
+
+    let directions = filter.traffic_direction;
     add(
         !directions.is_empty(),
         Box::new(move |flow| directions.contains(&direction(flow).into())),
     );
-    let (versions, replies) = (filter.ip_version, filter.reply);
+
+    let versions = filter.ip_version;
     add(
         !versions.is_empty(),
         Box::new(move |flow| versions.contains(&ip_version(flow).into())),
     );
+
+    let replies = filter.reply;
     add(
         !replies.is_empty(),
-        Box::new(move |flow| is_reply(flow).is_some_and(|is| replies.contains(&is))),
+        Box::new(move |flow| is_reply(flow).is_some_and(|reply| replies.contains(&reply))),
     );
-    let (reasons, uuids) = (filter.drop_reason_desc, filter.uuid);
+
+    let reasons = filter.drop_reason_desc;
     add(
         !reasons.is_empty(),
         Box::new(move |flow| {
@@ -244,10 +270,13 @@ fn conditions(
                 .is_some_and(|reason| reasons.contains(&reason.0.into()))
         }),
     );
+
+    let uuids = filter.uuid;
     add(
         !uuids.is_empty(),
         Box::new(move |flow| uuids.contains(&uuid(flow))),
     );
+
     let encrypted = filter.encrypted;
     add(
         !encrypted.is_empty(),
@@ -269,52 +298,55 @@ fn regexes(texts: &[String]) -> Result<Vec<Regex>, InvalidFilter> {
     compiled.collect()
 }
 
-/// Whether a flow is a reply. As in Cilium, a dropped packet counts as none if it is not known.
+/// Returns whether a flow is a reply. As in Cilium, a dropped packet of unknown direction is not.
 fn is_reply(flow: &Flow) -> Option<bool> {
     message::is_reply(flow).or((flow.verdict == Verdict::Dropped).then_some(false))
 }
 
-/// Describes a type of events that the ring never has. `None` for all others.
-fn missing_type(wanted: EventTypeFilter, has_arrivals: bool) -> Option<&'static str> {
-    let is_arrival = |point: TracePoint| wanted.match_sub_type && point as i32 == wanted.sub_type;
+/// Describes the requested event type if the ring never contains it, and otherwise returns `None`.
+fn missing_type(type_filter: EventTypeFilter, has_arrivals: bool) -> Option<&'static str> {
+    let is_arrival =
+        |point: TracePoint| type_filter.match_sub_type && point as i32 == type_filter.sub_type;
     match EventKind::ALL
         .into_iter()
-        .find(|kind| *kind as i32 == wanted.r#type)
+        .find(|kind| *kind as i32 == type_filter.r#type)
     {
         Some(EventKind::Trace) if !has_arrivals && ARRIVALS.into_iter().any(is_arrival) => {
             Some("traces of arriving packets (`landbridge-agent monitor --arrivals` shows them)")
         }
-        None if ![0, LAYER_7].contains(&wanted.r#type) => {
+        None if ![0, LAYER_7].contains(&type_filter.r#type) => {
             Some("other types than drop, trace, policy-verdict, trace-sock and l7")
         }
         _ => None,
     }
 }
 
-fn has_type(flow: &Flow, wanted: EventTypeFilter) -> bool {
-    let found = event_type(flow);
-    (wanted.r#type == 0 || wanted.r#type == found.r#type)
-        && (!wanted.match_sub_type || wanted.sub_type == found.sub_type)
+fn has_type(flow: &Flow, type_filter: EventTypeFilter) -> bool {
+    let flow_type = event_type(flow);
+    (type_filter.r#type == 0 || type_filter.r#type == flow_type.r#type)
+        && (!type_filter.match_sub_type || type_filter.sub_type == flow_type.sub_type)
 }
 
 /// Whether a packet has all flags of the filter.
-fn has_flags(flow: &Flow, wanted: TcpFlags) -> bool {
-    let Some(packet) = packet(flow).filter(|_| flow.protocol == TCP) else {
+fn has_flags(flow: &Flow, required_flags: TcpFlags) -> bool {
+    let (TCP, Some(packet)) = (flow.protocol, packet(flow)) else {
         return false;
     };
-    let found = tcp_flags(packet.tcp_flags);
+    let packet_flags = tcp_flags(packet.tcp_flags);
     let pairs = [
-        (wanted.fin, found.fin),
-        (wanted.syn, found.syn),
-        (wanted.rst, found.rst),
-        (wanted.psh, found.psh),
-        (wanted.ack, found.ack),
-        (wanted.urg, found.urg),
-        (wanted.ece, found.ece),
-        (wanted.cwr, found.cwr),
-        (wanted.ns, found.ns),
+        (required_flags.fin, packet_flags.fin),
+        (required_flags.syn, packet_flags.syn),
+        (required_flags.rst, packet_flags.rst),
+        (required_flags.psh, packet_flags.psh),
+        (required_flags.ack, packet_flags.ack),
+        (required_flags.urg, packet_flags.urg),
+        (required_flags.ece, packet_flags.ece),
+        (required_flags.cwr, packet_flags.cwr),
+        (required_flags.ns, packet_flags.ns),
     ];
-    pairs.into_iter().all(|(wanted, found)| found || !wanted)
+    pairs
+        .into_iter()
+        .all(|(is_required, is_set)| is_set || !is_required)
 }
 
 fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
@@ -335,7 +367,8 @@ fn protocol_numbers(name: &str) -> Result<Vec<u8>, InvalidFilter> {
     })
 }
 
-/// Whether a node has a name such as `paris/node-1`. `*` stands for any text, and a missing part for any name.
+/// Returns whether a node matches a pattern such as `paris/node-1`. `*` matches any text, and an
+/// omitted cluster or node matches any name.
 fn matches_node(pattern: &str, node: &NodeRef) -> Result<bool, InvalidFilter> {
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*/".contains(&byte);
     if pattern.is_empty() || !pattern.bytes().all(is_name) || pattern.matches('/').count() > 1 {
@@ -358,12 +391,13 @@ fn matches_glob(pattern: &str, text: &str) -> bool {
     let Some(text) = text.strip_prefix(begin) else {
         return false;
     };
-    // The first place of each part leaves the most text for the others.
+
+    // Matching each literal as early as possible leaves the most text for the remaining literals.
     let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let found = middle.split('*').try_fold(text, |text, part| {
+    let remainder = middle.split('*').try_fold(text, |text, part| {
         text.split_once(part).map(|(_, rest)| rest)
     });
-    found.is_some_and(|rest| rest.ends_with(end))
+    remainder.is_some_and(|rest| rest.ends_with(end))
 }
 
 #[cfg(test)]

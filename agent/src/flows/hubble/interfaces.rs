@@ -6,10 +6,10 @@ use std::os::fd::OwnedFd;
 use landbridge_api::hubble::flow::NetworkInterface;
 use rustix::net::{AddressFamily, SocketType, netdevice};
 
-/// Names that one client remembers. Interfaces come and go with pods.
+/// The maximum number of cached names per client. Interfaces come and go with pods.
 const MAX_NAMES: usize = 1024;
 
-/// Finds the names of interfaces, each only once.
+/// A cache of interface names by index.
 #[derive(Debug, Default)]
 pub(super) struct InterfaceNames(BTreeMap<u32, String>);
 
@@ -28,12 +28,12 @@ impl InterfaceNames {
 }
 
 /// Returns the index of an interface. `None` if it does not exist.
-pub(super) fn interface_index(wanted: &NetworkInterface) -> Option<u32> {
-    if wanted.name.is_empty() {
-        return Some(wanted.index);
+pub(super) fn interface_index(interface: &NetworkInterface) -> Option<u32> {
+    if interface.name.is_empty() {
+        return Some(interface.index);
     }
-    let index = netdevice::name_to_index(socket()?, &wanted.name).ok()?;
-    (wanted.index == 0 || wanted.index == index).then_some(index)
+    let index = netdevice::name_to_index(socket()?, &interface.name).ok()?;
+    (interface.index == 0 || interface.index == index).then_some(index)
 }
 
 fn socket() -> Option<OwnedFd> {

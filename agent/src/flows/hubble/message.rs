@@ -20,7 +20,7 @@ use crate::flows::flow::{
 };
 use crate::flows::workload::Owner;
 
-/// The type of events of a proxy, in Cilium's monitor.
+/// The event type that Cilium's monitor uses for L7 proxy events.
 pub(crate) const LAYER_7: i32 = 129;
 
 const FIN: u8 = 1;
@@ -94,6 +94,7 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
             .collect(),
         ..flow::Flow::default()
     };
+
     match &flow.details {
         FlowDetails::Packet(packet) => with_packet(message, packet),
         FlowDetails::Socket(socket) => with_socket(message, socket),
@@ -130,19 +131,21 @@ fn with_dns(
         qtypes: vec![Question::type_name(question.record_type)],
         rrtypes: record_types.into_iter().map(Question::type_name).collect(),
     };
-    let asked = format!("{} {}", dns.query, dns.qtypes[0]);
+
+    let query_text = format!("{} {}", dns.query, dns.qtypes[0]);
     message.summary = match (answer, code) {
-        (None, _) => format!("DNS Query {asked}"),
-        (_, 0) if addresses.is_empty() => format!("DNS Answer TTL: {ttl} (Proxy {asked})"),
+        (None, _) => format!("DNS Query {query_text}"),
+        (_, 0) if addresses.is_empty() => format!("DNS Answer TTL: {ttl} (Proxy {query_text})"),
         (_, 0) => format!(
-            "DNS Answer \"{}\" TTL: {ttl} (Proxy {asked})",
+            "DNS Answer \"{}\" TTL: {ttl} (Proxy {query_text})",
             dns.ips.join(",")
         ),
         _ => format!(
-            "DNS Answer RCode: {} (Proxy {asked})",
+            "DNS Answer RCode: {} (Proxy {query_text})",
             response_code_name(code)
         ),
     };
+
     message.set_type(FlowType::L7);
     message.l7 = Some(flow::Layer7 {
         r#type: kind.into(),
@@ -152,7 +155,7 @@ fn with_dns(
     message
 }
 
-/// Returns the words that Hubble has for a response code of DNS.
+/// Returns Hubble's name for a DNS response code.
 pub(crate) const fn response_code_name(code: u8) -> &'static str {
     match code {
         0 => "No Error",
@@ -165,7 +168,7 @@ pub(crate) const fn response_code_name(code: u8) -> &'static str {
     }
 }
 
-/// Returns the query or the answer that a flow is.
+/// Returns the DNS query or response of a flow, or `None` for other flows.
 pub(crate) fn dns(flow: &Flow) -> Option<&DnsEvent> {
     if let FlowDetails::Dns(event) = &flow.details {
         Some(event)
@@ -181,7 +184,7 @@ pub(crate) fn layer7_name(flow: &Flow) -> Option<&'static str> {
         .or_else(|| request::of(flow).map(request::protocol_name))
 }
 
-/// Returns the DNS name of an address outside.
+/// Returns the DNS name of an external endpoint.
 pub(crate) fn host(endpoint: &FlowEndpoint) -> Option<&str> {
     if let AddressName::Host(name) = endpoint.name.as_deref()? {
         Some(name)
@@ -199,10 +202,11 @@ fn with_packet(mut message: flow::Flow, packet: &PacketDetails) -> flow::Flow {
     if let Some(point) = packet.trace_point {
         message.set_trace_observation_point(observation_point(point));
     }
-    let Some(answer) = &packet.policy else {
+
+    let Some(explanation) = &packet.policy else {
         return message;
     };
-    message.policy_match_type = match answer.precision {
+    message.policy_match_type = match explanation.precision {
         PolicyMatch::None => 0,
         PolicyMatch::Peer => 1,
         PolicyMatch::PeerAndPort => 2,
@@ -211,16 +215,17 @@ fn with_packet(mut message: flow::Flow, packet: &PacketDetails) -> flow::Flow {
         PolicyMatch::PeerAndProtocol => 5,
         PolicyMatch::Protocol => 6,
     };
-    with_policies(message, &answer.policies)
+    with_policies(message, &explanation.policies)
 }
 
-/// Names the policies that have decided.
+/// Adds the policies that allowed or denied the flow to its message.
 fn with_policies(mut message: flow::Flow, policies: &[PolicyName]) -> flow::Flow {
     let policies = policies.iter().map(|policy| flow::Policy {
         name: policy.name.clone(),
         namespace: policy.namespace.clone().unwrap_or_default(),
         kind: policy.kind.to_owned(),
     });
+
     let is_allowed = message.verdict() == flow::Verdict::Forwarded;
     let field = match (message.traffic_direction(), is_allowed) {
         (TrafficDirection::Ingress, true) => &mut message.ingress_allowed_by,
@@ -239,7 +244,8 @@ fn with_socket(mut message: flow::Flow, socket: &SocketDetails) -> flow::Flow {
         SocketPoint::AfterForward => SocketTranslationPoint::SockXlatePointPostDirectionFwd,
         SocketPoint::AfterReverse => SocketTranslationPoint::SockXlatePointPostDirectionRev,
     });
-    (message.socket_cookie, message.cgroup_id) = (socket.cookie, socket.cgroup_id);
+    message.socket_cookie = socket.cookie;
+    message.cgroup_id = socket.cgroup_id;
     message
 }
 
@@ -258,7 +264,7 @@ pub(crate) fn uuid(flow: &Flow) -> String {
     let first = hasher.finish();
     first.hash(&mut hasher);
     let second = hasher.finish();
-    // Version 8 is for own formats (RFC 9562, section 5.8).
+    // UUID version 8 is for custom formats (RFC 9562, section 5.8).
     format!(
         "{:08x}-{:04x}-8{:03x}-{:04x}-{:012x}",
         first >> 32,
@@ -285,7 +291,7 @@ pub(crate) const fn direction(flow: &Flow) -> TrafficDirection {
     }
 }
 
-/// Returns the numbers of the event in Cilium's monitor.
+/// Returns the type and subtype of the event, as numbered by Cilium's monitor.
 pub(crate) fn event_type(flow: &Flow) -> EventType {
     let sub_type = match &flow.details {
         FlowDetails::Packet(packet) => match packet.kind {
@@ -308,6 +314,7 @@ pub(crate) fn is_reply(flow: &Flow) -> Option<bool> {
         let is_response = request::of(flow).is_some_and(|event| event.response.is_some());
         return Some(is_response || dns(flow).is_some_and(|event| event.answer.is_some()));
     };
+
     // Policies decide about packets that open a connection.
     let is_policy_drop = flow.drop_reason.is_some_and(is_by_policy);
     let opens = packet.kind == EventKind::PolicyVerdict || is_policy_drop;
@@ -406,6 +413,7 @@ fn layer4(flow: &Flow) -> Option<Layer4> {
             .into(),
         code: 0,
     };
+
     let protocol = match flow.protocol {
         TCP => {
             let flags = packet.map(|packet| tcp_flags(packet.tcp_flags));
@@ -438,6 +446,7 @@ fn endpoint(endpoint: &FlowEndpoint) -> flow::Endpoint {
             name: name.to_owned(),
             kind: kind.unwrap_or_default().to_owned(),
         });
+
     flow::Endpoint {
         id: 0,
         workloads: workloads.into_iter().collect(),
@@ -500,7 +509,7 @@ fn flag_names(flags: u8) -> String {
     set.collect::<Vec<_>>().join(", ")
 }
 
-/// RFC 792.
+/// Returns the name of an ICMP type (RFC 792).
 pub(crate) fn icmp_name(icmp_type: u16) -> String {
     match icmp_type {
         0 => "EchoReply".to_owned(),
@@ -512,7 +521,7 @@ pub(crate) fn icmp_name(icmp_type: u16) -> String {
     }
 }
 
-/// RFC 4443, RFC 4861.
+/// Returns the name of an `ICMPv6` type (RFC 4443, RFC 4861).
 pub(crate) fn icmp6_name(icmp_type: u16) -> String {
     match icmp_type {
         1 => "DestinationUnreachable".to_owned(),

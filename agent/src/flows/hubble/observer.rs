@@ -57,7 +57,7 @@ impl Observer for ObserverService {
             false,
         )
         .await?;
-        // The client counts until its stream is dropped.
+        // The stream owns the permit, so the client counts toward the limit until the stream ends.
         Ok(Response::new(Box::pin(flows.inspect(move |_| {
             let _client = &client;
         }))))
@@ -142,7 +142,7 @@ pub(crate) async fn flows(
         blacklist,
         ..
     } = &request;
-    // Other requests do not wait for the reconciler.
+    // Fetching the node labels waits for the reconciler, so it is only done if a filter needs them.
     let node_labels = if whitelist
         .iter()
         .chain(blacklist)
@@ -156,11 +156,10 @@ pub(crate) async fn flows(
     };
     let filters = Filters::parse(whitelist, blacklist, node, &node_labels, has_arrivals);
     let filters = filters.map_err(|error| Status::invalid_argument(error.to_string()))?;
+
     let reader = FlowReader::new(ring, selection(&request, filters)?).await;
-    let (mask, node) = (
-        FieldMask::new(&request.field_mask.unwrap_or_default().paths),
-        Arc::clone(node),
-    );
+    let mask = FieldMask::new(&request.field_mask.unwrap_or_default().paths);
+    let node = Arc::clone(node);
     let mut interfaces = InterfaceNames::default();
     let items = stream::unfold(reader, |mut reader| async {
         Some((reader.next().await?, reader))
@@ -189,6 +188,7 @@ fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, S
             "until and follow exclude each other: remove one",
         ));
     }
+
     let time = |time: &Option<prost_types::Timestamp>| {
         let time = time.map(SystemTime::try_from).transpose();
         time.map_err(|error| Status::invalid_argument(format!("invalid time: {error}")))
@@ -222,6 +222,7 @@ fn response(
             .encode_to_vec(),
         )
     };
+
     let (time, response) = match item {
         Item::Flow(flow) => {
             let mut message = message(&flow, node);
@@ -240,6 +241,7 @@ fn response(
             lost(LostEventSource::HubbleRingBuffer, count),
         ),
     };
+
     GetFlowsResponse {
         node_name: node.to_string(),
         time: Some(time.into()),

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::datapath::view::NodeView;
 use crate::flows::clients::ClientLimit;
 
-/// Shortest time between two looks at the nodes.
+/// The minimum delay before an unchanged node list is checked again.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct PeerService {
@@ -34,7 +34,7 @@ pub(crate) struct PeerService {
 /// Nodes by name.
 type Peers = BTreeMap<String, ChangeNotification>;
 
-/// What a client knows, and what it gets next.
+/// The peers that a client knows about, and the notifications that it has yet to receive.
 struct Subscription {
     view: NodeView,
     port: u16,
@@ -79,6 +79,7 @@ impl Subscription {
             if let Some(change) = self.changes.pop_front() {
                 return Some(change);
             }
+
             let nodes = self.view.cluster_nodes().await.ok()?;
             let nodes: Peers = nodes
                 .iter()
@@ -86,6 +87,7 @@ impl Subscription {
                 .collect();
             self.changes = changes(&self.known, &nodes).into();
             self.known = nodes;
+
             if self.changes.is_empty() {
                 sleep(INTERVAL).await;
                 self.view.status_changed().await;
@@ -106,18 +108,19 @@ impl Subscription {
 
 /// Returns the notifications that turn `known` into `nodes`.
 fn changes(known: &Peers, nodes: &Peers) -> Vec<ChangeNotification> {
-    let of_type = |kind: ChangeNotificationType, peer: &ChangeNotification| ChangeNotification {
-        r#type: kind.into(),
-        ..peer.clone()
-    };
+    let notification =
+        |kind: ChangeNotificationType, peer: &ChangeNotification| ChangeNotification {
+            r#type: kind.into(),
+            ..peer.clone()
+        };
     let deleted = known.iter().filter(|(name, _)| !nodes.contains_key(*name));
-    let deleted = deleted.map(|(_, peer)| of_type(ChangeNotificationType::PeerDeleted, peer));
+    let deleted = deleted.map(|(_, peer)| notification(ChangeNotificationType::PeerDeleted, peer));
     let changed = nodes
         .iter()
         .filter_map(|(name, peer)| match known.get(name) {
-            None => Some(of_type(ChangeNotificationType::PeerAdded, peer)),
-            Some(before) if before != peer => {
-                Some(of_type(ChangeNotificationType::PeerUpdated, peer))
+            None => Some(notification(ChangeNotificationType::PeerAdded, peer)),
+            Some(known_peer) if known_peer != peer => {
+                Some(notification(ChangeNotificationType::PeerUpdated, peer))
             }
             Some(_) => None,
         });

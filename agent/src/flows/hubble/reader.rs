@@ -18,7 +18,7 @@ pub(super) struct Selection {
     pub(super) since: Option<SystemTime>,
     pub(super) until: Option<SystemTime>,
     pub(super) amount: Amount,
-    /// Continue with new flows.
+    /// Whether the stream stays open and delivers new flows.
     pub(super) follow: bool,
 }
 
@@ -35,7 +35,7 @@ pub(super) enum Amount {
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Flow(Arc<Flow>),
-    /// Lost between the datapath and the agent.
+    /// Events that were lost between the datapath and the agent.
     Lost(LostEvents),
     /// Number of flows that were overwritten before the client could get them.
     Missed(u64),
@@ -75,6 +75,7 @@ impl FlowReader {
                 since.map_or(0, |since| ring.overwritten_since(since)),
             )
         };
+
         let mut reader = Self {
             ring,
             filters,
@@ -103,6 +104,7 @@ impl FlowReader {
             if self.remaining == 0 {
                 return None;
             }
+
             while let Some(entry) = self.chunk.next() {
                 match entry {
                     Entry::Flow(flow) if self.selects(&flow) => {
@@ -115,11 +117,13 @@ impl FlowReader {
                     Entry::Flow(_) | Entry::Lost(_) | Entry::Requests(_) => {}
                 }
             }
+
             if self.position >= self.end {
                 return None;
             }
             let chunk = self.ring.borrow_and_update().read(self.position..self.end);
-            (self.missed, self.position) = (chunk.missed, chunk.end);
+            self.missed = chunk.missed;
+            self.position = chunk.end;
             if self.missed > 0 {
                 self.ring.borrow().missed.inc_by(self.missed);
             } else if chunk.entries.is_empty() {
@@ -130,10 +134,11 @@ impl FlowReader {
         }
     }
 
-    /// Goes to the position from which on the ring has `number` selected flows, or else to the first.
+    /// Moves back to the last `number` selected flows, or to the start of the ring if it has fewer.
     async fn go_to_last(&mut self, number: u64, end: u64) {
-        let (mut position, mut found) = (end, 0);
-        while found < number {
+        let mut position = end;
+        let mut selected_flows = 0;
+        while selected_flows < number {
             let begin = position.saturating_sub(CHUNK_LEN as u64);
             let chunk = self.ring.borrow().read(begin..position);
             if chunk.entries.is_empty() {
@@ -141,15 +146,17 @@ impl FlowReader {
             }
             for entry in chunk.entries.iter().rev() {
                 position -= 1;
-                found += u64::from(matches!(entry, Entry::Flow(flow) if self.selects(flow)));
-                if found == number {
+                selected_flows +=
+                    u64::from(matches!(entry, Entry::Flow(flow) if self.selects(flow)));
+                if selected_flows == number {
                     break;
                 }
             }
             yield_now().await;
         }
+
         self.position = position;
-        if found == number {
+        if selected_flows == number {
             // The client wants none of the older flows.
             self.missed = 0;
         }

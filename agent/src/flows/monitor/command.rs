@@ -72,6 +72,7 @@ impl MonitorArgs {
             let error = chain(&error);
             anyhow!("cannot connect to the agent at {socket}: {error}; check that it runs, that you are root, and --socket")
         })?;
+
         let (whitelist, blacklist) = self.filters.encode();
         let request = MonitorRequest {
             whitelist,
@@ -86,7 +87,8 @@ impl MonitorArgs {
             .await
             .map_err(refused)?
             .into_inner();
-        // A status with a source is a broken connection. One without comes from the agent.
+
+        // A status with a source error means a broken connection. Any other status is the agent's.
         let failed = |status: tonic::Status| {
             if status.source().is_some() {
                 stopped()
@@ -94,6 +96,7 @@ impl MonitorArgs {
                 refused(status)
             }
         };
+
         let json = FlowJson::default();
         while let Some(response) = flows.message().await.map_err(failed)? {
             // The agent has validated all names, so they contain no control characters.
@@ -116,6 +119,7 @@ impl MonitorArgs {
                 }
                 (Some(ResponseTypes::NodeStatus(_)) | None, _) => continue,
             };
+
             match writeln!(io::stdout(), "{line}") {
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
                 written => written.context("cannot write to standard output")?,

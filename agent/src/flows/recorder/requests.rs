@@ -16,7 +16,7 @@ use crate::flows::workload::workload_in;
 const BUCKETS: [f64; 13] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
-/// Counters for the pods of a namespace. Further requests are counted with `other` in the labels that have many values.
+/// The maximum number of counters per namespace. Beyond it, high-cardinality labels become `other`.
 const MAX_SERIES: usize = 1000;
 
 type Labels = Vec<(&'static str, String)>;
@@ -66,11 +66,11 @@ impl RequestMetrics {
 
     pub(super) fn count(&mut self, RequestCounts { counts, .. }: &RequestCounts) {
         for (ends, count) in counts {
-            let (ends, is_ingress) = (
-                ends.each_ref().map(|end| workload_in(end, "")),
-                count.connection.is_ingress,
-            );
-            let (metrics, mut labels, mut results) = match &count.outcome {
+            let client = workload_in(&ends.client, "");
+            let server = workload_in(&ends.server, "");
+            let is_ingress = count.connection.is_ingress;
+
+            let (metrics, mut labels, mut outcome_labels) = match &count.outcome {
                 Outcome::Http {
                     method,
                     protocol,
@@ -107,37 +107,41 @@ impl RequestMetrics {
                     )
                 }
             };
+
             labels.push((
                 "reporter",
                 if is_ingress { "server" } else { "client" }.to_owned(),
             ));
-            labels.extend(context(&ends));
-            // A client chooses the name of a topic. The encoder does not escape it.
+            labels.extend(workload_labels(&client, &server));
+            // Kafka topic names come from clients, and the metrics encoder does not escape them.
             for (_, value) in &mut labels {
                 value.retain(|char| !char.is_control() && !['"', '\\'].contains(&char));
             }
+
+            let local_workload = if is_ingress { &server } else { &client };
             let series = self
                 .series
-                .entry(ends[usize::from(is_ingress)].namespace.clone())
+                .entry(local_workload.namespace.clone())
                 .or_default();
-            let all = [&labels[..], &results[..]].concat();
+            let counter_labels = [&labels[..], &outcome_labels[..]].concat();
             if series.len() < MAX_SERIES {
-                series.insert(all);
-            } else if !series.contains(&all) {
+                series.insert(counter_labels);
+            } else if !series.contains(&counter_labels) {
                 let is_kept =
                     |name: &str| ["method", "api_key", "reporter", "protocol"].contains(&name);
                 for (_, value) in labels
                     .iter_mut()
-                    .chain(&mut results)
+                    .chain(&mut outcome_labels)
                     .filter(|(name, _)| !is_kept(name))
                 {
                     "other".clone_into(value);
                 }
             }
+
             let requests = count.durations.iter().map(|(_, requests)| requests).sum();
             metrics
                 .requests
-                .get_or_create(&[&labels[..], &results[..]].concat())
+                .get_or_create(&[&labels[..], &outcome_labels[..]].concat())
                 .inc_by(requests);
             let histogram = metrics.durations.get_or_create(&labels);
             for (micros, requests) in &count.durations {
@@ -147,7 +151,7 @@ impl RequestMetrics {
     }
 }
 
-fn context([source, destination]: &[Workload; 2]) -> [(&'static str, String); 6] {
+fn workload_labels(source: &Workload, destination: &Workload) -> [(&'static str, String); 6] {
     [
         ("source_cluster", &source.cluster),
         ("source_namespace", &source.namespace),

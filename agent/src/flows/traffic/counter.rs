@@ -1,18 +1,19 @@
-//! Counts the connections between workloads. Pure.
+//! Counts the connections between workloads. This module does no I/O.
 //!
 //! | flow | meaning |
 //! |---|---|
 //! | trace of a packet that opens a connection | a connection |
 //! | trace of the first reply | its latency |
 //! | call of a service by a socket | the service of the next connections to that backend |
-//! | translation of a connection that waits for its reply | a second try: the connection moves to that backend |
+//! | translation of a connection that waits for its reply | a connection retry: the connection moves to that backend |
 //! | drop | a drop |
 //! | counts of the proxy | requests, on edges of their own |
 //!
-//! Each connection counts once in the whole mesh. The node of the source counts those of its pods. The node of the
-//! destination counts all others, and also those of other nodes' pods, which are
-//! [marked](landbridge_api::traffic::Edge::counted_by_destination): they are needed only if the cluster of the source
-//! reports nothing.
+//! Each connection is counted once in the whole mesh. The source node counts connections from its
+//! pods, and the destination node counts connections from all other sources. The destination node
+//! also counts connections from pods on other nodes, but
+//! [marks](landbridge_api::traffic::Edge::counted_by_destination) them, because they are only needed
+//! if the source cluster reports nothing.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -31,24 +32,26 @@ use landbridge_proxy_contract::events::{Outcome, RequestCount};
 use super::super::hubble::message::{is_reply, protocol_name};
 use super::super::ring;
 use super::super::workload::{is_outside, is_pod, workload};
-use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, PacketDetails, SocketDetails, TCP};
+use crate::flows::flow::{
+    ConnectionEnds, Flow, FlowDetails, FlowEndpoint, PacketDetails, SocketDetails, TCP,
+};
 
-/// Edges in a response.
+/// The maximum number of edges in a response.
 pub(super) const MAX_EDGES: usize = 1000;
-/// Pairs of addresses in an interval. When there are more, those with the least traffic are left out.
+/// The maximum number of address pairs per interval. The pairs with the least traffic are evicted.
 const MAX_PAIRS: usize = 16_384;
-/// Connections that wait for their first reply. The latency of others is not measured.
+/// The maximum number of connections awaiting a first reply. Further connections have no latency.
 const MAX_OPENING: usize = 16_384;
-/// How long a connection waits.
+/// How long the counter waits for the first reply of a connection.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Calls of services that are remembered.
+/// The maximum number of service translations that are remembered.
 const MAX_CALLS: usize = 16_384;
 /// Longest time between the call of a service and the first TCP packet to its backend.
 const TCP_CALL_LIFETIME: Duration = Duration::from_secs(10);
-/// The first port that Linux gives to clients.
+/// The start of the ephemeral port range of Linux.
 const FIRST_CLIENT_PORT: u16 = 32_768;
 
-/// The traffic of an interval so far, and what the next intervals need.
+/// The traffic of the current interval, and the connection state that outlives an interval.
 pub(super) struct TrafficCounter {
     /// Cluster of this node.
     cluster: ClusterName,
@@ -65,7 +68,7 @@ pub(super) struct TrafficCounter {
     now: SystemTime,
 }
 
-/// Two addresses that exchange packets. Addresses outside of the mesh are one, unless they have different names.
+/// Two addresses that exchange packets. External addresses are merged unless their names differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PairKey {
     source: IpAddr,
@@ -78,14 +81,14 @@ struct PairKey {
 }
 
 struct Pair {
-    /// Any flow of the pair: it has the names.
+    /// A sample flow, which provides the names of both endpoints.
     flow: Arc<Flow>,
     /// Whether the flow is a reply.
     is_backwards: bool,
     /// The socket that called the service.
     call: Option<Arc<Flow>>,
     connections: u64,
-    /// Number of measured times by [`latency_bound`].
+    /// A latency histogram: the number of samples for each [`latency_bound`].
     latencies: Vec<(u32, u64)>,
     drops: Vec<Drops>,
 }
@@ -104,13 +107,15 @@ struct Client {
     protocol: u8,
 }
 
+/// A connection that is waiting for its first reply.
 struct Opening {
     key: PairKey,
-    /// The first packet of the first try, and that of the present one.
+    /// The first packet of the first connection attempt.
     first: Arc<Flow>,
+    /// The first packet of the current connection attempt.
     flow: Arc<Flow>,
     call: Option<Arc<Flow>>,
-    /// Whether the next packet that opens a connection is another try of this one.
+    /// Whether the client's next opening packet is a retry of this connection.
     is_retried: bool,
 }
 
@@ -142,8 +147,8 @@ impl TrafficCounter {
         match entry {
             ring::Entry::Flow(flow) => self.record_flow(flow),
             ring::Entry::Lost(events) => self.record_lost(events.count),
-            ring::Entry::Requests(all) => {
-                all.counts.iter().for_each(|(ends, count)| {
+            ring::Entry::Requests(requests) => {
+                requests.counts.iter().for_each(|(ends, count)| {
                     self.requests
                         .add_edge(request_edge(ends, count, &self.cluster));
                 });
@@ -167,6 +172,7 @@ impl TrafficCounter {
         for (key, pair) in self.pairs.drain() {
             totals.add_edge(pair.into_edge(&key, &self.cluster));
         }
+
         let now = self.now;
         self.opening
             .retain(|_, opening| age(&opening.flow, now) < REPLY_TIMEOUT);
@@ -193,27 +199,33 @@ impl TrafficCounter {
         let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else {
             return;
         };
-        let is_of_pod = is_pod(source);
-        let is_of_this_node =
-            is_of_pod && self.pods.iter().any(|range| range.contains(source.address));
+
+        let is_from_pod = is_pod(source);
+        let is_from_local_pod =
+            is_from_pod && self.pods.iter().any(|range| range.contains(source.address));
         // Packets of other sources pass several trace points. Only the last one counts.
-        if !is_of_this_node && packet.trace_point != Some(TracePoint::ToEndpoint) {
+        if !is_from_local_pod && packet.trace_point != Some(TracePoint::ToEndpoint) {
             return;
         }
+
         let client = Client::new(source, flow.protocol);
         let (first, call, connections) = match self.opening.remove(&client) {
-            Some(tried) if tried.is_retried => (tried.first, tried.call, self.take_back(tried.key)),
+            Some(opening) if opening.is_retried => {
+                (opening.first, opening.call, self.take_back(opening.key))
+            }
             _ => (Arc::clone(flow), self.call(flow, source, destination), 1),
         };
+
         let mut key = PairKey::new(source, destination, flow.protocol);
-        key.by_destination = is_of_pod && !is_of_this_node;
+        key.by_destination = is_from_pod && !is_from_local_pod;
         key.service = call
             .as_deref()
-            .and_then(called)
+            .and_then(called_service)
             .map(|service| service.address);
         let pair = self.pair(key, flow, false);
         pair.connections += connections;
         pair.call = pair.call.take().or_else(|| call.clone());
+
         if self.opening.len() < MAX_OPENING {
             self.opening.insert(
                 client,
@@ -263,17 +275,20 @@ impl TrafficCounter {
         let Some(opening) = self.opening.remove(&client) else {
             return;
         };
+
         // The reply can have the address of the service that the client called.
         let is_service = matches!(server.name.as_deref(), Some(AddressName::Service(_)));
         if !opening.has_tried(server) && !is_service {
             self.opening.insert(client, opening);
             return;
         }
+
         let mut key = opening.key;
         if is_service && key.service.is_none() {
             key.service = Some(server.address);
             self.assign_to_service(&opening, key, flow);
         }
+
         let latency = flow
             .time
             .duration_since(opening.first.time)
@@ -331,7 +346,7 @@ impl TrafficCounter {
         }
     }
 
-    /// Removes the older half.
+    /// Forgets the older half of the service translations.
     fn forget_old_calls(&mut self) {
         let mut times: Vec<_> = self.calls.values().map(|call| call.time).collect();
         let middle = times.len() / 2;
@@ -344,25 +359,27 @@ impl TrafficCounter {
         let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else {
             return;
         };
-        let by_ports = || source.port < destination.port && destination.port >= FIRST_CLIENT_PORT;
-        let is_backwards = is_reply(flow).unwrap_or_else(by_ports);
+        let guess_from_ports =
+            || source.port < destination.port && destination.port >= FIRST_CLIENT_PORT;
+        let is_backwards = is_reply(flow).unwrap_or_else(guess_from_ports);
         let (source, destination) = if is_backwards {
             (destination, source)
         } else {
             (source, destination)
         };
+
         let call = self.call(flow, source, destination);
         let mut key = PairKey::new(source, destination, flow.protocol);
         key.service = call
             .as_deref()
-            .and_then(called)
+            .and_then(called_service)
             .map(|service| service.address);
         let pair = self.pair(key, flow, is_backwards);
         pair.call = pair.call.take().or(call);
         pair.add_drop(flow, packet.policy.as_ref());
     }
 
-    /// Returns the counts of a pair. `flow` has its names.
+    /// Returns the counters of an address pair. A new pair takes its endpoint names from `flow`.
     fn pair(&mut self, key: PairKey, flow: &Arc<Flow>, is_backwards: bool) -> &mut Pair {
         if self.pairs.len() >= MAX_PAIRS && !self.pairs.contains_key(&key) {
             self.omit_rare_pairs();
@@ -377,19 +394,22 @@ impl TrafficCounter {
         })
     }
 
-    /// Removes the half with the least traffic.
+    /// Evicts the half of the address pairs with the least traffic.
     fn omit_rare_pairs(&mut self) {
         let mut counts: Vec<_> = self.pairs.values().map(Pair::events).collect();
         let middle = counts.len() / 2;
         let (_, median, _) = counts.select_nth_unstable(middle);
-        let (median, before) = (*median, self.pairs.len());
+        let median = *median;
+
+        let previous_len = self.pairs.len();
         let mut surplus = middle;
         self.pairs.retain(|_, pair| {
             let is_rare = surplus > 0 && pair.events() <= median;
             surplus -= usize::from(is_rare);
             !is_rare
         });
-        let omitted = u32::try_from(before - self.pairs.len()).unwrap_or(u32::MAX);
+
+        let omitted = u32::try_from(previous_len - self.pairs.len()).unwrap_or(u32::MAX);
         self.omitted = self.omitted.saturating_add(omitted);
     }
 }
@@ -398,7 +418,7 @@ impl PairKey {
     fn new(source: &FlowEndpoint, destination: &FlowEndpoint, protocol: u8) -> Self {
         let address = |endpoint: &FlowEndpoint| match endpoint.name.as_deref() {
             Some(AddressName::Range(range)) => range.network(),
-            // One for each name, in the range for discarded packets (RFC 6666).
+            // Each DNS name gets a synthetic address in the discard prefix 100::/64 (RFC 6666).
             Some(AddressName::Host(name)) => Ipv6Addr::from_bits(
                 0x100 << 112
                     | u128::from(BuildHasherDefault::<DefaultHasher>::new().hash_one(name)),
@@ -471,7 +491,7 @@ impl Pair {
     }
 
     fn into_edge(self, key: &PairKey, cluster: &ClusterName) -> Edge {
-        let service = self.call.as_deref().and_then(called);
+        let service = self.call.as_deref().and_then(called_service);
         let destination = self.flow.destination.as_ref().or(service);
         let (source, destination) = if self.is_backwards {
             (destination, self.flow.source.as_ref())
@@ -482,6 +502,7 @@ impl Pair {
             Some(AddressName::Service(name)) => Some(name.to_string()),
             _ => None,
         });
+
         let drops = self.drops.into_iter().map(|drops| DropCount {
             reason: drops.reason.0.into(),
             name: drops.reason.name().to_owned(),
@@ -494,6 +515,7 @@ impl Pair {
                 .collect(),
         });
         let latencies = self.latencies.into_iter();
+
         Edge {
             source: source.map(|source| workload(source, cluster)),
             destination: destination.map(|destination| workload(destination, cluster)),
@@ -515,21 +537,26 @@ impl Pair {
 }
 
 fn request_edge(
-    [client, server]: &[FlowEndpoint; 2],
-    found: &RequestCount,
+    ConnectionEnds { client, server }: &ConnectionEnds,
+    request_count: &RequestCount,
     cluster: &ClusterName,
 ) -> Edge {
-    let count = found.durations.iter().map(|(_, count)| count).sum();
-    let durations = found.durations.iter().filter(|_| !found.is_denied);
+    let count = request_count.durations.iter().map(|(_, count)| count).sum();
+    let durations = if request_count.is_denied {
+        &[][..]
+    } else {
+        &request_count.durations[..]
+    };
     let requests = Requests {
         count,
-        failed: if found.outcome.is_failure() && !found.is_denied {
+        failed: if request_count.outcome.is_failure() && !request_count.is_denied {
             count
         } else {
             0
         },
-        denied: if found.is_denied { count } else { 0 },
+        denied: if request_count.is_denied { count } else { 0 },
         durations: durations
+            .iter()
             .map(|&(up_to_micros, count)| LatencyBucket {
                 up_to_micros,
                 count,
@@ -537,22 +564,23 @@ fn request_edge(
             .collect(),
         ..Requests::default()
     };
-    let (sent, received) = if found.connection.is_ingress {
+
+    let (sent, received) = if request_count.connection.is_ingress {
         (None, Some(requests))
     } else {
         (Some(requests), None)
     };
-    let protocol = match found.outcome {
+    let protocol = match request_count.outcome {
         Outcome::Http {
             grpc_status: None, ..
         } => "HTTP",
         Outcome::Http { .. } => "gRPC",
         Outcome::Kafka { .. } => "Kafka",
     };
-    let [source, destination] = [client, server].map(|end| Some(workload(end, cluster)));
+
     Edge {
-        source,
-        destination,
+        source: Some(workload(client, cluster)),
+        destination: Some(workload(server, cluster)),
         port: server.port.into(),
         protocol: protocol.to_owned(),
         sent,
@@ -562,7 +590,7 @@ fn request_edge(
 }
 
 /// Returns the service that a socket called, or that has sent a reply.
-fn called(flow: &Flow) -> Option<&FlowEndpoint> {
+fn called_service(flow: &Flow) -> Option<&FlowEndpoint> {
     match &flow.details {
         FlowDetails::Socket(socket) => Some(&socket.service),
         FlowDetails::Packet(_) | FlowDetails::Dns(_) | FlowDetails::Request(_) => {

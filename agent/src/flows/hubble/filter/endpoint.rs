@@ -11,8 +11,8 @@ use super::{Condition, InvalidFilter, matches_glob};
 use crate::flows::flow::{FlowEndpoint, ICMP, ICMP6};
 use crate::flows::workload::Owner;
 
-/// The fields of a filter that are about one side.
-struct Wanted<'a> {
+/// The fields of a flow filter that apply to either the source or the destination.
+struct EndpointFilter<'a> {
     ips: &'a [String],
     pods: &'a [String],
     hosts: &'a [String],
@@ -25,7 +25,7 @@ struct Wanted<'a> {
 }
 
 pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidFilter> {
-    let source = Wanted {
+    let source = EndpointFilter {
         ips: &filter.source_ip,
         pods: &filter.source_pod,
         hosts: &filter.source_fqdn,
@@ -36,7 +36,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
         clusters: &filter.source_cluster_name,
         workloads: &filter.source_workload,
     };
-    let destination = Wanted {
+    let destination = EndpointFilter {
         ips: &filter.destination_ip,
         pods: &filter.destination_pod,
         hosts: &filter.destination_fqdn,
@@ -47,23 +47,27 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
         clusters: &filter.destination_cluster_name,
         workloads: &filter.destination_workload,
     };
+
     let mut conditions = source.conditions(Side::Source)?;
     conditions.extend(destination.conditions(Side::Destination)?);
     Ok(conditions)
 }
 
-impl Wanted<'_> {
+impl EndpointFilter<'_> {
     fn conditions(&self, side: Side) -> Result<Vec<Condition>, InvalidFilter> {
         let mut conditions: Vec<Condition> = Vec::new();
+
         if let Some(ranges) = parse(self.ips, range)? {
             let is_in =
                 move |end: &FlowEndpoint| ranges.iter().any(|range| range.contains(end.address));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_in)));
         }
+
         if let Some(names) = parse(self.pods, PodPrefix::new)? {
             let has_name = move |end: &FlowEndpoint| names.iter().any(|name| name.matches(end));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_name)));
         }
+
         if let Some(patterns) = parse(self.hosts, host_pattern)? {
             let has_name = move |name: &str| {
                 patterns
@@ -74,6 +78,7 @@ impl Wanted<'_> {
                 side.of(flow).and_then(host).is_some_and(&has_name)
             }));
         }
+
         if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
             let is_selected = move |end: &FlowEndpoint| {
                 selectors
@@ -84,12 +89,14 @@ impl Wanted<'_> {
                 side.of(flow).is_some_and(&is_selected)
             }));
         }
+
         if let Some(ports) = parse(self.ports, port)? {
             let has_port = move |end: &FlowEndpoint| ports.contains(&end.port);
             conditions.push(Box::new(move |flow| {
                 !matches!(flow.protocol, ICMP | ICMP6) && side.of(flow).is_some_and(&has_port)
             }));
         }
+
         if let Some(names) = parse(self.services, |text| NamePrefix::new("service", text))? {
             let has_name =
                 move |service: &NamespacedName| names.iter().any(|name| name.matches(service));
@@ -97,6 +104,7 @@ impl Wanted<'_> {
                 service(flow, side).is_some_and(&has_name)
             }));
         }
+
         if !self.identities.is_empty() {
             let identities = self.identities.to_vec();
             let has_identity = move |end: &FlowEndpoint| identities.contains(&end.identity);
@@ -104,12 +112,14 @@ impl Wanted<'_> {
                 side.of(flow).is_some_and(&has_identity)
             }));
         }
+
         if let Some(clusters) = parse(self.clusters, cluster_name)? {
             let is_in = move |name: &str| clusters.iter().any(|cluster| cluster == name);
             conditions.push(Box::new(move |flow| {
                 side.of(flow).and_then(cluster).is_some_and(&is_in)
             }));
         }
+
         if let Some(nameless) = self
             .workloads
             .iter()
@@ -130,17 +140,18 @@ impl Wanted<'_> {
             };
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_owner)));
         }
+
         Ok(conditions)
     }
 }
 
-/// If the kind of the owner is unknown, only its name counts.
-fn is_owner(wanted: &Workload, owner: Owner<'_>) -> bool {
-    wanted.name == owner.name
-        && (wanted.kind.is_empty()
+/// Returns whether a pod's owner is `workload`. Only names are compared if either kind is unknown.
+fn is_owner(workload: &Workload, owner: Owner<'_>) -> bool {
+    workload.name == owner.name
+        && (workload.kind.is_empty()
             || owner
                 .kind
-                .is_none_or(|kind| kind.eq_ignore_ascii_case(&wanted.kind)))
+                .is_none_or(|kind| kind.eq_ignore_ascii_case(&workload.kind)))
 }
 
 /// Parses all values. `None` if there are none, so that there is no condition.
@@ -160,6 +171,7 @@ fn range(text: &str) -> Result<IpPrefix, InvalidFilter> {
     fn around<A: Family>(address: A, len: Option<u8>) -> Option<Prefix<A>> {
         Prefix::containing(address, len.unwrap_or(A::MAX_LEN)).ok()
     }
+
     let (address, len) = match text.split_once('/') {
         Some((address, len)) => (address, len.parse().ok().map(Some)),
         None => (text, Some(None)),
@@ -177,7 +189,7 @@ fn range(text: &str) -> Result<IpPrefix, InvalidFilter> {
     })
 }
 
-/// As in Hubble, and unlike in policies, `*` also stands for dots.
+/// Parses a DNS name pattern. As in Hubble, and unlike in policies, `*` also matches dots.
 fn host_pattern(text: &str) -> Result<DnsPattern, InvalidFilter> {
     DnsPattern::try_from(text.to_owned())
         .map_err(|_| InvalidFilter::value("DNS name", text, "use a name, with * for any text"))
@@ -193,9 +205,9 @@ fn cluster_name(text: &str) -> Result<String, InvalidFilter> {
     name.ok_or_else(|| InvalidFilter::value("cluster", text, "use the name of a cluster"))
 }
 
-/// A [`NamePrefix`], which can have the cluster before it, as `clusterctl observe` prints pods.
+/// A [`NamePrefix`] with an optional leading cluster name, the way `clusterctl observe` prints pods.
 struct PodPrefix {
-    /// Empty for all.
+    /// An empty name matches every cluster.
     cluster: String,
     name: NamePrefix,
 }
@@ -241,8 +253,8 @@ impl NamePrefix {
         })
     }
 
-    fn matches(&self, found: &NamespacedName) -> bool {
-        (self.namespace.is_empty() || found.namespace.as_str() == self.namespace)
-            && found.name.as_str().starts_with(&self.prefix)
+    fn matches(&self, object: &NamespacedName) -> bool {
+        (self.namespace.is_empty() || object.namespace.as_str() == self.namespace)
+            && object.name.as_str().starts_with(&self.prefix)
     }
 }

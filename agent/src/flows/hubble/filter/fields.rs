@@ -1,6 +1,6 @@
 //! Finds fields of an encoded filter that the agent cannot evaluate.
 //!
-//! A decoded message has no trace of them.
+//! The check needs the encoded filter, because decoding silently discards unknown fields.
 
 use prost::decode_length_delimiter;
 
@@ -13,15 +13,15 @@ const UNSUPPORTED: [(u32, &str); 3] = [
     (39, "IP trace ID"),
 ];
 /// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
-const LAST: u32 = 40;
+const LAST_FIELD: u32 = 40;
 /// The field whose message has the CEL expressions, and nothing else.
 const EXPERIMENTAL: u32 = 999;
-/// Their values are regular expressions: DNS query, HTTP path and URL.
+/// The fields that contain regular expressions: DNS query, HTTP path and URL.
 const REGEXES: [u32; 3] = [18, 22, 31];
 /// One regular expression counts as this many additional values.
 const VALUES_PER_REGEX: usize = 15;
 
-/// Fields with messages, and how many fields these have.
+/// The number of each field that contains a nested message, and the field count of that message.
 const NESTED: [(u32, u32); 7] = [
     (6, 3),
     (23, 9),
@@ -32,7 +32,13 @@ const NESTED: [(u32, u32); 7] = [
     (EXPERIMENTAL, 1),
 ];
 
-/// Returns the number of values in the filter. Each part of a label selector is one.
+// The wire types of Protocol Buffers, which are in the low three bits of a field's key.
+const WIRE_VARINT: usize = 0;
+const WIRE_FIXED_64: usize = 1;
+const WIRE_LENGTH_DELIMITED: usize = 2;
+const WIRE_FIXED_32: usize = 5;
+
+/// Returns the number of values in the filter. Each part of a label selector counts as a value.
 ///
 /// # Errors
 /// [`InvalidFilter`] if a field is unknown or unsupported, or the message is malformed.
@@ -40,20 +46,20 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     let mut values = 0;
     for (number, content) in fields(filter).ok_or(InvalidFilter::Malformed)? {
         values += content.split(|byte| *byte == b',').count();
-        values += if REGEXES.contains(&number) {
-            VALUES_PER_REGEX
-        } else {
-            0
-        };
+        if REGEXES.contains(&number) {
+            values += VALUES_PER_REGEX;
+        }
+
         if let Some((_, name)) = UNSUPPORTED
             .iter()
             .find(|(unsupported, _)| *unsupported == number)
         {
             return Err(InvalidFilter::Unsupported(name));
         }
-        if number > LAST && number != EXPERIMENTAL {
+        if number > LAST_FIELD && number != EXPERIMENTAL {
             return Err(InvalidFilter::Unknown(number));
         }
+
         if let Some((_, last)) = NESTED.iter().find(|(nested, _)| *nested == number) {
             let nested = fields(content).ok_or(InvalidFilter::Malformed)?;
             if let Some((unknown, _)) = nested.iter().find(|(number, _)| number > last) {
@@ -67,21 +73,22 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     Ok(values)
 }
 
-/// Splits a message into numbers and contents of its fields. Fields with a fixed length have no content.
+/// Splits a message into the numbers and contents of its fields. The content of a varint is empty.
 fn fields(mut message: &[u8]) -> Option<Vec<(u32, &[u8])>> {
     let mut fields = Vec::new();
     while !message.is_empty() {
         let key = decode_length_delimiter(&mut message).ok()?;
         let length = match key & 7 {
-            0 => {
+            WIRE_VARINT => {
                 decode_length_delimiter(&mut message).ok()?;
                 0
             }
-            1 => 8,
-            2 => decode_length_delimiter(&mut message).ok()?,
-            5 => 4,
+            WIRE_FIXED_64 => 8,
+            WIRE_LENGTH_DELIMITED => decode_length_delimiter(&mut message).ok()?,
+            WIRE_FIXED_32 => 4,
             _ => return None,
         };
+
         let (content, rest) = message.split_at_checked(length)?;
         fields.push((u32::try_from(key >> 3).ok()?, content));
         message = rest;

@@ -11,8 +11,10 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
         .iter()
         .map(|text| status_prefix(text))
         .collect::<Result<Vec<_>, _>>()?;
-    let (paths, urls) = (regexes(&filter.http_path)?, regexes(&filter.http_url)?);
-    let (methods, headers) = (filter.http_method.clone(), filter.http_header.clone());
+    let paths = regexes(&filter.http_path)?;
+    let urls = regexes(&filter.http_url)?;
+    let methods = filter.http_method.clone();
+    let headers = filter.http_header.clone();
     if statuses.is_empty()
         && paths.is_empty()
         && urls.is_empty()
@@ -21,6 +23,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
     {
         return Ok(Vec::new());
     }
+
     let matches = move |http: Http| {
         let path = http
             .url
@@ -31,17 +34,19 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
         any(&statuses, |start| {
             http.code != 0 && http.code.to_string().starts_with(start)
         }) && any(&methods, |method| method.eq_ignore_ascii_case(&http.method))
-            && any(&paths, |wanted| {
+            && any(&paths, |regex| {
                 path.as_ref()
-                    .is_some_and(|path| wanted.is_match(path.as_bytes()))
+                    .is_some_and(|path| regex.is_match(path.as_bytes()))
             })
-            && any(&urls, |wanted| wanted.is_match(http.url.as_bytes()))
-            && any(&headers, |wanted| {
-                http.headers.iter().any(|own| {
-                    own.key.eq_ignore_ascii_case(&wanted.key) && own.value == wanted.value
+            && any(&urls, |regex| regex.is_match(http.url.as_bytes()))
+            && any(&headers, |required_header| {
+                http.headers.iter().any(|header| {
+                    header.key.eq_ignore_ascii_case(&required_header.key)
+                        && header.value == required_header.value
                 })
             })
     };
+
     Ok(vec![Box::new(move |flow| {
         request::of(flow)
             .and_then(request::http)
@@ -49,7 +54,7 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
     })])
 }
 
-/// Without values, a condition holds.
+/// Returns whether any value matches. An empty list matches everything.
 fn any<T>(values: &[T], holds: impl FnMut(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(holds)
 }

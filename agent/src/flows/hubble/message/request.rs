@@ -1,4 +1,4 @@
-//! The part of a message that is about a request or a response, with the words of Cilium (`pkg/hubble/parser/seven`).
+//! Fills in the L7 fields of a Hubble message, with Cilium's wording (`pkg/hubble/parser/seven`).
 
 use std::time::Duration;
 
@@ -33,7 +33,8 @@ pub(super) const fn protocol_name(event: &RequestEvent) -> &'static str {
 }
 
 pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flow::Flow {
-    let (http, kafka) = (http(event), kafka(event));
+    let http = http(event);
+    let kafka = kafka(event);
     let latency = event.response.as_ref().map(|(_, latency)| *latency);
     message.summary = match (&http, &kafka, &event.details) {
         (Some(http), ..) => http_summary(http, latency),
@@ -75,6 +76,7 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
         }
         _ => "not the protocol that the rules of this port are for".to_owned(),
     };
+
     let kind = if latency.is_some() {
         L7FlowType::Response
     } else {
@@ -94,9 +96,12 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
         http,
         kafka,
     });
+
+    // Only requests name their policies. An event with a latency is a response.
     if latency.is_some() {
         return message;
     }
+
     message.policy_log.extend(event.rule.clone());
     if let Details::Http(details) = &event.details {
         message
@@ -109,6 +114,7 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
                 .map(|name| format!("header {name} does not match")),
         );
     }
+
     super::with_policies(
         message,
         &event
@@ -135,6 +141,7 @@ pub(crate) fn http(event: &RequestEvent) -> Option<Http> {
         key: key.to_owned(),
         value: value.to_owned(),
     };
+
     let (code, headers) = match &event.response {
         Some((
             Outcome::Http {
@@ -158,6 +165,7 @@ pub(crate) fn http(event: &RequestEvent) -> Option<Http> {
                 .collect(),
         ),
     };
+
     Some(Http {
         code,
         method: method.clone(),
