@@ -55,10 +55,11 @@ use crate::store::users::Admission;
 use crate::store::{LocalRecords, LocalStore, Removed, ReplicaOptions, StoreMembers, StoreOptions};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// How often a replica on Kubernetes looks for the CA, and how often it says that it waits.
+/// How often a replica on Kubernetes checks whether the CA is available.
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A replica that waits for the CA logs a message once per this many checks.
 const CA_CHECKS_PER_LOG: u64 = 10;
-/// A replica that cannot read the objects leaves the publisher lock to the others for this time.
+/// How long a replica that cannot read the objects leaves the publisher lock to other replicas.
 const OBJECTS_TIMEOUT_WITH_REPLICAS: Duration = Duration::from_mins(1);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the cluster's certificates are checked for renewal.
@@ -66,7 +67,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A running apiserver.
 pub struct Apiserver {
-    // In the order of shutdown.
+    // The fields are listed in shutdown order.
     admin: Tasks,
     peers: Tasks,
     publishing: Tasks,
@@ -82,11 +83,11 @@ impl Apiserver {
     /// Starts all parts.
     ///
     /// # Errors
-    /// The first part that cannot start. Then nothing runs.
+    /// Returns the error of the first part that cannot start. No part is left running.
     pub async fn start(mut config: Config) -> anyhow::Result<Self> {
         check_addresses(&config)?;
 
-        // First, so that probes work during a long start.
+        // The status port opens first, so that probes work during a long start.
         let StatusPort {
             tasks: mut status,
             addresses: status_addresses,
@@ -101,17 +102,23 @@ impl Apiserver {
         let objects = source.objects();
 
         let copies = copies(&config, kubernetes.as_ref());
-        let (running, current_replicas) =
-            place(&mut config, kubernetes.as_ref(), &mut status).await?;
+        let placement = place_replicas(&mut config, kubernetes.as_ref(), &mut status).await?;
         obtain_ca(&config, &copies).await?;
         let data_dir = DataDir::open(&config.data_dir, &config.origin)?;
-        let pki = Pki::open(&data_dir.join("pki"), config.cluster(), SystemTime::now())?;
-        let pki = Arc::new(pki.limit_validity(config.certificate_validity));
+        let pki = open_pki(&config, &data_dir)?;
+
+        let store_start = Box::pin(start_store(
+            &config,
+            &data_dir,
+            &pki,
+            copies.clone(),
+            placement.current_replicas,
+        ));
         let (store, backup) = tokio::select! {
-            started = Box::pin(start_store(&config, &data_dir, &pki, copies.clone(), current_replicas)) => started?,
+            started = store_start => started?,
             error = status.failed() => return Err(error),
         };
-        running.send_replace(Some(store.members()));
+        placement.running_store.send_replace(Some(store.members()));
         status.spawn_cancellable(
             "leader of the store",
             follow_leader(store.members(), has_leader),
@@ -119,10 +126,7 @@ impl Apiserver {
         let client = store.client().clone();
 
         let mut record_tasks = Tasks::new();
-        let renewal =
-            renew_certificates(Arc::clone(&pki), config.hosts(), config.replicas.is_some());
-        record_tasks.spawn_cancellable("certificate renewal", renewal);
-        follow_ca(Arc::clone(&pki), client.clone(), &mut record_tasks);
+        start_certificate_renewal(&config, &pki, client.clone(), &mut record_tasks);
         let records = read_records(&config, &store, &backup, &mut record_tasks).await?;
 
         let publishing = Publishing::start(
@@ -132,39 +136,23 @@ impl Apiserver {
             kubernetes.clone(),
             publishing_tasks,
         );
-        let is_publisher = publishing.is_publisher.clone();
         let publishers_client = client.fenced(publishing.fence.clone());
-        let issuer = WorkloadIssuer {
-            pki: Arc::clone(&pki),
-            store: publishers_client.clone(),
-            origin: config.origin.clone(),
-        };
-        let issuing = Box::pin(issuer.run(is_publisher.clone()));
-        record_tasks.spawn_cancellable("certificates of pods", async {
-            issuing.await;
-            // The publisher has ended, and its error is the one to report.
-            std::future::pending().await
-        });
-        let renewal = renew_agent_certificates(
-            Arc::clone(&pki),
-            publishers_client.clone(),
-            records.clone(),
-            is_publisher,
-        );
-        issue_agent_certificates(
+        start_certificate_issuers(
             &config,
             &pki,
+            &publishers_client,
+            &records,
+            &publishing,
             kubernetes.clone(),
-            renewal,
             &mut record_tasks,
         );
-        let files = KeyFiles::open(data_dir.join("peers"))?;
+
         let keys = SharedKeys {
-            files,
+            files: KeyFiles::open(data_dir.join("peers"))?,
             store: client.clone(),
             pki: Arc::clone(&pki),
         };
-        let context = PeersContext {
+        let peers_context = PeersContext {
             local_store: publishers_client.clone(),
             origin: config.origin.clone(),
             cidrs: config.cidrs.clone(),
@@ -174,7 +162,8 @@ impl Apiserver {
             has_direct_peers: config.has_direct_peers,
             is_publisher: publishing.is_publisher.clone(),
         };
-        let (peer_tasks, peer_states) = start_peers(context, copies);
+        let (peer_tasks, peer_states) = start_peers(peers_context, copies);
+
         let backup = start_backup(
             backup,
             &records,
@@ -183,6 +172,7 @@ impl Apiserver {
             store_ready,
             &mut record_tasks,
         );
+
         let _ = metric_sources.set(MetricSources {
             store: store.members(),
             store_space: store.space(),
@@ -203,6 +193,7 @@ impl Apiserver {
             cluster = %config.cluster(), store = %store.local_addr(), admin = %config.admin_socket.display(),
             status = ?status_addresses, "the apiserver is running"
         );
+
         let agents = AgentConnections::new(
             config.cluster().clone(),
             records.nodes.clone(),
@@ -266,6 +257,7 @@ impl Apiserver {
             error = self.store.failed() => Err(error),
             error = self.status.failed() => Err(error),
         };
+
         info!("stopping the apiserver");
         for tasks in [self.admin, self.peers, self.publishing, self.records] {
             outcome = outcome.and(tasks.shutdown().await);
@@ -282,21 +274,25 @@ struct StatusPort {
     /// Passes when the store serves all records of this cluster.
     store_ready: ReadinessCheck,
     has_leader: ReadinessCheck,
-    /// Set when all parts run. Until then, most metrics are missing.
+    /// Set once all parts are running. Until then, most metrics are missing.
     metric_sources: Arc<OnceLock<MetricSources>>,
 }
 
 impl StatusPort {
     async fn start(addresses: &[SocketAddr]) -> anyhow::Result<Self> {
         let mut readiness = Readiness::default();
-        let (store_ready, has_leader) = (readiness.add("store"), readiness.add("leader"));
+        let store_ready = readiness.add("store");
+        let has_leader = readiness.add("leader");
+
         let metric_sources = Arc::new(OnceLock::new());
         let mut registry = registry("apiserver", VERSION);
         registry.register_collector(Box::new(ApiserverMetrics(Arc::clone(&metric_sources))));
+
         let server = StatusServer::bind(addresses, readiness, registry)
             .await
             .context("--status-address")?;
         let addresses = server.local_addresses();
+
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("status server", server.run());
         Ok(Self {
@@ -309,58 +305,68 @@ impl StatusPort {
     }
 }
 
-/// Finds the other replicas, if Kubernetes places them. Returns where to put the store once it runs, and the current replicas.
-async fn place(
+/// Connects the task that places the replicas with the store, which starts later.
+struct PlacementChannels {
+    /// Receives the store's members once the store is running.
+    running_store: watch::Sender<Option<StoreMembers>>,
+    current_replicas: watch::Receiver<Vec<Replica>>,
+}
+
+/// Discovers the other replicas if Kubernetes places them, and otherwise uses the configured list.
+async fn place_replicas(
     config: &mut Config,
     kubernetes: Option<&kube::Client>,
     tasks: &mut Tasks,
-) -> anyhow::Result<(
-    watch::Sender<Option<StoreMembers>>,
-    watch::Receiver<Vec<Replica>>,
-)> {
-    let (running, store) = watch::channel(None);
-    let (placed, current) = watch::channel(Vec::new());
+) -> anyhow::Result<PlacementChannels> {
+    let (running_store, store_receiver) = watch::channel(None);
+    let (replicas_sender, current_replicas) = watch::channel(Vec::new());
+
     match (&mut config.replicas, &config.source, kubernetes) {
         (Some(replicas), ObjectSource::Kubernetes { namespace, .. }, Some(client))
             if config.is_placed =>
         {
-            let (data_dir, own, urls) = (
+            let placement = Placement::new(
+                client.clone(),
+                namespace.clone(),
                 config.data_dir.clone(),
                 replicas.own().clone(),
                 config.advertise.clone(),
             );
-            let placement = Placement::new(client.clone(), namespace.clone(), data_dir, own, urls);
             if config.etcd.is_some() {
                 *replicas = Box::pin(placement.prepare_without_data()).await;
                 tasks.spawn_cancellable(
                     "placement of the replicas",
-                    Box::pin(placement.follow_without_data(store, placed)),
+                    Box::pin(placement.follow_without_data(store_receiver, replicas_sender)),
                 );
-                return Ok((running, current));
+            } else {
+                *replicas = Box::pin(placement.prepare()).await?;
+                tasks.spawn_cancellable(
+                    "placement of the replicas",
+                    Box::pin(placement.follow(store_receiver, replicas_sender)),
+                );
             }
-            *replicas = Box::pin(placement.prepare()).await?;
-            tasks.spawn_cancellable(
-                "placement of the replicas",
-                Box::pin(placement.follow(store, placed)),
-            );
         }
-        (Some(replicas), ..) => drop(placed.send_replace(replicas.all().to_vec())),
+        (Some(replicas), ..) => drop(replicas_sender.send_replace(replicas.all().to_vec())),
         _ => {}
     }
-    Ok((running, current))
+
+    Ok(PlacementChannels {
+        running_store,
+        current_replicas,
+    })
 }
 
-/// A replica that is cut off must leave the Service, and must not count for the disruption budget.
+/// Fails the readiness check while this replica sees no store leader. A partitioned replica must
+/// leave the Service, and must not count towards the disruption budget.
 async fn follow_leader(members: StoreMembers, ready: ReadinessCheck) -> anyhow::Result<()> {
     let mut ticks = interval(LEADER_CHECK_INTERVAL);
     loop {
         ticks.tick().await;
-        ready.set(
-            members
-                .has_leader()
-                .then_some(())
-                .ok_or_else(|| "this replica reaches no majority".to_owned()),
-        );
+        if members.has_leader() {
+            ready.set(Ok(()));
+        } else {
+            ready.set(Err("this replica reaches no majority".to_owned()));
+        }
     }
 }
 
@@ -371,18 +377,21 @@ fn check_listen(flag: &str, address: SocketAddr) -> anyhow::Result<()> {
         .with_context(|| format!("{flag}: cannot listen at {address}"))
 }
 
-/// Restores the CA of the cluster. On Kubernetes, replicas wait until the first one has copied it.
+/// Restores the cluster CA. On Kubernetes, the other replicas wait until the first replica has
+/// copied the CA to a Secret.
 async fn obtain_ca(config: &Config, copies: &Copies) -> anyhow::Result<()> {
     let is_first = config.replicas.as_ref().is_none_or(Replicas::is_first);
-    let waits = !is_first && matches!(config.source, ObjectSource::Kubernetes { .. });
+    let must_wait = !is_first && matches!(config.source, ObjectSource::Kubernetes { .. });
+
     let mut ticks = interval(CA_CHECK_INTERVAL);
     for checks in 0_u64.. {
         ticks.tick().await;
-        // Without the Secret, local files may be those of an earlier cluster.
+        // Without the Secret, the local files may belong to an earlier cluster.
         let has_copy = copies.restore_files(&config.origin).await?;
-        if has_copy || !waits {
+        if has_copy || !must_wait {
             return check_ca(config).await;
         }
+
         if checks % CA_CHECKS_PER_LOG == 0 {
             info!("waiting for the first replica, which creates the CA and copies it to a Secret");
         }
@@ -390,17 +399,17 @@ async fn obtain_ca(config: &Config, copies: &Copies) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that a replica does not create a CA of its own if there is a cluster.
+/// Fails if this replica has no CA and would create a second CA for an existing cluster.
 async fn check_ca(config: &Config) -> anyhow::Result<()> {
     let pki = config.data_dir.join("pki");
-    let Some(replicas) = config
-        .replicas
-        .as_ref()
-        .filter(|_| !pki.join("ca.crt").exists())
-    else {
+    let Some(replicas) = &config.replicas else {
         return Ok(());
     };
-    let copy = |from: &str| {
+    if pki.join("ca.crt").exists() {
+        return Ok(());
+    }
+
+    let missing_ca_message = |from: &str| {
         format!(
             "replica {} needs the CA of the cluster: copy pki/ca.crt and pki/ca.key from the data directory of {from} \
              to {}",
@@ -408,12 +417,24 @@ async fn check_ca(config: &Config) -> anyhow::Result<()> {
             pki.display()
         )
     };
-    ensure!(replicas.is_first(), copy(&replicas.first().name));
-    // Without the CA of the first replica, no other can have started.
+
+    ensure!(
+        replicas.is_first(),
+        missing_ca_message(&replicas.first().name)
+    );
+    // No other replica can start without the CA, so a running replica proves that a CA exists.
     for other in replicas.others() {
-        ensure!(!other.accepts_connections().await, copy(&other.name));
+        ensure!(
+            !other.accepts_connections().await,
+            missing_ca_message(&other.name)
+        );
     }
     Ok(())
+}
+
+fn open_pki(config: &Config, data_dir: &DataDir) -> anyhow::Result<Arc<Pki>> {
+    let pki = Pki::open(&data_dir.join("pki"), config.cluster(), SystemTime::now())?;
+    Ok(Arc::new(pki.limit_validity(config.certificate_validity)))
 }
 
 /// Watches the peers, and reports their states on Kubernetes.
@@ -433,31 +454,53 @@ async fn start_store(
     data_dir: &DataDir,
     pki: &Pki,
     copies: Copies,
-    current: watch::Receiver<Vec<Replica>>,
+    current_replicas: watch::Receiver<Vec<Replica>>,
 ) -> anyhow::Result<(LocalStore, Backup)> {
+    let options = store_options(config, data_dir, pki, current_replicas)?;
+    let store = open_store(config, data_dir, options).await?;
+    restore_records(config, data_dir, store, copies).await
+}
+
+/// Builds the store's options, including the certificates that the store needs.
+fn store_options(
+    config: &Config,
+    data_dir: &DataDir,
+    pki: &Pki,
+    current_replicas: watch::Receiver<Vec<Replica>>,
+) -> anyhow::Result<StoreOptions> {
     let now = SystemTime::now();
-    let replica = |replicas: &Replicas| {
+    let replica_options = |replicas: &Replicas| {
         anyhow::Ok(ReplicaOptions {
             replicas: replicas.clone(),
-            current,
+            current: current_replicas,
             certificate: pki.replica(&config.hosts(), now)?,
             creates_cluster: replicas.is_first()
                 && (data_dir.creates_cluster() || replicas.others().next().is_none()),
             force_new: data_dir.forces_new_cluster(config.force_new_cluster)?,
         })
     };
+
     if config.replicas.is_none() {
         pki.remove_replica()?;
     }
-    let options = StoreOptions {
+
+    Ok(StoreOptions {
         cluster: config.cluster().clone(),
         data_dir: data_dir.join("store"),
         listen: config.listen,
         advertise: config.advertise.clone(),
         server_certificate: pki.server(&config.hosts(), now)?,
         admin_certificate: pki.admin(now)?,
-        replica: config.replicas.as_ref().map(replica).transpose()?,
-    };
+        replica: config.replicas.as_ref().map(replica_options).transpose()?,
+    })
+}
+
+/// Starts the built-in store, or connects to the external etcd if one is configured.
+async fn open_store(
+    config: &Config,
+    data_dir: &DataDir,
+    options: StoreOptions,
+) -> anyhow::Result<LocalStore> {
     if options
         .replica
         .as_ref()
@@ -465,10 +508,11 @@ async fn start_store(
     {
         data_dir.renew_id()?;
     }
+
     let started = match &config.etcd {
         Some(etcd) => {
             let store = LocalStore::start_external(options, etcd.clone()).await?;
-            // Without the flag, the next start restores the records from their copies.
+            // A later start without an external etcd then restores the records from the backup.
             data_dir.put_store_aside()?;
             Ok(store)
         }
@@ -483,13 +527,26 @@ async fn start_store(
         }
         started => started?,
     };
+
     data_dir.store_started(config.force_new_cluster)?;
-    let (origin, members) = (config.origin.clone(), store.members());
+    Ok(store)
+}
+
+/// Restores lost records from `copies`. Shuts the store down if they cannot be restored.
+async fn restore_records(
+    config: &Config,
+    data_dir: &DataDir,
+    store: LocalStore,
+    copies: Copies,
+) -> anyhow::Result<(LocalStore, Backup)> {
+    let origin = config.origin.clone();
+    let members = store.members();
     let lock = if config.etcd.is_some() {
         Some(lock_start(store.client()).await?)
     } else {
         None
     };
+
     let leads = || lock.is_some() || members.leads();
     let restored = Backup::restore(
         copies,
@@ -503,6 +560,7 @@ async fn start_store(
     if let Some(lock) = lock {
         lock.revoke().await?;
     }
+
     match restored {
         Ok(backup) => Ok((store, backup)),
         Err(error) => {
@@ -512,7 +570,8 @@ async fn start_store(
     }
 }
 
-/// Watches the records that configure the apiserver. Returns when they are read, and the store has rules for their users.
+/// Watches the records that configure the apiserver. Returns once the records have been read and
+/// the store has access rules for its users.
 async fn read_records(
     config: &Config,
     store: &LocalStore,
@@ -527,6 +586,7 @@ async fn read_records(
         store.access(),
         tasks,
     );
+
     records.wait_until_read().await?;
     rules
         .changed()
@@ -535,7 +595,8 @@ async fn read_records(
     Ok(records)
 }
 
-/// Keeps copies of the records, and admits users to the store. It is ready when it has all records of this cluster.
+/// Starts backing up the records and admitting users to the store. The `ready` check passes once
+/// the store has all records of this cluster.
 fn start_backup(
     backup: Backup,
     records: &LocalRecords,
@@ -555,11 +616,43 @@ fn start_backup(
         }
         std::future::pending().await
     });
+
     let writers = Writers {
         peers: records.peers.clone(),
         peer_states,
     };
     backup.start(writers, publishing.is_publisher.clone(), tasks)
+}
+
+/// Starts the tasks that issue certificates to pods and to agents.
+fn start_certificate_issuers(
+    config: &Config,
+    pki: &Arc<Pki>,
+    publishers_client: &KvClient,
+    records: &LocalRecords,
+    publishing: &Publishing,
+    kubernetes: Option<kube::Client>,
+    tasks: &mut Tasks,
+) {
+    let issuer = WorkloadIssuer {
+        pki: Arc::clone(pki),
+        store: publishers_client.clone(),
+        origin: config.origin.clone(),
+    };
+    let issuing = Box::pin(issuer.run(publishing.is_publisher.clone()));
+    tasks.spawn_cancellable("certificates of pods", async {
+        issuing.await;
+        // The publisher has ended. Keep waiting, so that the publisher's error is reported.
+        std::future::pending().await
+    });
+
+    let renewal = renew_agent_certificates(
+        Arc::clone(pki),
+        publishers_client.clone(),
+        records.clone(),
+        publishing.is_publisher.clone(),
+    );
+    issue_agent_certificates(config, pki, kubernetes, renewal, tasks);
 }
 
 /// Issues certificates for agents. On Kubernetes, each request needs the token of a pod. Elsewhere, `renewal`
@@ -578,6 +671,7 @@ fn issue_agent_certificates(
         });
         return;
     };
+
     if let Some((listen, kubernetes)) = config.certificate_listen.zip(kubernetes) {
         let certificates = AgentCertificates {
             pki: Arc::clone(pki),
@@ -592,7 +686,8 @@ fn issue_agent_certificates(
     }
 }
 
-/// Starts to read the cluster's objects. Returns the client of the Kubernetes API, if they come from there.
+/// Starts reading the cluster's objects. Also returns the Kubernetes client if the objects come
+/// from Kubernetes.
 async fn start_source(
     config: &Config,
     stop: CancellationToken,
@@ -629,10 +724,10 @@ fn check_addresses(config: &Config) -> anyhow::Result<()> {
     Listeners::check(&config.admin_socket, config.reader_socket.as_deref())
 }
 
-/// Keeps `externalIPs` away from the address of the Kubernetes API.
+/// Reserves the addresses of the Kubernetes API, so that no Service can use them as `externalIPs`.
 async fn reserve_kubernetes_api(config: &mut Config) {
-    if let (true, ObjectSource::Kubernetes { kubeconfig, .. }) =
-        (config.external_ips.is_enabled, &config.source)
+    if config.external_ips.is_enabled
+        && let ObjectSource::Kubernetes { kubeconfig, .. } = &config.source
     {
         config.external_ips.kubernetes_api = kubernetes_addresses(kubeconfig.as_deref()).await;
     }
@@ -656,41 +751,49 @@ fn start_admin(
     relay_port: Option<(TcpListener, ServerFiles)>,
     kubernetes: Option<kube::Client>,
 ) -> Tasks {
-    let (context, mut tasks) = (Arc::new(context), Tasks::new());
+    let context = Arc::new(context);
+    let mut tasks = Tasks::new();
     let stop = tasks.stop_token();
+
     if let Some((listener, files)) = relay_port {
         tasks.spawn(
             "flow relay",
             relay.clone().serve(listener, files, stop.clone()),
         );
     }
+
     tasks.spawn(
         "admin API",
         admin::serve(Arc::clone(&context), relay, listeners, kubernetes, stop),
     );
+
     let endpoints = admin::publish_store_endpoints(Arc::clone(&context));
     tasks.spawn_cancellable("addresses of the store", async {
         endpoints.await;
         Ok(())
     });
+
     let invited = admin::serve_invited(Arc::clone(&context));
     tasks.spawn_cancellable("invited clusters", async {
         invited.await;
         Ok(())
     });
+
     let views = admin::publish_client_views(Arc::clone(&context));
     tasks.spawn_cancellable("drains of peers", async {
         views.await;
         Ok(())
     });
+
     tasks.spawn_cancellable("peer expiry", async {
         admin::remove_expired(context).await;
         Ok(())
     });
+
     tasks
 }
 
-/// Returns where copies of the CA, keys, identities and peers are.
+/// Returns the backup location of the CA, keys, identities and peers.
 fn copies(config: &Config, kubernetes: Option<&kube::Client>) -> Copies {
     let data_dir = config.data_dir.clone();
     match (&config.source, kubernetes) {
@@ -720,7 +823,7 @@ struct Publishing {
 }
 
 impl Publishing {
-    /// `kubernetes` is the client of the Kubernetes API, if the objects come from there.
+    /// Starts the publisher and, if the objects come from Kubernetes, the controllers.
     fn start(
         config: &Config,
         client: KvClient,
@@ -734,12 +837,17 @@ impl Publishing {
         if config.has_other_replicas() {
             timing.objects_timeout = OBJECTS_TIMEOUT_WITH_REPLICAS;
         }
+
         let (is_available_sender, is_available) = watch::channel(true);
-        if let Some(kubernetes) = kubernetes.clone().filter(|_| config.has_other_replicas()) {
+        if config.has_other_replicas()
+            && let Some(kubernetes) = kubernetes.clone()
+        {
             let checked = check_availability(kubernetes, is_available_sender);
             tasks.spawn_cancellable("availability of the Kubernetes API", checked);
         }
-        let (objects, stop) = (source.objects(), tasks.stop_token());
+
+        let objects = source.objects();
+        let stop = tasks.stop_token();
         let publisher = Publisher::spawn(
             client.clone(),
             objects,
@@ -753,76 +861,44 @@ impl Publishing {
             "requests to prune",
             follow_prune_requests(client.clone(), prune),
         );
-        let (fence, state, pass_seconds) = (
-            publisher.fence(),
-            publisher.state(),
-            publisher.pass_seconds(),
-        );
-        let (without_address, address_problems) = watch::channel(Vec::new());
-        let (unwritten, import_problems) = watch::channel(Vec::new());
-        let (refused, gateway_problems) = watch::channel(Vec::new());
-        let (is_publisher, problems) = watch_publisher(
-            &mut tasks,
-            state.clone(),
-            source.problems(),
-            [address_problems, import_problems, gateway_problems],
-        );
+        let fence = publisher.fence();
+        let state = publisher.state();
+        let pass_seconds = publisher.pass_seconds();
+
+        let (address_problems, addresses) = watch::channel(Vec::new());
+        let (import_problems, imports) = watch::channel(Vec::new());
+        let (gateway_problems, gateways) = watch::channel(Vec::new());
+        let problem_sources = ProblemSources {
+            manifests: source.problems(),
+            addresses,
+            imports,
+            gateways,
+        };
+        let (is_publisher, problems) = watch_publisher(&mut tasks, state.clone(), problem_sources);
+
         if let Some(kubernetes) = kubernetes {
+            let mut controllers = Controllers {
+                config,
+                kubernetes,
+                store: client,
+                source: &source,
+                publisher: &state,
+                is_publisher: &is_publisher,
+                tasks: &mut tasks,
+            };
             if config.has_mcs_api || config.syncs_slices {
-                let controller = ImportController {
-                    kubernetes: kubernetes.clone(),
-                    store: client.clone(),
-                    facts: config.facts(),
-                    objects: source.objects(),
-                    is_publisher: is_publisher.clone(),
-                    problems: unwritten,
-                };
-                tasks.spawn_cancellable("imports", async {
-                    Box::pin(controller.run()).await.map(|never| match never {})
-                });
+                controllers.start_imports(import_problems);
             }
             if config.has_gateway_api {
-                let controller = GatewayController {
-                    kubernetes: kubernetes.clone(),
-                    publisher: state.clone(),
-                    problems: refused,
-                };
-                tasks.spawn_cancellable("Gateways", async {
-                    Box::pin(controller.run()).await.map(|never| match never {})
-                });
+                controllers.start_gateways(gateway_problems);
             }
-            let reported =
-                report_service_policies(kubernetes.clone(), source.objects(), is_publisher.clone());
-            tasks.spawn_cancellable("status of GlobalServicePolicies", async {
-                reported.await.map(|never| match never {})
-            });
-            tasks.spawn_cancellable(
-                "status of refused policies",
-                report_refused_policies(kubernetes.clone(), state.clone()),
-            );
+            controllers.start_policy_status();
             if !config.cidrs.load_balancers.ranges.is_empty() {
-                let assigner = LoadBalancerAssigner {
-                    client: kubernetes.clone(),
-                    store: Some(client),
-                    objects: source.objects(),
-                    is_publisher: is_publisher.clone(),
-                    pool: config.cidrs.load_balancers.clone(),
-                    problems: without_address.clone(),
-                };
-                tasks.spawn_cancellable("load balancer addresses", async {
-                    assigner.run().await.map(|never| match never {})
-                });
+                controllers.start_load_balancer_addresses(address_problems);
             }
-            let assigned = assign_node_cidrs(
-                kubernetes,
-                source.objects(),
-                is_publisher.clone(),
-                config.cidrs.clone(),
-            );
-            tasks.spawn_cancellable("pod CIDRs of nodes", async {
-                assigned.await.map(|never| match never {})
-            });
+            controllers.start_node_cidrs();
         }
+
         tasks.spawn("object source", async {
             source.ended().await;
             Ok(())
@@ -831,6 +907,7 @@ impl Publishing {
             publisher.ended().await;
             Ok(())
         });
+
         Self {
             tasks,
             fence,
@@ -842,42 +919,130 @@ impl Publishing {
     }
 }
 
+/// Starts the controllers that write to Kubernetes.
+struct Controllers<'a> {
+    config: &'a Config,
+    kubernetes: kube::Client,
+    store: KvClient,
+    source: &'a Source,
+    publisher: &'a watch::Receiver<PublisherState>,
+    is_publisher: &'a watch::Receiver<bool>,
+    tasks: &'a mut Tasks,
+}
+
+impl Controllers<'_> {
+    fn start_imports(&mut self, problems: watch::Sender<Vec<String>>) {
+        let controller = ImportController {
+            kubernetes: self.kubernetes.clone(),
+            store: self.store.clone(),
+            facts: self.config.facts(),
+            objects: self.source.objects(),
+            is_publisher: self.is_publisher.clone(),
+            problems,
+        };
+        self.tasks.spawn_cancellable("imports", async {
+            Box::pin(controller.run()).await.map(|never| match never {})
+        });
+    }
+
+    fn start_gateways(&mut self, problems: watch::Sender<Vec<String>>) {
+        let controller = GatewayController {
+            kubernetes: self.kubernetes.clone(),
+            publisher: self.publisher.clone(),
+            problems,
+        };
+        self.tasks.spawn_cancellable("Gateways", async {
+            Box::pin(controller.run()).await.map(|never| match never {})
+        });
+    }
+
+    fn start_policy_status(&mut self) {
+        let reporter = report_service_policies(
+            self.kubernetes.clone(),
+            self.source.objects(),
+            self.is_publisher.clone(),
+        );
+        self.tasks
+            .spawn_cancellable("status of GlobalServicePolicies", async {
+                reporter.await.map(|never| match never {})
+            });
+        self.tasks.spawn_cancellable(
+            "status of refused policies",
+            report_refused_policies(self.kubernetes.clone(), self.publisher.clone()),
+        );
+    }
+
+    fn start_load_balancer_addresses(&mut self, problems: watch::Sender<Vec<String>>) {
+        let assigner = LoadBalancerAssigner {
+            client: self.kubernetes.clone(),
+            store: Some(self.store.clone()),
+            objects: self.source.objects(),
+            is_publisher: self.is_publisher.clone(),
+            pool: self.config.cidrs.load_balancers.clone(),
+            problems,
+        };
+        self.tasks
+            .spawn_cancellable("load balancer addresses", async {
+                assigner.run().await.map(|never| match never {})
+            });
+    }
+
+    fn start_node_cidrs(&mut self) {
+        let assigner = assign_node_cidrs(
+            self.kubernetes.clone(),
+            self.source.objects(),
+            self.is_publisher.clone(),
+            self.config.cidrs.clone(),
+        );
+        self.tasks.spawn_cancellable("pod CIDRs of nodes", async {
+            assigner.await.map(|never| match never {})
+        });
+    }
+}
+
+/// The problems that the object source and the controllers report.
+struct ProblemSources {
+    manifests: watch::Receiver<Problems>,
+    addresses: watch::Receiver<Vec<String>>,
+    imports: watch::Receiver<Vec<String>>,
+    gateways: watch::Receiver<Vec<String>>,
+}
+
 /// Watches whether this replica holds the publisher lock, and the problems of manifests, controllers and publisher.
 fn watch_publisher(
     tasks: &mut Tasks,
     mut publisher: watch::Receiver<PublisherState>,
-    mut manifest_problems: watch::Receiver<Problems>,
-    [
-        mut address_problems,
-        mut import_problems,
-        mut gateway_problems,
-    ]: [watch::Receiver<Vec<String>>; 3],
+    mut sources: ProblemSources,
 ) -> (watch::Receiver<bool>, watch::Receiver<Vec<String>>) {
     let (is_publisher_sender, is_publisher) = watch::channel(false);
     let (problems_sender, problems) = watch::channel(Vec::new());
+
     tasks.spawn_cancellable("publisher state", async move {
         loop {
             let state = publisher.borrow_and_update().clone();
             is_publisher_sender.send_if_modified(|is_publisher| {
                 std::mem::replace(is_publisher, state.publishing) != state.publishing
             });
-            let manifests = manifest_problems
+
+            let manifests = sources
+                .manifests
                 .borrow_and_update()
                 .iter()
                 .map(ToString::to_string)
                 .collect();
-            let addresses = address_problems.borrow_and_update().clone();
-            let imports = import_problems.borrow_and_update().clone();
-            let gateways = gateway_problems.borrow_and_update().clone();
+            let addresses = sources.addresses.borrow_and_update().clone();
+            let imports = sources.imports.borrow_and_update().clone();
+            let gateways = sources.gateways.borrow_and_update().clone();
             problems_sender
                 .send_replace([manifests, addresses, imports, gateways, state.problems].concat());
+
             let changed = tokio::select! {
                 changed = publisher.changed() => changed,
-                changed = manifest_problems.changed() => changed,
-                // Without a pool, nothing sends any.
-                Ok(()) = address_problems.changed() => Ok(()),
-                Ok(()) = import_problems.changed() => Ok(()),
-                Ok(()) = gateway_problems.changed() => Ok(()),
+                changed = sources.manifests.changed() => changed,
+                // A controller that is not enabled has a closed channel, which is ignored.
+                Ok(()) = sources.addresses.changed() => Ok(()),
+                Ok(()) = sources.imports.changed() => Ok(()),
+                Ok(()) = sources.gateways.changed() => Ok(()),
             };
             if changed.is_err() {
                 // The task that ended is in the same group, which reports its error.
@@ -888,7 +1053,12 @@ fn watch_publisher(
     (is_publisher, problems)
 }
 
-fn follow_ca(pki: Arc<Pki>, store: KvClient, tasks: &mut Tasks) {
+/// Starts the tasks that renew the cluster's certificates and follow a CA replacement.
+fn start_certificate_renewal(config: &Config, pki: &Arc<Pki>, store: KvClient, tasks: &mut Tasks) {
+    let renewal = renew_certificates(Arc::clone(pki), config.hosts(), config.replicas.is_some());
+    tasks.spawn_cancellable("certificate renewal", renewal);
+
+    let pki = Arc::clone(pki);
     tasks.spawn_cancellable("replacement of the CA", async move {
         ca_replacement::follow(&pki, &store).await;
         Ok(())
@@ -910,7 +1080,9 @@ async fn renew_certificates(
             _ = ticks.tick() => {}
             changed = authority.changed() => changed.context("the CA is no longer watched")?,
         }
-        let (pki, hosts) = (Arc::clone(&pki), hosts.clone());
+
+        let pki = Arc::clone(&pki);
+        let hosts = hosts.clone();
         let renewed = tokio::task::spawn_blocking(move || {
             let now = SystemTime::now();
             if has_replicas {
