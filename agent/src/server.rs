@@ -6,8 +6,9 @@
 //! | port 4244, and Hubble's Unix socket | `Trace`, `Maps`, `Load`, `Faults` | `clusterctl why`, `bpf` and `drill` |
 //! | the same, if Hubble is on | `Observer`, `Peer`, `Traffic` | `hubble`, Hubble Relay, `clusterctl observe`, `top` and `ui` |
 //!
-//! The port has mutual TLS. Flows are for the users `hubble-<cluster>` and `admin-<cluster>`, all other services for the
-//! second one only. A certificate of this cluster's CA is not enough: connected clusters have one, too.
+//! The port uses mutual TLS. The users `hubble-<cluster>` and `admin-<cluster>` may read flows, and
+//! only `admin-<cluster>` may use the other services. A certificate from this cluster's CA is not
+//! enough, because connected clusters also have such a certificate.
 
 mod faults;
 mod health;
@@ -70,12 +71,13 @@ use crate::host::pod_network::PodNetwork;
 use crate::node::NodeContext;
 use crate::server::node_api::{NodeService, NodeSocket};
 
-/// Largest request, most of which are filters.
+/// The maximum size of a request. Flow filters account for most of it.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// A connection without an answer to a ping ends after the sum of both.
+/// The HTTP/2 keepalive interval. An unresponsive connection ends after this plus [`PING_TIMEOUT`].
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// Connections at the same time of clients that may not read flows. They get an error, but must not keep others out.
+/// The maximum number of concurrent connections from unauthorized clients. Such clients get an
+/// error message, but must not crowd out other clients.
 const MAX_REFUSED: usize = 8;
 /// Time for clients to get the end of their streams when the agent stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -136,9 +138,9 @@ pub(crate) struct GrpcServer {
     traffic: TrafficReader,
     traffic_subscribers: TrafficSubscribers,
     connected: Arc<ConnectedSockets>,
-    /// `None` if Hubble is off.
+    /// Hubble's Unix socket, or `None` if Hubble is disabled.
     socket: Option<NodeSocket>,
-    /// `None` without certificates.
+    /// The TCP listener, or `None` if the agent has no certificates.
     port: Option<(TcpListener, TlsFiles)>,
     configured_port: u16,
 }
@@ -163,6 +165,7 @@ impl GrpcServer {
         let socket = socket.context(
             "cannot serve Hubble's clients: change --hubble-socket, or use --hubble false",
         )?;
+
         let port = match tls {
             Some(files) => {
                 tls::warn_about_names(&files, &node);
@@ -170,14 +173,16 @@ impl GrpcServer {
             }
             None => None,
         };
-        let of_node = datapath.view.clone();
+
+        let view = datapath.view.clone();
         let pods = Box::new(move || {
             pods.prefixes()
-                .chain(of_node.status().chained_pods.iter().copied())
+                .chain(view.status().chained_pods.iter().copied())
                 .collect()
         });
         let (traffic, traffic_subscribers) =
             TrafficReader::new(ring.clone(), node.cluster.clone(), pods);
+
         Ok(Self {
             node: Arc::new(node),
             view: datapath.view.clone(),
@@ -198,26 +203,25 @@ impl GrpcServer {
     /// If a server fails.
     pub(crate) async fn run(self, store: KvClient, stop: CancellationToken) -> anyhow::Result<()> {
         let administrator = format!("admin-{}", self.node.cluster);
-        // Only root can open the socket.
-        let (local, remote) = (
-            self.services(&stop, None),
-            self.services(&stop, Some(administrator.as_str())),
-        );
+        // The Unix socket needs no authorization, because only root can open it.
+        let local_routes = self.services(&stop, None);
+        let remote_routes = self.services(&stop, Some(administrator.as_str()));
+
         let traffic = self.traffic.run();
         let (listener, _path_and_lock) = self.socket.map(NodeSocket::into_listener).unzip();
-        let local = async {
+        let local_server = async {
             let Some(listener) = listener else {
                 stop.cancelled().await;
                 return Ok(());
             };
             server()
-                .add_routes(local)
+                .add_routes(local_routes)
                 .serve_with_incoming_shutdown(local_clients(listener), stop.cancelled())
                 .await
         };
         let Some((listener, files)) = self.port else {
             return tokio::select! {
-                served = local => Ok(served?),
+                served = local_server => Ok(served?),
                 never = traffic => never,
             };
         };
@@ -227,7 +231,8 @@ impl GrpcServer {
         let check = InterceptorLayer::new(move |request: Request<()>| {
             check_user(&allowed, "read flows", request)
         });
-        let remote = server().layer(check).add_routes(remote);
+        let remote_server = server().layer(check).add_routes(remote_routes);
+
         let (sender, connections) = mpsc::channel(1);
         let revoked = watch::Sender::new(BTreeSet::new());
         let connections = mutual_tls::until_revoked(
@@ -240,8 +245,9 @@ impl GrpcServer {
                 })
             },
         );
-        let remote =
-            remote.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
+        let remote_server =
+            remote_server.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
+
         let TlsFiles {
             ca,
             certificate,
@@ -255,36 +261,40 @@ impl GrpcServer {
             key,
         };
         let accept = mutual_tls::accept(listener, files, is_allowed, MAX_REFUSED, sender);
+
         tokio::select! {
-            served = async { tokio::try_join!(local, remote) } => Ok(served.map(drop)?),
+            served = async { tokio::try_join!(local_server, remote_server) } => Ok(served.map(drop)?),
             never = accept => never,
             never = revoked::follow(store, revoked) => never,
             never = traffic => never,
-            // Clients that do not read would keep the server.
+            // Without a timeout, a client that stops reading would block the shutdown.
             () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
         }
     }
 
-    /// Returns the services. Only `administrator` can use those that are not Hubble's, if there is one.
+    /// Returns the gRPC routes. If `administrator` is set, only that user may call the services
+    /// that are not part of Hubble.
     fn services(
         &self,
         stop: &CancellationToken,
         administrator: Option<&str>,
     ) -> tonic::service::Routes {
         let allowed: Option<Arc<[String]>> = administrator.map(|user| [user.to_owned()].into());
-        let check = move |request: Request<()>| match &allowed {
+        let authorize = move |request: Request<()>| match &allowed {
             Some(allowed) => check_user(allowed, "use this service", request),
             None => Ok(request),
         };
+
         let has_hubble = self.socket.is_some();
-        let with_hubble = move |request: Request<()>| {
-            let off = "Hubble is off: set the chart value hubble.enabled=true, or start agents without --hubble false";
+        let require_hubble = move |request: Request<()>| {
+            let message = "Hubble is off: set the chart value hubble.enabled=true, or start agents without --hubble false";
             if has_hubble {
                 Ok(request)
             } else {
-                Err(Status::failed_precondition(off))
+                Err(Status::failed_precondition(message))
             }
         };
+
         let observer = ObserverService {
             node: Arc::clone(&self.node),
             ring: self.ring.clone(),
@@ -324,11 +334,12 @@ impl GrpcServer {
             view: self.view.clone(),
             flows: self.ring.clone(),
         };
+
         let preview =
             NodePoliciesServer::new(preview).max_decoding_message_size(preview::MAX_REQUEST_BYTES);
         let preview = InterceptedService::new(preview, {
-            let check = check.clone();
-            move |request| with_hubble(check(request)?)
+            let authorize = authorize.clone();
+            move |request| require_hubble(authorize(request)?)
         });
         let faults = FaultService(self.faults.clone());
         let observer = ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES);
@@ -338,16 +349,17 @@ impl GrpcServer {
         let maps = MapsServer::new(maps).max_decoding_message_size(MAX_REQUEST_BYTES);
         let load = LoadServer::new(load).max_decoding_message_size(MAX_REQUEST_BYTES);
         let faults = FaultsServer::new(faults).max_decoding_message_size(MAX_REQUEST_BYTES);
+
         let mut routes = RoutesBuilder::default();
         routes
-            .add_service(InterceptedService::new(observer, with_hubble))
-            .add_service(InterceptedService::new(peers, with_hubble))
-            .add_service(InterceptedService::new(traffic, with_hubble))
-            .add_service(InterceptedService::new(trace, check.clone()))
-            .add_service(InterceptedService::new(maps, check.clone()))
-            .add_service(InterceptedService::new(load, check.clone()))
+            .add_service(InterceptedService::new(observer, require_hubble))
+            .add_service(InterceptedService::new(peers, require_hubble))
+            .add_service(InterceptedService::new(traffic, require_hubble))
+            .add_service(InterceptedService::new(trace, authorize.clone()))
+            .add_service(InterceptedService::new(maps, authorize.clone()))
+            .add_service(InterceptedService::new(load, authorize.clone()))
             .add_service(preview)
-            .add_service(InterceptedService::new(faults, check))
+            .add_service(InterceptedService::new(faults, authorize))
             .add_service(HealthServer::new(HealthService { stop: stop.clone() }));
         routes.routes()
     }
@@ -357,7 +369,8 @@ fn server() -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        // Hubble Relay has one connection for all its clients. Above the limit of clients, there is room for short calls.
+        // Hubble Relay uses one connection for all its clients. Allowing more streams than clients
+        // leaves room for short calls.
         .max_concurrent_streams(u32::try_from(2 * MAX_CLIENTS).ok())
         // All clients of a relay may go away at once. By default, that ends the connection after 20 of them.
         .http2_max_pending_accept_reset_streams(Some(2 * MAX_CLIENTS))
@@ -388,7 +401,7 @@ fn is_without_ipv6(error: &io::Error) -> bool {
         .any(|code| error.raw_os_error() == Some(code.raw_os_error()))
 }
 
-/// Refuses clients with a certificate of another user.
+/// Rejects a request unless the client certificate belongs to one of the `allowed` users.
 fn check_user(
     allowed: &[String],
     action: &str,
@@ -402,6 +415,7 @@ fn check_user(
     if allowed.iter().any(|user| user == name) {
         return Ok(request);
     }
+
     let allowed = allowed.join(" or ");
     Err(Status::permission_denied(format!(
         "{name:?} may not {action}: use a certificate for {allowed}"

@@ -1,4 +1,5 @@
-//! What services need of a node besides BPF maps: announced addresses, ports for health checks, closed sockets.
+//! The parts of service load balancing outside the BPF maps, such as announcing addresses, serving
+//! health checks and closing stale sockets.
 
 pub(crate) mod address_announcer;
 pub(crate) mod backend_health;

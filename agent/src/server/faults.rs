@@ -26,7 +26,7 @@ impl Faults for FaultService {
         request: Request<InjectRequest>,
     ) -> Result<Response<InjectResponse>, Status> {
         let request = request.into_inner();
-        let fault = wanted(request.checked().map_err(Status::invalid_argument)?)?;
+        let fault = parse_fault(request.checked().map_err(Status::invalid_argument)?)?;
         let lease = Duration::from_millis(request.lease_millis.into());
         self.0
             .inject(fault, (!request.dry_run).then_some(lease))
@@ -65,13 +65,14 @@ fn status(error: &FaultError) -> Status {
     }
 }
 
-/// Converts a valid fault.
-fn wanted(fault: &Fault) -> Result<WantedFault, Status> {
+/// Converts a validated fault from the API to the datapath's representation.
+fn parse_fault(fault: &Fault) -> Result<WantedFault, Status> {
     let (Some(Target::Remote(remote)), Some(effect)) = (&fault.target, &fault.effect) else {
         return Err(Status::invalid_argument(
             "only apiservers inject faults into the store",
         ));
     };
+
     let refuse = if effect.refuse {
         maps::Fault::REFUSE
     } else {
@@ -82,11 +83,11 @@ fn wanted(fault: &Fault) -> Result<WantedFault, Status> {
         Direction::To => maps::Fault::TO,
         Direction::From => maps::Fault::FROM,
     };
-    let (loss, delay_millis) = (effect.loss, effect.delay_millis);
+
     Ok(WantedFault {
         part: part(remote)?,
-        loss,
-        delay_millis,
+        loss: effect.loss,
+        delay_millis: effect.delay_millis,
         flags: flags | refuse,
         request: fault.clone(),
     })

@@ -1,4 +1,4 @@
-//! Calls a service again and again, and measures the responses, for `clusterctl drill`.
+//! Generates load on a service and measures the responses, for `clusterctl drill`.
 //!
 //! ```text
 //! client ◄── RunResponse, every 100 ms ── Run ── a task for each call ─► cluster IP of the service
@@ -31,21 +31,21 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use self::call::{Ended, Target};
+use self::call::{CallResult, Target};
 use super::trace::check_node;
 use crate::datapath::view::{NameQuery, NodeView};
 
-/// Runs at the same time.
+/// The maximum number of concurrent runs.
 const MAX_RUNS: usize = 4;
-/// Calls that are open at the same time, of all runs.
+/// The maximum number of concurrent calls across all runs.
 const MAX_OPEN_CALLS: usize = 2000;
-/// The agent keeps the other file descriptors for itself.
+/// Calls may use the file descriptor limit divided by this number. The agent keeps the rest.
 const SHARE_OF_FILES: u64 = 4;
 const MAX_LONG_LIVED: u32 = 100;
 const MAX_RATE: u32 = 1000;
 const MAX_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_DURATION: Duration = Duration::from_hours(24);
-/// Time between two responses.
+/// How often results are sent to the client.
 const RESPONSE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct LoadService {
@@ -94,18 +94,20 @@ impl Load for LoadService {
                 self.node
             ))
         })?;
-        let found = self
+
+        let lookup = self
             .view
             .service_address(settings.service.clone(), settings.port)
             .await;
-        let found = found.map_err(|error| Status::unavailable(chain(&error)))?;
-        let address = found.map_err(|error| Status::not_found(error.to_string()))?;
+        let lookup = lookup.map_err(|error| Status::unavailable(chain(&error)))?;
+        let address = lookup.map_err(|error| Status::not_found(error.to_string()))?;
         let target = Target {
             address,
             host: format!("{}.{}", settings.service.name, settings.service.namespace),
             path: settings.path,
             timeout: settings.timeout,
         };
+
         let mut ticks = interval(settings.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let start = Instant::now();
@@ -126,6 +128,7 @@ impl Load for LoadService {
         for _ in 0..request.long_lived.min(MAX_LONG_LIVED) {
             run.hold();
         }
+
         let responses = stream::unfold(run, |mut run| async move {
             let response = run.next().await?;
             Some((Ok(response), run))
@@ -161,6 +164,7 @@ impl Settings {
         let service =
             service.map_err(|_| invalid(format!("{:?} is no NAMESPACE/NAME", request.service)))?;
         let port = u16::try_from(*port).map_err(|_| invalid(format!("{port} is no port")))?;
+
         let path = http_path
             .starts_with('/')
             .then(|| http_path.parse::<PathAndQuery>().ok())
@@ -170,23 +174,27 @@ impl Settings {
                 "{http_path:?} is no path; it starts with /"
             )));
         }
+
         if !(1..=MAX_RATE).contains(rate) {
             return Err(invalid(format!(
                 "{rate} calls per second: use 1 to {MAX_RATE}"
             )));
         }
+
         let timeout = Duration::from_millis(request.timeout_millis.into());
         if timeout.is_zero() || timeout > MAX_TIMEOUT {
             return Err(invalid(format!(
                 "a timeout of {timeout:?}: use 1 ms to {MAX_TIMEOUT:?}"
             )));
         }
+
         let duration = Duration::from_secs(request.duration_seconds.into());
         if duration.is_zero() || duration > MAX_DURATION {
             return Err(invalid(format!(
                 "a duration of {duration:?}: use 1 s to a day"
             )));
         }
+
         Ok(Self {
             service,
             port,
@@ -198,7 +206,7 @@ impl Settings {
     }
 }
 
-/// The calls of one client.
+/// The load that is generated for one client.
 struct Run {
     target: Arc<Target>,
     node: String,
@@ -208,22 +216,25 @@ struct Run {
     start: Instant,
     end: Instant,
     ticks: Interval,
-    calls: JoinSet<Ended>,
-    /// Each ends when its connection breaks.
-    long_lived: JoinSet<Ended>,
+    calls: JoinSet<CallResult>,
+    /// One task per long-lived connection. A task ends when its connection breaks.
+    long_lived: JoinSet<CallResult>,
     /// The cluster of each backend so far. A backend that is removed after a failure keeps its cluster.
     clusters: BTreeMap<IpAddr, String>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Run {
-    /// Calls the service until the next response is due. `None` after the end.
+    /// Calls the service until the next response is due. Returns `None` once the run is over.
     async fn next(&mut self) -> Option<RunResponse> {
         if Instant::now() >= self.end && self.calls.is_empty() {
             return None;
         }
         let due = Instant::now() + RESPONSE_INTERVAL;
-        let (mut ended, mut broken, mut skipped) = (Vec::new(), Vec::new(), 0);
+        let mut ended = Vec::new();
+        let mut broken = Vec::new();
+        let mut skipped = 0;
+
         loop {
             let is_over = Instant::now() >= self.end;
             tokio::select! {
@@ -236,21 +247,21 @@ impl Run {
                 }
             }
         }
+
         self.find_clusters(&ended).await;
         self.find_clusters(&broken).await;
-        let [calls, broken] =
-            [ended, broken].map(|calls| calls.iter().map(|call| self.message(call)).collect());
         Some(RunResponse {
-            calls,
+            calls: ended.iter().map(|call| self.message(call)).collect(),
             skipped,
             node: self.node.clone(),
-            broken,
+            broken: broken.iter().map(|call| self.message(call)).collect(),
         })
     }
 
     /// Opens a long-lived connection.
     fn hold(&mut self) {
-        let (target, connected) = (Arc::clone(&self.target), Arc::clone(&self.connected));
+        let target = Arc::clone(&self.target);
+        let connected = Arc::clone(&self.connected);
         self.long_lived
             .spawn(async move { target.hold(&connected).await });
     }
@@ -260,7 +271,9 @@ impl Run {
         let Ok(permit) = Arc::clone(&self.open_calls).try_acquire_owned() else {
             return false;
         };
-        let (target, connected) = (Arc::clone(&self.target), Arc::clone(&self.connected));
+
+        let target = Arc::clone(&self.target);
+        let connected = Arc::clone(&self.connected);
         self.calls.spawn(async move {
             let ended = target.call(&connected).await;
             drop(permit);
@@ -269,7 +282,7 @@ impl Run {
         true
     }
 
-    async fn find_clusters(&mut self, calls: &[Ended]) {
+    async fn find_clusters(&mut self, calls: &[CallResult]) {
         let backends = calls.iter().filter_map(|call| Some(call.backend?.ip()));
         let addresses: BTreeSet<IpAddr> = backends
             .filter(|address| !self.clusters.contains_key(address))
@@ -277,7 +290,8 @@ impl Run {
         if addresses.is_empty() {
             return;
         }
-        // Without an answer, the next calls ask again.
+
+        // If the query fails, it is repeated for the next calls to these backends.
         let names = self
             .view
             .names(NameQuery {
@@ -295,7 +309,7 @@ impl Run {
         self.clusters.extend(clusters);
     }
 
-    fn message(&self, call: &Ended) -> load::Call {
+    fn message(&self, call: &CallResult) -> load::Call {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let cluster = call
             .backend

@@ -35,6 +35,7 @@ impl Maps for MapService {
                 Status::unavailable(format!("the node's proxy does not answer: {error}"))
             })?;
         }
+
         let entries = self
             .view
             .map_entries(query)
@@ -60,6 +61,7 @@ fn query(request: &ListRequest) -> Result<MapQuery, Status> {
             "this agent does not know the map with number {map}; upgrade it"
         ))
     })?;
+
     let about = match (pod.as_str(), about.as_str()) {
         ("", "") => None,
         ("", about) => Some(parse(about)?),
@@ -74,6 +76,7 @@ fn query(request: &ListRequest) -> Result<MapQuery, Status> {
             ));
         }
     };
+
     let limit = if *limit == 0 {
         DEFAULT_LIMIT
     } else {

@@ -28,10 +28,12 @@ use crate::flows::monitor::LiveFlows;
 use crate::host::netlink::Mac;
 use crate::store::feeds::PREFIXES;
 
-/// Longest wait of a call, even if its deadline is later.
+/// The longest time that a call may wait, even if its deadline is later.
 const MAX_WAIT: Duration = Duration::from_mins(1);
 /// Time before the deadline that is reserved for the response.
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
+/// The maximum number of digits in a `grpc-timeout` header.
+const MAX_TIMEOUT_DIGITS: usize = 8;
 
 const IDENTITY_ADVICE: &str =
     "check that the apiserver publishes the pod (landbridge/local/pods/) and its identity";
@@ -60,6 +62,7 @@ impl NodeService {
             stop.cancelled().await;
             streams.cancel();
         };
+
         Server::builder()
             .add_service(NodeServer::new(self))
             .serve_with_incoming_shutdown(calls, stopped)
@@ -100,6 +103,7 @@ impl Node for NodeService {
             blacklist,
             ..GetFlowsRequest::default()
         };
+
         let flows = flows(
             &self.node,
             &self.view,
@@ -128,6 +132,7 @@ impl Node for NodeService {
         } else {
             format!(" with the UID {uid:?}")
         };
+
         let addresses = request
             .chained_addresses
             .iter()
@@ -139,6 +144,7 @@ impl Node for NodeService {
             host_interface: request.chained_host_interface,
             addresses,
         });
+
         let allocation = timeout(
             wait,
             self.endpoints.allocate(NewEndpoint {
@@ -157,6 +163,7 @@ impl Node for NodeService {
             )
         })?;
         let allocation = allocation.map_err(|error| status(&error))?;
+
         Ok(Response::new(node::AllocateEndpointResponse {
             addresses: allocation
                 .addresses
@@ -190,6 +197,7 @@ impl Node for NodeService {
             is_rate_limited: request.rate_limited,
             network: request.network,
         };
+
         let activated = timeout(wait, self.endpoints.activate(attachment, activation)).await;
         let activated = activated.map_err(|_| {
             self.timed_out("the endpoint is not in the BPF maps", wait, MAPS_ADVICE)
@@ -244,6 +252,7 @@ impl Node for NodeService {
                     interface: record.attachment.interface,
                 }),
             });
+
         Ok(Response::new(node::GetStatusResponse {
             cluster: self.node.cluster.to_string(),
             node: self.node.node.to_string(),
@@ -304,7 +313,11 @@ fn wait<T>(request: &Request<T>) -> Duration {
 /// Parses the `grpc-timeout` header: up to 8 digits and a unit (gRPC over HTTP/2, "Requests").
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let amount: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    if digits.len() > MAX_TIMEOUT_DIGITS {
+        return None;
+    }
+
+    let amount: u64 = digits.parse().ok()?;
     Some(match unit {
         "H" => Duration::from_secs(amount * 3600),
         "M" => Duration::from_secs(amount * 60),

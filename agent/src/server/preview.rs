@@ -1,9 +1,12 @@
 //! Runs the recent connections of this node against changed policies, for `clusterctl policy preview`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use landbridge_agent_mesh::{AddressName, ChangedVerdict, Effect, NodeRef, SeenConnection};
+use landbridge_agent_mesh::{
+    AddressName, ChangedVerdict, Effect, NodeRef, PolicyName, SeenConnection,
+};
 use landbridge_api::policies::node_policies_server::NodePolicies;
 use landbridge_api::policies::{Change, NodePreviewRequest, PolicyRecord, PreviewResponse};
 use landbridge_bpf_maps::Direction;
@@ -15,17 +18,80 @@ use super::trace::unavailable;
 use crate::datapath::view::NodeView;
 use crate::datapath::view::protocol::protocol_name;
 use crate::flows::flow::FlowEndpoint;
-use crate::flows::recent_connections::recent_connections;
+use crate::flows::recent_connections::{SimilarConnections, recent_connections};
 use crate::flows::ring::FlowRing;
 use crate::flows::workload::{is_outside, workload};
 
-/// Largest request: many policies of the largest size.
+/// The maximum size of a request, which has room for many policies of the largest size.
 pub(super) const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 pub(super) struct PreviewService {
     pub(super) node: Arc<NodeRef>,
     pub(super) view: NodeView,
     pub(super) flows: watch::Receiver<FlowRing>,
+}
+
+/// Identifies a connection, so that it is counted once even if it has several flows.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionId {
+    client: IpAddr,
+    client_port: u16,
+    server: IpAddr,
+    server_port: u16,
+    protocol: u8,
+}
+
+/// What the connections in one row of the preview have in common. Rows are sorted by these fields.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChangeKey {
+    effect: Effect,
+    is_ingress: bool,
+    client: String,
+    server: String,
+    protocol: u8,
+    port: u16,
+    query: Option<String>,
+    request: Option<String>,
+    policies: Vec<PolicyName>,
+}
+
+impl ChangeKey {
+    fn into_change(self, connection_count: usize) -> Change {
+        let effect = match self.effect {
+            Effect::Allowed => "allowed",
+            Effect::DependsOnName => "unknown",
+            Effect::Dropped => "dropped",
+        };
+
+        Change {
+            effect: effect.to_owned(),
+            direction: if self.is_ingress { "ingress" } else { "egress" }.to_owned(),
+            client: self.client,
+            server: self.server,
+            port: format!("{}/{}", self.port, protocol_name(self.protocol)),
+            query: self.query.unwrap_or_default(),
+            request: self.request.unwrap_or_default(),
+            policies: self.policies.iter().map(ToString::to_string).collect(),
+            connections: connection_count as u64,
+        }
+    }
+}
+
+/// Returns one connection ID for each client port in `similar`.
+fn connection_ids(
+    seen: &SeenConnection,
+    similar: &SimilarConnections,
+) -> impl Iterator<Item = ConnectionId> {
+    similar
+        .client_ports
+        .iter()
+        .map(move |&client_port| ConnectionId {
+            client: seen.client.0,
+            client_port,
+            server: seen.server.0,
+            server_port: seen.port,
+            protocol: seen.protocol,
+        })
 }
 
 #[tonic::async_trait]
@@ -45,8 +111,9 @@ impl NodePolicies for PreviewService {
                     Ok((name.parse().map_err(invalid)?, value))
                 });
         let records = records.collect::<Result<_, Status>>()?;
-        let (found, oldest) = recent_connections(&self.flows).await;
-        let (seen, similar): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+
+        let (recent, oldest) = recent_connections(&self.flows).await;
+        let (seen, similar): (Vec<_>, Vec<_>) = recent.into_iter().unzip();
         let preview = self
             .view
             .preview(records, seen.clone())
@@ -54,90 +121,27 @@ impl NodePolicies for PreviewService {
             .map_err(|error| unavailable(&error))?;
         let preview = preview.map_err(|error| Status::invalid_argument(chain(&error)))?;
 
-        // Several flows of one connection may know more or less about it.
-        let connections_at = |at: usize| {
-            let SeenConnection {
-                client,
-                server,
-                protocol,
-                port,
-                ..
-            } = seen[at];
-            similar[at]
-                .client_ports
-                .iter()
-                .map(move |own| (client.0, *own, server.0, port, protocol))
-        };
-        let named: BTreeSet<_> = (0..seen.len())
-            .filter(|at| seen[*at].server_name.is_some())
-            .flat_map(connections_at)
+        let changes = self.group_changes(preview.changes, &seen, &similar);
+        let all_connections: BTreeSet<_> = seen
+            .iter()
+            .zip(&similar)
+            .flat_map(|(seen, similar)| connection_ids(seen, similar))
             .collect();
-        let mut changes = BTreeMap::<_, BTreeSet<_>>::new();
-        for ChangedVerdict {
-            connection: at,
-            effect,
-            direction,
-            policies,
-        } in preview.changes
-        {
-            let ends = [&similar[at].client, &similar[at].server].map(|end| self.name_of(end));
-            let connections = connections_at(at)
-                .filter(|one| seen[at].server_name.is_some() || !named.contains(one));
-            let key = (
-                effect,
-                direction == Direction::Ingress,
-                ends,
-                seen[at].protocol,
-                seen[at].port,
-                (
-                    seen[at].query.clone(),
-                    seen[at].request.as_ref().map(ToString::to_string),
-                ),
-                policies,
-            );
-            changes.entry(key).or_default().extend(connections);
-        }
-        let changes = changes
-            .into_iter()
-            .filter(|(_, connections)| !connections.is_empty());
-        let changes = changes.map(
-            |(
-                (effect, is_ingress, [client, server], protocol, port, (query, request), policies),
-                connections,
-            )| Change {
-                effect: match effect {
-                    Effect::Allowed => "allowed",
-                    Effect::DependsOnName => "unknown",
-                    Effect::Dropped => "dropped",
-                }
-                .to_owned(),
-                direction: if is_ingress { "ingress" } else { "egress" }.to_owned(),
-                client,
-                server,
-                port: format!("{port}/{}", protocol_name(protocol)),
-                query: query.unwrap_or_default(),
-                request: request.unwrap_or_default(),
-                policies: policies.iter().map(ToString::to_string).collect(),
-                connections: connections.len() as u64,
-            },
-        );
+
         let period = oldest.and_then(|time| time.elapsed().ok());
         let warning = "nodes report most of their own connections only while a host policy has rules for that direction: \
                        apply it with hostFirewall.auditMode=true to see those";
         Ok(Response::new(PreviewResponse {
-            changes: changes.collect(),
-            connections: (0..seen.len())
-                .flat_map(connections_at)
-                .collect::<BTreeSet<_>>()
-                .len() as u64,
+            changes,
+            connections: all_connections.len() as u64,
             period_millis: period.map_or(0, |period| {
                 period.as_millis().try_into().unwrap_or(u64::MAX)
             }),
-            warnings: preview
-                .misses_host_flows
-                .then(|| warning.to_owned())
-                .into_iter()
-                .collect(),
+            warnings: if preview.misses_host_flows {
+                vec![warning.to_owned()]
+            } else {
+                Vec::new()
+            },
             is_incomplete: preview.misses_host_flows,
             ..PreviewResponse::default()
         }))
@@ -145,15 +149,59 @@ impl NodePolicies for PreviewService {
 }
 
 impl PreviewService {
-    /// Returns the workload, or outside of the mesh, the name or address that a rule would need.
+    /// Groups changed verdicts into the rows of the preview. Each verdict has an index into both
+    /// `seen` and `similar`.
+    fn group_changes(
+        &self,
+        verdicts: Vec<ChangedVerdict>,
+        seen: &[SeenConnection],
+        similar: &[SimilarConnections],
+    ) -> Vec<Change> {
+        // Only some flows of a connection may have the server's DNS name. If any flow has the name,
+        // the flows without it are ignored.
+        let named_connections: BTreeSet<_> = seen
+            .iter()
+            .zip(similar)
+            .filter(|(seen, _)| seen.server_name.is_some())
+            .flat_map(|(seen, similar)| connection_ids(seen, similar))
+            .collect();
+
+        let mut rows = BTreeMap::<ChangeKey, BTreeSet<ConnectionId>>::new();
+        for verdict in verdicts {
+            let seen = &seen[verdict.connection];
+            let similar = &similar[verdict.connection];
+            let key = ChangeKey {
+                effect: verdict.effect,
+                is_ingress: verdict.direction == Direction::Ingress,
+                client: self.name_of(&similar.client),
+                server: self.name_of(&similar.server),
+                protocol: seen.protocol,
+                port: seen.port,
+                query: seen.query.clone(),
+                request: seen.request.as_ref().map(ToString::to_string),
+                policies: verdict.policies,
+            };
+            let connections = connection_ids(seen, similar)
+                .filter(|id| seen.server_name.is_some() || !named_connections.contains(id));
+            rows.entry(key).or_default().extend(connections);
+        }
+
+        rows.into_iter()
+            .filter(|(_, connections)| !connections.is_empty())
+            .map(|(key, connections)| key.into_change(connections.len()))
+            .collect()
+    }
+
+    /// Returns the workload name of an endpoint. For an external endpoint, returns the DNS name or
+    /// IP address that a policy rule would need.
     fn name_of(&self, end: &FlowEndpoint) -> String {
         match end.name.as_deref() {
             Some(AddressName::Host(name)) => name.clone(),
             Some(AddressName::Node(node)) if is_outside(end) => format!("outside, through {node}"),
             _ if is_outside(end) => end.address.to_string(),
             _ => {
-                let found = workload(end, &self.node.cluster);
-                let parts = [found.cluster, found.namespace, found.name];
+                let workload = workload(end, &self.node.cluster);
+                let parts = [workload.cluster, workload.namespace, workload.name];
                 parts
                     .into_iter()
                     .filter(|part| !part.is_empty())

@@ -15,7 +15,7 @@ pub(super) async fn follow(store: KvClient, revoked: watch::Sender<BTreeSet<Clie
             Some(FeedEvent::Upsert(record)) => {
                 revoked.send_modify(|keys| keys.extend(ClientKey::from_key(&prefix, &record.key)));
             }
-            // A revocation is final, also if the store has lost it.
+            // A revocation is permanent, even if its record disappears from the store.
             Some(_) => {}
             None => std::future::pending().await,
         }

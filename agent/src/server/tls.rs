@@ -8,7 +8,8 @@ use rustls::pki_types::pem::PemObject;
 use tracing::warn;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Logs a warning if the certificate is from an apiserver that did not know Hubble.
+/// Logs a warning if the certificate lacks the DNS names that Hubble Relay expects, because it was
+/// issued by an apiserver without Hubble support.
 pub(super) fn warn_about_names(files: &TlsFiles, node: &NodeRef) {
     let names = hubble_names(node.node.as_str(), node.cluster.as_str());
     let Ok(certificate) = CertificateDer::from_pem_file(&files.certificate) else {
@@ -17,13 +18,14 @@ pub(super) fn warn_about_names(files: &TlsFiles, node: &NodeRef) {
     let Ok((_, certificate)) = X509Certificate::from_der(&certificate) else {
         return;
     };
-    let found = certificate.subject_alternative_name().ok().flatten();
-    let found = found
+
+    let alternative_names = certificate.subject_alternative_name().ok().flatten();
+    let alternative_names = alternative_names
         .map(|names| &names.value.general_names[..])
         .unwrap_or_default();
     if !names
         .iter()
-        .all(|name| found.contains(&GeneralName::DNSName(name)))
+        .all(|name| alternative_names.contains(&GeneralName::DNSName(name)))
     {
         warn!(
             certificate = %files.certificate.display(),

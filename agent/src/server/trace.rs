@@ -43,13 +43,15 @@ pub(super) struct TraceService {
 }
 
 impl TraceService {
-    /// Returns a name or an address with what the sender has learned about it from DNS.
-    async fn as_learned(&self, question: &Question) -> Option<Destination> {
+    /// Completes a destination name or address from the DNS responses that the sending pod has
+    /// received. Returns `None` if no unexpired response matches.
+    async fn destination_from_dns(&self, question: &Question) -> Option<Destination> {
         let (Sender::Pod(pod), Destination::Host(..) | Destination::Address(_)) =
             (&question.sender, &question.destination)
         else {
             return None;
         };
+
         let learned: Vec<_> = self
             .view
             .ask_proxy(control::Request::Names, control::TIMEOUT)
@@ -61,29 +63,25 @@ impl TraceService {
             limit: usize::MAX,
             learned,
         };
-        self.view
-            .map_entries(query)
-            .await
-            .ok()?
+        let entries = self.view.map_entries(query).await.ok()?;
+
+        let mut live_entries = entries
             .names
             .into_iter()
-            .find_map(|entry| {
-                let address = entry
-                    .address
-                    .parse()
-                    .ok()
-                    .filter(|_| entry.expires_seconds > 0)?;
-                let name = match &question.destination {
-                    Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
-                    Destination::Address(wanted)
-                        if *wanted == address && !entry.selectors.is_empty() =>
-                    {
-                        entry.names.first()
-                    }
-                    _ => None,
-                };
-                Some(Destination::Host(name?.clone(), address))
-            })
+            .filter(|entry| entry.expires_seconds > 0);
+        live_entries.find_map(|entry| {
+            let address = entry.address.parse().ok()?;
+            let name = match &question.destination {
+                Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
+                Destination::Address(destination)
+                    if *destination == address && !entry.selectors.is_empty() =>
+                {
+                    entry.names.first()
+                }
+                _ => None,
+            };
+            Some(Destination::Host(name?.clone(), address))
+        })
     }
 
     async fn depart_in_view(&self, question: Question) -> Result<Departure, Status> {
@@ -102,7 +100,7 @@ impl Trace for TraceService {
         check_node(&self.node, &request.node)?;
         let http = request.http.clone();
         let mut question = wire::question(request, &self.node.cluster)?;
-        if let Some(learned) = self.as_learned(&question).await {
+        if let Some(learned) = self.destination_from_dns(&question).await {
             question.destination = learned;
         }
 
@@ -141,6 +139,7 @@ impl Trace for TraceService {
         check_node(&self.node, &request.node)?;
         let http = wire::parse_request(request.packet.as_ref().map_or("", |packet| &packet.http))?;
         let (packet, arrival) = wire::packet(request.packet)?;
+
         let Reception {
             steps,
             pod,
@@ -150,17 +149,15 @@ impl Trace for TraceService {
             .arrive(packet, arrival, http)
             .await
             .map_err(|error| unavailable(&error))?;
+
         let mut steps: Vec<Step> = steps.iter().map(wire::step).collect();
         if let Some((pod, namespace)) = pod {
-            let found =
-                spawn_blocking(move || listening(&namespace, packet.protocol, packet.port)).await;
-            steps.extend(
-                found
-                    .ok()
-                    .flatten()
-                    .map(|found| socket_step(&pod, &packet, found)),
-            );
+            let find_listener = move || listening(&namespace, packet.protocol, packet.port);
+            if let Ok(Some(listener)) = spawn_blocking(find_listener).await {
+                steps.push(socket_step(&pod, &packet, listener));
+            }
         }
+
         let drops = recent_drops(&self.flows, &packet, SystemTime::now()).await;
         Ok(Response::new(ArriveResponse {
             steps,
@@ -177,12 +174,12 @@ impl Trace for TraceService {
 }
 
 /// Refuses calls that are for another node.
-pub(super) fn check_node(own: &NodeRef, node: &str) -> Result<(), Status> {
-    if node.is_empty() || node == own.node.as_str() {
+pub(super) fn check_node(local_node: &NodeRef, node: &str) -> Result<(), Status> {
+    if node.is_empty() || node == local_node.node.as_str() {
         return Ok(());
     }
     Err(Status::invalid_argument(format!(
-        "this is the agent of node {own}, and not of {node}"
+        "this is the agent of node {local_node}, and not of {node}"
     )))
 }
 
@@ -225,9 +222,9 @@ fn ejection_step(service: &NamespacedName, cause: EjectionCause) -> Step {
 }
 
 /// Says whether a process of the pod listens at the port.
-fn socket_step(pod: &NamespacedName, packet: &FirstPacket, found: Listening) -> Step {
+fn socket_step(pod: &NamespacedName, packet: &FirstPacket, listener: Listening) -> Step {
     let port = packet.port;
-    let (text, advice) = match found {
+    let (text, advice) = match listener {
         Listening::Yes => (format!("a process of {pod} listens at port {port}"), None),
         Listening::Sidecar => (format!("a sidecar of {pod} accepts the connection"), None),
         Listening::OnlyAtLoopback => (
@@ -254,6 +251,7 @@ fn socket_step(pod: &NamespacedName, packet: &FirstPacket, found: Listening) -> 
             )
         }
     };
+
     let obstacle = advice.map(|advice| Obstacle {
         advice,
         ..Obstacle::default()

@@ -11,7 +11,8 @@
 //! proxy`), and continues while no agent runs. For IPv4, it needs a route to another interface, too. The reconciler adds it when
 //! the node has the address, not before: the route would cut the node off from another machine with this address.
 //!
-//! A Gateway needs the proxy. So the datapath gets the addresses of Gateways, and drops questions for them while no proxy runs.
+//! A Gateway needs the proxy, so the datapath drops ARP requests and neighbour solicitations for
+//! Gateway addresses while no proxy is running.
 
 mod arp;
 mod ndp;
@@ -44,7 +45,7 @@ use crate::host::sysctl;
 use crate::node::NodeContext;
 use crate::node::plan::WantedAddresses;
 
-/// Packets that are read before something else is done, so that a flood of them does not delay it.
+/// The maximum number of packets read at once, so that a flood does not delay other work.
 const BATCH_LEN: usize = 64;
 /// How often a node with addresses checks that the kernel still answers for them. The kernel sends no notification when a proxy
 /// neighbour is removed.
@@ -91,7 +92,8 @@ pub(super) fn start(node: &mut NodeContext<'_>, datapath: &mut OpenDatapath) -> 
 }
 
 impl AddressAnnouncer {
-    /// Announces addresses, and starts again after an error: pods do not need them.
+    /// Announces addresses. An error is retried instead of stopping the agent, because pod
+    /// networking does not depend on the announcements.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let mut backoff = Backoff::default();
         loop {
@@ -102,20 +104,24 @@ impl AddressAnnouncer {
         }
     }
 
+    /// Claims, announces and releases addresses until an error occurs.
+    ///
     /// # Errors
     /// If sockets or kernel parameters cannot be set up, or a socket fails.
     async fn announce(&mut self) -> anyhow::Result<Infallible> {
-        // Most clusters have no such addresses.
         let held = self.netlink.proxy_neighbours().await?;
         let held: BTreeSet<IpAddr> = held.into_iter().map(|(_, address)| address).collect();
         self.publish(AddressStatus {
             held: Some(held.clone()),
             ..AddressStatus::default()
         });
+
         // An earlier agent may have left addresses in the map that are no longer wanted.
         if self.wanted.wait_for(Option::is_some).await.is_ok() {
             self.write_gateway_addresses();
         }
+
+        // Most clusters have no load balancer addresses, so the sockets are opened on demand.
         let is_needed = |wanted: &WantedAddresses| {
             wanted
                 .as_ref()
@@ -124,6 +130,7 @@ impl AddressAnnouncer {
         if self.wanted.wait_for(is_needed).await.is_err() {
             return std::future::pending().await;
         }
+
         let mut macs = self.uplink_macs().await?;
         let mut links = self.open_links(&macs)?;
         let mut claims = AddressClaims::new(Instant::now(), macs.values().copied().collect(), held);
@@ -169,6 +176,7 @@ impl AddressAnnouncer {
                     self.execute(due, &links).await;
                 }
             }
+
             let conflicts = claims.conflicts(Instant::now());
             self.publish(AddressStatus {
                 held: Some(claims.held()),
@@ -276,7 +284,7 @@ impl AddressAnnouncer {
         for action in actions {
             for link in links {
                 if let Err(error) = self.execute_at(link, action).await {
-                    // The next check of the address repeats it.
+                    // The action is repeated at the next periodic check of the address.
                     warn!(
                         ?action,
                         error = chain(&*error),
@@ -284,6 +292,7 @@ impl AddressAnnouncer {
                     );
                 }
             }
+
             match action {
                 ClaimAction::Take(address) => info!(%address, "load balancer address taken"),
                 ClaimAction::Release(address) => info!(%address, "load balancer address released"),
@@ -328,7 +337,7 @@ impl Link {
         sent.unwrap_or(Ok(()))
     }
 
-    /// Reads who has which address.
+    /// Reads pending ARP and NDP packets, and returns each IP address with its owner's MAC address.
     fn answers(&self) -> Vec<(IpAddr, MacAddress)> {
         let arp = self.arp.iter().flat_map(|socket| {
             let packets = std::iter::repeat_with(|| socket.receive()).take(BATCH_LEN);
@@ -369,7 +378,7 @@ async fn any_readable(links: &[Link]) -> io::Result<()> {
     .await
 }
 
-/// Removes everything that the kernel answers for this agent.
+/// Removes the proxy neighbour entries, so that the kernel stops answering for their addresses.
 pub(crate) async fn clean_up(netlink: &Netlink) -> Result<(), NetlinkError> {
     for (interface, address) in netlink.proxy_neighbours().await? {
         netlink.remove_proxy_neighbour(interface, address).await?;

@@ -1,4 +1,5 @@
-//! Ejects backends by the results of real connections, and keeps their limits of open connections.
+//! Outlier detection: ejects backends based on the results of real connections, and enforces their
+//! connection limits.
 //!
 //! ```text
 //! results, proxy ─────┐                   ┌─► ALLOWANCES, proxy
@@ -33,11 +34,11 @@ use crate::health::InquiryChannel;
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// Ratio of the pause to the duration of the last count, which grows with the size of the connection table.
 const PAUSE_RATIO: u32 = 200;
-/// The longest pause, also if a busy node has delayed the count.
+/// The longest pause between two counts, even if a busy node made the last count slow.
 const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(10);
-/// Without an agent, ejected backends return and limits end after this time. Second tries go on.
+/// If the agent stops, ejections and limits expire after this time. Connection retries continue.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
-/// Longest wait for the proxy. The backends of connections do not wait longer for it.
+/// The timeout for requests to the proxy, so that a slow proxy does not hold up outlier detection.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Results = BTreeMap<BackendKey, BackendResults>;
@@ -47,9 +48,9 @@ pub(crate) struct OutlierDetector {
     view: NodeView,
     outliers: Outliers,
     inquirer: Inquirer,
-    /// `None` before the first count.
+    /// When open connections are counted next, or `None` before the first count.
     next_count: Option<Instant>,
-    /// Whether the map may have entries.
+    /// Whether the BPF map of allowances may have entries.
     has_allowances: bool,
     /// Whether a drill had a fault at the last update.
     had_faults: bool,
@@ -90,9 +91,12 @@ impl OutlierDetector {
         while !self.view.status().is_written {
             self.view.status_changed().await;
         }
-        // Nobody knows how old these counts are. An error comes again below.
+
+        // Discard the counters from before the start, because their age is unknown. An error here
+        // recurs in the first update, which logs it.
         let _ = self.maps.take_stats();
         let _ = self.maps.take_external_stats();
+
         let mut ticks = interval(Outliers::INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_failing = false;
@@ -143,7 +147,7 @@ impl OutlierDetector {
             }
         }
 
-        // These are the results of deleted pods, and of network namespaces that are not pods.
+        // Drop the results of deleted pods, and of network namespaces that are not pods.
         results.retain(|key, _| self.is_local(key));
         for (key, counts) in proxy_results {
             *results.entry(key).or_default() += counts;
@@ -156,7 +160,7 @@ impl OutlierDetector {
         }
         self.outliers.observe(now, &results);
 
-        // Nothing of a drill outlasts it.
+        // Failures that a drill has injected must not keep backends ejected after the drill.
         let has_faults = self.view.status().has_faults;
         if self.had_faults && !has_faults {
             self.outliers.forget_failures();

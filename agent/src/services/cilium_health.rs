@@ -1,6 +1,6 @@
-//! Answers the HTTP probes of Cilium's agents, while the mesh has such nodes.
+//! Answers the HTTP health probes of Cilium agents, while the mesh has Cilium nodes.
 //!
-//! They call `GET /hello` at the address of each node, and at its health address (`pkg/health/probe/responder`).
+//! Cilium calls `GET /hello` at each node IP and health IP (`pkg/health/probe/responder`).
 
 use axum::Router;
 use axum::routing::get;

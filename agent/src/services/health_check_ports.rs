@@ -4,8 +4,8 @@
 //! reconciler ── HealthChecks ──► one listener per port ──► 200 with local backends, 503 without
 //! ```
 //!
-//! The responses are those of kube-proxy (`pkg/proxy/healthcheck`). Without an agent, or before it knows the
-//! backends, the port is closed, and load balancers treat the node as one without backends.
+//! The responses match kube-proxy's (`pkg/proxy/healthcheck`). The port is closed while no agent
+//! runs or the backends are not yet known, so load balancers treat the node as having no backends.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -29,9 +29,9 @@ use tracing::{info, warn};
 
 use crate::node::plan::HealthChecks;
 
-/// Connections that may wait in the kernel.
+/// The length of the kernel's accept queue.
 const BACKLOG: u32 = 128;
-/// Number of local backends, for load balancers that weight nodes.
+/// The response header with the number of local backends, for load balancers that weight nodes.
 const WEIGHT: &str = "x-load-balancing-endpoint-weight";
 
 /// Opens and closes ports as `checks` requires. Never returns.
@@ -48,11 +48,12 @@ pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
                 .entry(*port)
                 .or_insert_with(|| tasks.spawn(serve(*port, checks.clone())));
         }
+
         tokio::select! {
             // After the reconciler has ended, this branch is disabled and the ports stay open until the agent
             // ends.
             Ok(()) = checks.changed() => {}
-            // The task of a closed port.
+            // Reap the task of a closed port.
             Some(_) = tasks.join_next() => {}
             else => std::future::pending().await,
         }
@@ -95,6 +96,7 @@ fn bind(address: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
         }
         (None, Err(_)) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
     };
+
     socket.set_reuseaddr(true)?;
     socket.bind(SocketAddr::new(address, port))?;
     socket.listen(BACKLOG)

@@ -1,4 +1,4 @@
-//! The two HTTP ports of kube-proxy, which load balancers and tools ask.
+//! Serves kube-proxy's two HTTP ports, which load balancers and tools query.
 //!
 //! | port | path | response |
 //! |---|---|---|
@@ -28,10 +28,15 @@ pub(crate) async fn run(view: NodeView) {
         .route("/healthz", healthz.clone())
         .route("/livez", healthz);
     let status = Router::new().route("/proxyMode", any("ebpf"));
-    let serve = async |address: Option<IpAddr>, port: u16, router: Router, known: &'static str| {
-        let router = router.fallback((StatusCode::NOT_FOUND, format!("not found, try {known}\n")));
-        http::serve(listen(address, port).await, router).await;
-    };
+
+    let serve =
+        async |address: Option<IpAddr>, port: u16, router: Router, known_path: &'static str| {
+            let router = router.fallback((
+                StatusCode::NOT_FOUND,
+                format!("not found, try {known_path}\n"),
+            ));
+            http::serve(listen(address, port).await, router).await;
+        };
     tokio::join!(
         serve(None, HEALTH_PORT, health, "/healthz"),
         serve(
@@ -43,7 +48,7 @@ pub(crate) async fn run(view: NodeView) {
     );
 }
 
-/// The response has the fields of kube-proxy.
+/// Returns the response for `/healthz`, with the same fields as in kube-proxy.
 fn health(is_healthy: bool) -> (StatusCode, Json<Value>) {
     let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
     let status = if is_healthy {

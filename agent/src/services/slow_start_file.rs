@@ -18,7 +18,7 @@ use crate::host::files::replace;
 
 const NAME: &str = "slow-start.json";
 
-/// Milliseconds since 1970 by address, by service.
+/// When each backend became healthy, in Unix milliseconds, by service and backend address.
 type Content = BTreeMap<String, BTreeMap<IpAddr, i64>>;
 
 pub(crate) struct SlowStartFile {
@@ -27,9 +27,9 @@ pub(crate) struct SlowStartFile {
 }
 
 impl SlowStartFile {
-    /// Reads the file. The sender has its content, and takes what to save.
+    /// Reads the file. The returned channel starts with its content, and later values are saved.
     ///
-    /// Without a readable file, all backends have their whole share.
+    /// If the file cannot be read, all backends get their full share of traffic.
     pub(crate) fn open(state_dir: &Path) -> (Self, watch::Sender<SlowStarts>) {
         let path = state_dir.join(NAME);
         let saved = read(&path).unwrap_or_else(|error| {
@@ -40,7 +40,7 @@ impl SlowStartFile {
         (Self { path, starts }, sender)
     }
 
-    /// Saves each change.
+    /// Writes the file after each change, until the sender is dropped.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         while self.starts.changed().await.is_ok() {
             let starts = self.starts.borrow_and_update().clone();
@@ -56,7 +56,7 @@ impl SlowStartFile {
 fn read(path: &Path) -> io::Result<SlowStarts> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SlowStarts::new()),
-        found => found?,
+        result => result?,
     };
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     let content: Content = serde_json::from_slice(&bytes)?;

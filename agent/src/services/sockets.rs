@@ -101,15 +101,17 @@ impl SocketTerminator {
         else {
             return Ok(true);
         };
+
+        // A connection retry may have moved a socket to another backend, which is checked as well.
         let moves: BTreeSet<_> = redirected
             .iter()
-            .map(|([_, first], present)| (*first, *present))
+            .map(|([_, original_backend], current_backend)| (*original_backend, *current_backend))
             .collect();
         let moved = translations.iter().flat_map(|&translation| {
-            let first = (translation.backend, translation.backend_port);
+            let original_backend = (translation.backend, translation.backend_port);
             let moves = moves
-                .range((first, Default::default())..)
-                .take_while(move |(from, _)| *from == first);
+                .range((original_backend, Default::default())..)
+                .take_while(move |(from, _)| *from == original_backend);
             moves.map(move |&(_, (backend, backend_port))| SocketTranslation {
                 backend,
                 backend_port,
@@ -117,7 +119,8 @@ impl SocketTerminator {
             })
         });
         translations.append(&mut moved.collect());
-        // The maps do not have the protocol.
+
+        // The BPF maps do not record the protocol, so both TCP and UDP are checked.
         let with_protocols = |translation| {
             [TCP, UDP].map(|protocol| ServiceConnection {
                 protocol,
@@ -165,6 +168,7 @@ impl SocketTerminator {
         if !self.may_have_stale_sockets(&redirected).await? {
             return Ok(());
         }
+
         let endpoints = self.view.endpoints().await?.into_iter();
         let activations = endpoints.filter_map(|endpoint| endpoint.record.activation);
         let paths: Vec<PathBuf> = activations
@@ -174,11 +178,13 @@ impl SocketTerminator {
         let Ok(namespaces) = spawn_blocking(move || list(&paths, &connected)).await else {
             return Ok(());
         };
+
         let sockets = namespaces.iter().flat_map(|namespace| &namespace.sockets);
         let connections: Vec<_> = sockets.map(TranslatedSocket::connection).collect();
         if connections.is_empty() {
             return Ok(());
         }
+
         let stale = self.find_stale(connections).await?;
         let terminated = spawn_blocking(move || terminate(&namespaces, &stale))
             .await
@@ -212,18 +218,21 @@ impl TranslatedSocket {
         })
     }
 
-    /// Replaces the backend if a second try has led to another one.
+    /// Updates the backend if a connection retry has redirected the socket.
     fn follow(&mut self, redirected: &Redirected) {
-        let (id, translation) = (&self.socket.id, &mut self.translation);
+        if self.socket.protocol != TCP {
+            return;
+        }
+
+        let id = &self.socket.id;
+        let translation = &mut self.translation;
         let ends = [
             (id.source_address.into(), id.source_port.to_be_bytes()),
             (translation.backend, translation.backend_port),
         ];
-        if let Some(present) = redirected
-            .get(&ends)
-            .filter(|_| self.socket.protocol == TCP)
-        {
-            (translation.backend, translation.backend_port) = *present;
+        if let Some(&(backend, backend_port)) = redirected.get(&ends) {
+            translation.backend = backend;
+            translation.backend_port = backend_port;
         }
     }
 
@@ -238,11 +247,11 @@ impl TranslatedSocket {
 /// Lists the translated sockets of the node's own network namespace and of those at `paths`.
 fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
     let open_all = || {
-        let own = Diagnosis::open().inspect_err(|error| {
+        let node_diagnosis = Diagnosis::open().inspect_err(|error| {
             warn!(error = chain(error), "cannot list sockets");
         });
         // A namespace that cannot be entered belongs to a pod that was just deleted.
-        let others = paths.iter().filter_map(|path| {
+        let pod_diagnoses = paths.iter().filter_map(|path| {
             network_namespace::enter(path)
                 .and_then(|()| Diagnosis::open())
                 .inspect_err(|error| {
@@ -250,13 +259,17 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
                 })
                 .ok()
         });
-        // The datapath moves the UDP sockets of pods to another backend.
-        let own = own.ok().map(|own| (own, &[TCP, UDP][..]));
-        own.into_iter()
-            .chain(others.map(|pod| (pod, &[TCP][..])))
+        // UDP sockets of pods are skipped, because the datapath moves them to another backend.
+        let node_diagnosis = node_diagnosis
+            .ok()
+            .map(|node_diagnosis| (node_diagnosis, &[TCP, UDP][..]));
+        node_diagnosis
+            .into_iter()
+            .chain(pod_diagnoses.map(|pod| (pod, &[TCP][..])))
             .collect::<Vec<_>>()
     };
-    // A separate thread, because it cannot return to the node's namespace.
+
+    // Use a separate thread, because a thread cannot return to the node's network namespace.
     let diagnoses = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
     let namespaces = diagnoses.into_iter().filter_map(|(diagnosis, protocols)| {
         match diagnosis.connected_sockets(protocols) {
@@ -272,7 +285,8 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
         }
     });
     let mut namespaces: Vec<Namespace> = namespaces.collect();
-    // After the sockets, so that it has all of them that are established.
+
+    // The redirections are read after the sockets, so that they cover every established socket.
     let Ok(redirected) = connected.redirected() else {
         return Vec::new();
     };

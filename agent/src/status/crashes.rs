@@ -45,8 +45,8 @@ impl HelperCrashes {
         by_program
     }
 
-    /// Call it before the agent exits cleanly. If the agent is the first process of a container, the kernel then kills the
-    /// programs that it has started, which is not a crash.
+    /// Marks the coming end of the helper programs as expected, before the agent exits cleanly. If
+    /// the agent is PID 1 of a container, the kernel kills its child processes, which is no crash.
     pub(crate) fn prepare_for_exit(&self) {
         if std::process::id() != 1 {
             return;

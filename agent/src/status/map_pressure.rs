@@ -16,6 +16,8 @@ use tracing::{info, warn};
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// Ratio of the pause to the CPU time of the last count, which grows with the number of entries.
 const PAUSE_RATIO: u32 = 200;
+/// A map that was nearly full has room again when its usage falls below this percentage.
+const RECOVERY_PERCENT: u64 = 80;
 
 /// Usage of the maps that the programs write.
 pub(crate) struct MapPressure {
@@ -27,7 +29,7 @@ pub(crate) struct MapPressure {
     /// Counters at the start of the agent. Earlier agents may have had smaller maps.
     unwritten_before: Unwritten,
     unwritten: BTreeMap<String, u64>,
-    /// Maps with a logged warning.
+    /// The maps for which a "nearly full" warning has been logged.
     nearly_full: BTreeSet<String>,
 }
 
@@ -71,6 +73,7 @@ impl MapPressure {
                 self.next_count = Instant::now() + MIN_PAUSE.max(cpu_time * PAUSE_RATIO);
             }
         }
+
         maps.extend(self.usage.iter().cloned());
         self.log_changes(maps);
         Ok(self.unwritten.clone())
@@ -91,6 +94,7 @@ impl MapPressure {
             },
         );
         self.usage = usage.collect();
+
         let unwritten = since(&self.unwritten_before, unwritten, &self.sizes);
         for (map, count) in &unwritten {
             let entries = count - self.unwritten.get(map).copied().unwrap_or_default();
@@ -113,8 +117,8 @@ impl MapPressure {
                 size,
                 evicts,
             } = map;
-            // The gap between the two thresholds avoids repeated messages.
-            let has_room = u64::from(*entries) * 10 < u64::from(*size) * 8;
+            // This threshold is below the warning threshold, so that the messages do not flap.
+            let has_room = u64::from(*entries) * 100 < u64::from(*size) * RECOVERY_PERCENT;
             if map.is_nearly_full() && self.nearly_full.insert(name.clone()) {
                 let when_full = if *evicts {
                     "evicts entries in use"
@@ -132,7 +136,8 @@ impl MapPressure {
     }
 }
 
-/// A busy node may keep a thread waiting for a second. By the wall clock, the next count would then be minutes later.
+/// Returns the CPU time of this thread. Wall-clock time would overstate the cost of a count: a busy
+/// node may stall a thread for a second, which would postpone the next count by minutes.
 fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime)
         .try_into()

@@ -27,7 +27,7 @@ pub(crate) struct NodeMetrics {
     /// The node's own cluster.
     pub(crate) cluster: ClusterName,
     pub(crate) view: NodeView,
-    /// `None` while the node cannot be measured.
+    /// The latest node report, or `None` while the node's state cannot be read.
     pub(crate) reports: watch::Receiver<Option<NodeReport>>,
 }
 
@@ -64,6 +64,7 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
     ] {
         encode_samples(encoder, name, help, None, [([], ConstGauge::new(value))])?;
     }
+
     let services = status.without_backends.iter();
     let services = services.map(|service| {
         (
@@ -80,9 +81,10 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
         None,
         services,
     )?;
+
     let age = status
         .current_at
-        .map(|at| ([], ConstGauge::new(at.elapsed().as_secs_f64())));
+        .map(|time| ([], ConstGauge::new(time.elapsed().as_secs_f64())));
     let help = "Time since the agent last had all changes of the store, normally below 15 s";
     encode_samples(
         encoder,
@@ -93,7 +95,7 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
     )
 }
 
-/// Encodes what has become of the TCP connections to the services that this node's clients call.
+/// Encodes the connection results and backend health of the services that local clients call.
 fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) -> fmt::Result {
     let label = |service: &NamespacedName| ("called_service", service.to_string());
     let results = health
@@ -130,6 +132,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         None,
         results,
     )?;
+
     let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
     let open = health.reports.iter().flat_map(|(service, report)| {
         report.open.iter().map(move |(cluster, open)| {
@@ -146,6 +149,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         None,
         open,
     )?;
+
     let is_failing = |service| {
         health
             .reports
@@ -163,6 +167,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
             .keys()
             .map(|service| ([label(service)], gauge(is_failing(service).into()))),
     )?;
+
     let mut ejected: BTreeMap<&NamespacedName, BTreeSet<_>> = health
         .totals
         .keys()
@@ -265,7 +270,7 @@ fn encode_crashes(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> f
     )
 }
 
-/// Encodes the state of connected clusters, and which nodes this one cannot reach.
+/// Encodes the state of connected clusters, and the nodes that the local node cannot reach.
 fn encode_peers(
     encoder: &mut DescriptorEncoder<'_>,
     report: &NodeReport,
@@ -385,6 +390,7 @@ fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) ->
         None,
         [([], ConstGauge::new(count))],
     )?;
+
     let shares = report.failovers.iter().flat_map(|(service, failover)| {
         failover.shares.iter().map(move |(cluster, thousandths)| {
             let labels = [
@@ -421,6 +427,7 @@ fn encode_encryption(
         None,
         device,
     )?;
+
     let clusters = || {
         report
             .clusters
@@ -436,6 +443,7 @@ fn encode_encryption(
         None,
         sessions,
     )?;
+
     let ages = clusters().map(|(labels, paths)| {
         (
             labels,
@@ -469,10 +477,9 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
         None,
         features,
     )?;
-    let (help, packets) = (
-        "Packets that XDP has forwarded",
-        ConstCounter::new(report.accelerated),
-    );
+
+    let help = "Packets that XDP has forwarded";
+    let packets = ConstCounter::new(report.accelerated);
     encode_samples(
         encoder,
         "landbridge_agent_xdp_forwarded_packets",
@@ -480,10 +487,9 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
         None,
         [([], packets)],
     )?;
-    let (help, cidrs) = (
-        "CIDRs that the node drops",
-        ConstGauge::new(i64::from(report.prefilter_cidrs)),
-    );
+
+    let help = "CIDRs that the node drops";
+    let cidrs = ConstGauge::new(i64::from(report.prefilter_cidrs));
     encode_samples(
         encoder,
         "landbridge_agent_prefilter_cidrs",
@@ -491,6 +497,7 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
         None,
         [([], cidrs)],
     )?;
+
     let help =
         "Whether the network forwards the replies of direct server return, if that is tested";
     let is_open = report
@@ -514,6 +521,7 @@ fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt:
         None,
         entries,
     )?;
+
     let capacity = maps().map(|(labels, map)| (labels, ConstGauge::new(i64::from(map.size))));
     encode_samples(
         encoder,
@@ -522,7 +530,8 @@ fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt:
         None,
         capacity,
     )?;
-    // Also those without any: a counter that appears with its first increase shows none to `rate()`.
+
+    // Zero values are included, because `rate()` misses the first increase of a new counter.
     let rejected = maps().map(|(labels, map)| {
         (
             labels,

@@ -2,9 +2,9 @@
 //! clusterctl and the apiserver.
 //!
 //! - The report in the store has a lease, so that it expires when the agent is gone.
-//! - Every agent writes reports, and every agent and apiserver reads them. Measured values such as round trips
-//!   change all the time, so a report that differs only in them waits: the longer, the larger the report and the
-//!   cluster are.
+//! - Every agent writes reports, and every agent and apiserver reads them. Measurements such as
+//!   round-trip times change constantly, so a report that differs only in measurements is delayed.
+//!   The delay grows with the size of the report and of the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,14 +29,15 @@ use crate::node::{NodeContext, ReportSections};
 use crate::status::map_pressure::MapPressure;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Limits of what a node writes on average, in bytes per second.
+/// The average write rate limit of a node for state changes, in bytes per second.
 const MAX_CHANGE_RATE: u32 = 20_000;
+/// The average write rate limit of a node if only measurements change, in bytes per second.
 const MAX_MEASUREMENT_RATE: u32 = 200;
-/// The limit for measured values of all nodes together.
+/// The write rate limit for the measurements of all nodes together, in bytes per second.
 const MAX_CLUSTER_MEASUREMENT_RATE: u32 = 1_000;
 /// How long a report remains after the agent has crashed.
 const LEASE_TTL: Duration = Duration::from_secs(10);
-/// Longest wait for the reconciler.
+/// The timeout for queries to the reconciler.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for the lease to be revoked when the agent stops.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,7 +55,7 @@ pub(crate) struct Reporter {
     lease: Option<LeaseKeeper>,
     /// The last report in the store, and when it was written.
     written: Option<(NodeReport, Instant)>,
-    /// As of the last time when the maps were up to date.
+    /// The drains that were applied when the BPF maps were last up to date.
     drains: BTreeMap<ClusterName, AppliedDrains>,
     /// Whether the last write failed. Only the first failure is logged.
     is_failing: bool,
@@ -109,6 +110,7 @@ impl Reporter {
                 },
             }
         }
+
         if let Some(lease) = self.lease.take() {
             // On a timeout, the lease expires by itself.
             let _ = timeout(REVOKE_TIMEOUT, lease.revoke()).await;
@@ -131,6 +133,7 @@ impl Reporter {
             Ok(unwritten) => unwritten,
             Err(error) => return self.withdraw(&chain(&error)),
         };
+
         let faults = faults
             .into_iter()
             .filter_map(|active| Some(active.fault?.id))
@@ -138,6 +141,7 @@ impl Reporter {
         if let Some(drains) = drains {
             self.drains = drains;
         }
+
         let mut report = NodeReport {
             unwritten,
             faults,
@@ -146,14 +150,16 @@ impl Reporter {
         };
         self.sections.fill_in(&mut report);
         self.latest.send_replace(Some(report.clone()));
+
         let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
         report.limit_services();
-        if let Some((written, at)) = &self.written
-            && !is_due(written, &report, at.elapsed(), nodes)
+        if let Some((written, written_at)) = &self.written
+            && !is_due(written, &report, written_at.elapsed(), nodes)
         {
             return;
         }
+
         match self.write(&report).await {
             Ok(()) => {
                 if self.is_failing {
@@ -188,6 +194,7 @@ impl Reporter {
                 .insert(self.client.keep_lease(LEASE_TTL).await?)
                 .id(),
         };
+
         let written = self
             .client
             .put(&self.key, report.encode(), Some(lease))
@@ -216,27 +223,31 @@ fn datapath_report(status: &SyncStatus, stats: DatapathStats) -> NodeReport {
     }
 }
 
-/// Whether `report` is written, `age` after `written`, in a cluster with this number of nodes.
+/// Returns whether `report` should replace the report that was `written` to the store `age` ago.
+/// `nodes` is the number of nodes in the cluster.
 fn is_due(written: &NodeReport, report: &NodeReport, age: Duration, nodes: usize) -> bool {
     if written == report {
         return false;
     }
-    let [bytes, nodes] =
-        [report.encode().len(), nodes].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-    let time = |rate| Duration::from_secs(1) * bytes / rate;
-    if state(written) == state(report) {
-        age >= time(MAX_MEASUREMENT_RATE).max(time(MAX_CLUSTER_MEASUREMENT_RATE) * nodes)
+
+    let bytes = u32::try_from(report.encode().len()).unwrap_or(u32::MAX);
+    let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
+    let interval_at_rate = |rate| Duration::from_secs(1) * bytes / rate;
+    if without_measurements(written) == without_measurements(report) {
+        age >= interval_at_rate(MAX_MEASUREMENT_RATE)
+            .max(interval_at_rate(MAX_CLUSTER_MEASUREMENT_RATE) * nodes)
     } else {
-        age >= time(MAX_CHANGE_RATE)
+        age >= interval_at_rate(MAX_CHANGE_RATE)
     }
 }
 
-/// Returns the report with all measured values reduced to whether there are any.
-fn state(report: &NodeReport) -> NodeReport {
+/// Returns a copy of the report in which measurements are cleared or reduced to zero and non-zero.
+fn without_measurements(report: &NodeReport) -> NodeReport {
     let mut state = report.clone();
     state.applied_revision = 0;
     state.audited = state.audited.min(1);
     state.edge.accelerated = state.edge.accelerated.min(1);
+
     for path in state.paths.values_mut().flat_map(BTreeMap::values_mut) {
         path.round_trip_micros = path.round_trip_micros.min(1);
         path.loss_percent = 0;
@@ -246,6 +257,7 @@ fn state(report: &NodeReport) -> NodeReport {
         .clusters
         .values_mut()
         .for_each(|paths| paths.oldest_handshake_seconds = 0);
+
     // Failures that clients have noticed must appear and disappear on time, however few they are.
     state.services.retain(|_, service| {
         service.is_suffering() || service.errors.failed > 0 || service.errors.stalled > 0
@@ -259,12 +271,14 @@ fn state(report: &NodeReport) -> NodeReport {
         service.accepted.clear();
         service.open.clear();
     }
+
     state
         .omitted_paths
         .values_mut()
         .for_each(|omitted| omitted.longest_round_trip_micros = 0);
     for drop in &mut state.drops {
-        (drop.packets, drop.bytes) = (drop.packets.min(1), 0);
+        drop.packets = drop.packets.min(1);
+        drop.bytes = 0;
     }
     for map in &mut state.maps {
         map.entries = map.is_nearly_full().into();

@@ -1,4 +1,5 @@
-//! One call: a new connection, and an HTTP request if there is a path. Or a connection that stays open.
+//! Calls a service once, with a new connection and an optional HTTP request, or keeps a long-lived
+//! connection to it open.
 
 use std::error::Error;
 use std::io;
@@ -30,12 +31,13 @@ pub(super) struct Target {
     /// Cluster IP and port of the service.
     pub(super) address: SocketAddr,
     pub(super) host: String,
-    /// `None` to only open a connection.
+    /// The path of the HTTP request, or `None` to only open a TCP connection.
     pub(super) path: Option<PathAndQuery>,
     pub(super) timeout: Duration,
 }
 
-/// Memory for a response that is being read. Backends of other clusters are not trusted, and many calls are open at a time.
+/// The read buffer limit per response. Backends in other clusters are not trusted, and many calls
+/// are open at a time.
 const MAX_BUFFER_BYTES: usize = 32 << 10;
 
 /// Time between two requests on a long-lived connection.
@@ -45,7 +47,7 @@ type AnyError = Box<dyn Error + Send + Sync>;
 
 /// The result of a call.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct CallResult {
     pub(super) start: Instant,
     pub(super) duration: Duration,
     pub(super) outcome: Outcome,
@@ -56,18 +58,19 @@ pub(super) struct Ended {
 }
 
 impl Target {
-    pub(super) async fn call(&self, connected: &ConnectedSockets) -> Ended {
+    pub(super) async fn call(&self, connected: &ConnectedSockets) -> CallResult {
         let start = Instant::now();
         let (connecting, backend) = open(self.address, connected);
         let exchanged = async { self.exchange(connecting?).await };
         let exchanged = timeout(self.timeout, exchanged).await;
+
         let (outcome, status) = match exchanged {
             Err(_) => (Outcome::Timeout, 0),
             Ok(Err(error)) => (outcome(&*error), 0),
             Ok(Ok(status)) if status >= 500 => (Outcome::HttpError, status),
             Ok(Ok(status)) => (Outcome::Success, status),
         };
-        Ended {
+        CallResult {
             start,
             duration: start.elapsed(),
             outcome,
@@ -80,6 +83,7 @@ impl Target {
     async fn exchange(&self, stream: TcpStream) -> Result<u16, AnyError> {
         established(&stream).await?;
         let Some(path) = &self.path else { return Ok(0) };
+
         let (mut sender, connection) = handshake(stream).await?;
         let mut response = pin!(self.request(&mut sender, path, "close"));
         tokio::select! {
@@ -105,6 +109,7 @@ impl Target {
             .header(USER_AGENT, "landbridge-drill")
             .header(CONNECTION, connection)
             .body(Empty::new())?;
+
         let response = sender.send_request(request).await?;
         let status = response.status().as_u16();
         let mut body = response.into_body();
@@ -114,8 +119,9 @@ impl Target {
         Ok(status)
     }
 
-    /// Keeps a connection open until it breaks. One that cannot be opened, or that the server ends in order, is replaced.
-    pub(super) async fn hold(&self, connected: &ConnectedSockets) -> Ended {
+    /// Keeps a connection open until it breaks. Reconnects if the connection cannot be established
+    /// or if the server closes it gracefully.
+    pub(super) async fn hold(&self, connected: &ConnectedSockets) -> CallResult {
         loop {
             let (connecting, backend) = open(self.address, connected);
             if let Ok(stream) = connecting
@@ -124,31 +130,33 @@ impl Target {
                     Ok(Ok(()))
                 )
             {
-                let mut alive = Instant::now();
+                let mut last_alive = Instant::now();
                 let held = match &self.path {
-                    Some(path) => self.keep_requesting(stream, path, &mut alive).await,
-                    None => keep_idle(&stream, &mut alive).await,
+                    Some(path) => self.keep_requesting(stream, path, &mut last_alive).await,
+                    None => keep_idle(&stream, &mut last_alive).await,
                 };
                 if let Err(error) = held {
-                    return Ended {
-                        start: alive,
-                        duration: alive.elapsed(),
+                    return CallResult {
+                        start: last_alive,
+                        duration: last_alive.elapsed(),
                         outcome: outcome(&*error),
                         status: 0,
                         backend,
                     };
                 }
             }
+
             sleep(REQUEST_INTERVAL).await;
         }
     }
 
-    /// Sends requests until the server closes the connection between two of them. `alive` gets the time of each response.
+    /// Sends requests until the server closes the connection between two requests. Each response
+    /// updates `last_alive`.
     async fn keep_requesting(
         &self,
         stream: TcpStream,
         path: &PathAndQuery,
-        alive: &mut Instant,
+        last_alive: &mut Instant,
     ) -> Result<(), AnyError> {
         let (mut sender, connection) = handshake(stream).await?;
         let requests = async {
@@ -156,11 +164,12 @@ impl Target {
                 timeout(self.timeout, self.request(&mut sender, path, "keep-alive"))
                     .await
                     .map_err(io::Error::from)??;
-                *alive = Instant::now();
+                *last_alive = Instant::now();
                 sleep(REQUEST_INTERVAL).await;
             }
             Ok(())
         };
+
         tokio::select! {
             biased;
             ended = requests => ended,
@@ -192,13 +201,14 @@ async fn handshake(
 
 /// Waits until the server closes a connection, or does not answer the keep-alive probes of the kernel. It sends no data, because
 /// the protocol is unknown.
-async fn keep_idle(stream: &TcpStream, alive: &mut Instant) -> Result<(), AnyError> {
+async fn keep_idle(stream: &TcpStream, last_alive: &mut Instant) -> Result<(), AnyError> {
     const PROBES: u32 = 2;
     const SECOND: Duration = Duration::from_secs(1);
     set_tcp_keepidle(stream, SECOND)?;
     set_tcp_keepintvl(stream, SECOND)?;
     set_tcp_keepcnt(stream, PROBES)?;
     set_socket_keepalive(stream, true)?;
+
     loop {
         // An error alone does not make a socket readable.
         stream.ready(Interest::READABLE | Interest::ERROR).await?;
@@ -213,10 +223,10 @@ async fn keep_idle(stream: &TcpStream, alive: &mut Instant) -> Result<(), AnyErr
                 } else {
                     Duration::ZERO
                 };
-                *alive = Instant::now().checked_sub(silence).unwrap_or(*alive);
+                *last_alive = Instant::now().checked_sub(silence).unwrap_or(*last_alive);
                 return Err(error.into());
             }
-            // A server must not keep the agent busy.
+            // Pause between reads, so that a server that keeps sending cannot keep the agent busy.
             _ => sleep(REQUEST_INTERVAL).await,
         }
     }
@@ -238,15 +248,21 @@ fn open(
         Err(error) => return (Err(error.into()), None),
     };
     let connecting = connect(&socket, &address);
+
     // The kernel forgets the backend when the socket is closed.
-    let found = socket_cookie(&socket).ok().and_then(|cookie| {
+    let translation = socket_cookie(&socket).ok().and_then(|cookie| {
         connected
             .translation(cookie)
             .inspect_err(|error| debug!(error = chain(error), "backend of a call not found"))
             .ok()?
     });
-    let backend = found
-        .map(|found| SocketAddr::new(found.backend.into(), u16::from_be_bytes(found.backend_port)));
+    let backend = translation.map(|translation| {
+        SocketAddr::new(
+            translation.backend.into(),
+            u16::from_be_bytes(translation.backend_port),
+        )
+    });
+
     let stream = match connecting {
         Ok(()) | Err(Errno::INPROGRESS) => TcpStream::from_std(StdStream::from(socket)),
         Err(error) => Err(error.into()),
@@ -257,7 +273,7 @@ fn open(
 /// Returns the outcome of a call that has failed.
 fn outcome(error: &(dyn Error + 'static)) -> Outcome {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
-    let found = causes.find_map(|error| {
+    let known_outcome = causes.find_map(|error| {
         if error
             .downcast_ref()
             .is_some_and(hyper::Error::is_incomplete_message)
@@ -280,7 +296,7 @@ fn outcome(error: &(dyn Error + 'static)) -> Outcome {
             _ => None,
         }
     });
-    found.unwrap_or(Outcome::Other)
+    known_outcome.unwrap_or(Outcome::Other)
 }
 
 #[cfg(test)]

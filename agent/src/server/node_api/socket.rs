@@ -45,15 +45,18 @@ impl NodeSocket {
             fs::create_dir_all(folder).map_err(failed)?;
         }
         let lock = state_dir::lock(&state_dir::socket_lock(path))?;
-        let unfinished = with_suffix(path, ".new");
-        match fs::remove_file(&unfinished) {
+
+        let temporary_path = with_suffix(path, ".new");
+        match fs::remove_file(&temporary_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
         }
-        let listener = UnixListener::bind(&unfinished).map_err(failed)?;
-        // The socket gets its final name only after its mode, so that other users can never connect there.
-        fs::set_permissions(&unfinished, Permissions::from_mode(0o600)).map_err(failed)?;
-        fs::rename(&unfinished, path).map_err(failed)?;
+        let listener = UnixListener::bind(&temporary_path).map_err(failed)?;
+
+        // The permissions are set before the rename, so other users can never connect at `path`.
+        fs::set_permissions(&temporary_path, Permissions::from_mode(0o600)).map_err(failed)?;
+        fs::rename(&temporary_path, path).map_err(failed)?;
+
         Ok(Self {
             listener,
             file: SocketFile {
@@ -63,7 +66,7 @@ impl NodeSocket {
         })
     }
 
-    /// Returns the listener and its file, which has to live as long.
+    /// Returns the listener and the guard of its file. Keep the guard as long as the listener.
     pub(crate) fn into_listener(self) -> (UnixListener, SocketFile) {
         (self.listener, self.file)
     }

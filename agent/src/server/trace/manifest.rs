@@ -26,6 +26,7 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
         SCTP => "SCTP",
         _ => "TCP",
     };
+
     let (peer, peer_name) = match peer {
         MissingPeer::Address(address) => {
             let bits = if address.is_ipv4() { 32 } else { 128 };
@@ -35,48 +36,52 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
             )
         }
         MissingPeer::Pods {
-            cluster: of,
-            namespace: from,
+            cluster: peer_cluster,
+            namespace: peer_namespace,
             labels,
         } => {
             let mut labels = labels.clone();
-            let name = name_of(&labels, from);
-            if of != cluster {
-                labels.insert(CLUSTER_LABEL.to_owned(), of.clone());
+            let name = name_of(&labels, peer_namespace);
+            if peer_cluster != cluster {
+                labels.insert(CLUSTER_LABEL.to_owned(), peer_cluster.clone());
             }
+
             let mut peer = json!({ "podSelector": { "matchLabels": labels } });
-            if from != namespace {
+            if peer_namespace != namespace {
                 peer["namespaceSelector"] =
-                    json!({ "matchLabels": { "kubernetes.io/metadata.name": from } });
+                    json!({ "matchLabels": { "kubernetes.io/metadata.name": peer_namespace } });
             }
             (
                 peer,
-                if of == cluster {
+                if peer_cluster == cluster {
                     name
                 } else {
-                    format!("{name}-of-{of}")
+                    format!("{name}-of-{peer_cluster}")
                 },
             )
         }
     };
-    let own_name = name_of(labels, namespace);
+
+    let subject_name = name_of(labels, namespace);
     let mut selector = json!({ "matchLabels": labels });
     if !expressions.is_empty() {
         selector["matchExpressions"] = expressions.iter().map(expression).collect();
     }
+
     let ports = json!([{ "protocol": protocol, "port": port }]);
     let (name, kind, rules) = match direction {
         Direction::Ingress => (
-            format!("{own_name}-from-{peer_name}-{port}"),
+            format!("{subject_name}-from-{peer_name}-{port}"),
             "Ingress",
             json!({ "from": [peer], "ports": ports }),
         ),
         Direction::Egress => (
-            format!("{own_name}-to-{peer_name}-{port}"),
+            format!("{subject_name}-to-{peer_name}-{port}"),
             "Egress",
             json!({ "to": [peer], "ports": ports }),
         ),
     };
+
     let mut spec = json!({ "podSelector": selector, "policyTypes": [kind] });
     spec[kind.to_lowercase()] = json!([rules]);
     json!({
@@ -107,7 +112,7 @@ fn expression(
     expression
 }
 
-/// A word for pods with these labels.
+/// Returns a short name for the pods with these labels, for use in the policy name.
 fn name_of(labels: &BTreeMap<String, String>, namespace: &str) -> String {
     let app = ["app", "app.kubernetes.io/name", "k8s-app"]
         .iter()

@@ -1,4 +1,4 @@
-//! Converts the messages of the API.
+//! Converts between the messages of the trace API and the types of the mesh.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,10 @@ fn invalid(error: impl std::fmt::Display) -> Status {
 }
 
 /// Parses a request to this cluster.
-pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Question, Status> {
+pub(super) fn question(
+    request: DepartRequest,
+    local_cluster: &ClusterName,
+) -> Result<Question, Status> {
     let DepartRequest {
         node: _,
         pod,
@@ -33,11 +36,13 @@ pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Ques
         kind,
         host,
     } = destination.ok_or_else(|| invalid("the request has no destination"))?;
-    let named = |name: &str| name.parse::<NamespacedName>().map_err(invalid);
+
+    let parse_name = |name: &str| name.parse::<NamespacedName>().map_err(invalid);
     let cluster = (!cluster.is_empty())
         .then(|| ClusterName::new(&cluster).map_err(invalid))
         .transpose()?;
-    let of_cluster = || cluster.clone().unwrap_or_else(|| own.clone());
+    let cluster_or_local = || cluster.clone().unwrap_or_else(|| local_cluster.clone());
+
     let destination = match kind.ok_or_else(|| invalid("the destination has no name"))? {
         Kind::Address(address) if host.is_empty() => Destination::Address(parse_address(&address)?),
         Kind::Address(address) => Destination::Host(
@@ -45,22 +50,23 @@ pub(super) fn question(request: DepartRequest, own: &ClusterName) -> Result<Ques
             parse_address(&address)?,
         ),
         Kind::Pod(pod) => Destination::Pod {
-            cluster: of_cluster(),
-            pod: named(&pod)?,
+            cluster: cluster_or_local(),
+            pod: parse_name(&pod)?,
         },
         Kind::Node(node) => Destination::Node(NodeRef {
-            cluster: of_cluster(),
+            cluster: cluster_or_local(),
             node: ObjectName::new(&node).map_err(invalid)?,
         }),
         Kind::Service(service) => Destination::Service {
-            service: named(&service)?,
+            service: parse_name(&service)?,
             cluster,
         },
     };
+
     let sender = if pod.is_empty() {
         Sender::Node
     } else {
-        Sender::Pod(named(&pod)?)
+        Sender::Pod(parse_name(&pod)?)
     };
     Ok(Question {
         sender,
@@ -102,13 +108,14 @@ pub(super) fn packet(packet: Option<Packet>) -> Result<(FirstPacket, Arrival), S
             identity: packet.identity,
         },
     };
-    let first = FirstPacket {
+
+    let first_packet = FirstPacket {
         source: Address::from(parse_address(&packet.source)?),
         destination: Address::from(parse_address(&packet.destination)?),
         protocol: parse_protocol(packet.protocol)?,
         port: parse_port(packet.port)?,
     };
-    Ok((first, arrival))
+    Ok((first_packet, arrival))
 }
 
 pub(super) fn departure(departure: &Departure, node: &ObjectName) -> DepartResponse {
@@ -125,7 +132,7 @@ fn next_hop(hop: &NextHop) -> api::NextHop {
     let (service, port) = hop
         .backend
         .as_ref()
-        .map(|to| (to.service.to_string(), to.port.into()))
+        .map(|backend| (backend.service.to_string(), backend.port.into()))
         .unwrap_or_default();
     let gateway = hop
         .gateway
@@ -157,6 +164,7 @@ fn way(way: &Way) -> api::Way {
         Some(AddressName::Node(node)) => node.to_string(),
         _ => text(destination),
     };
+
     let node = way.node.as_ref();
     let packet = way.arrival.map(|arrival| {
         let (carrier, tunnel_source, identity) = match arrival {
@@ -175,6 +183,7 @@ fn way(way: &Way) -> api::Way {
             http: String::new(),
         }
     });
+
     api::Way {
         receiver,
         cluster: node
@@ -217,6 +226,7 @@ pub(super) fn step(step: &Step) -> api::Step {
             .map(|rule| manifest(rule).to_string())
             .unwrap_or_default(),
     });
+
     api::Step {
         name: step.kind.name().to_owned(),
         text: step.text.clone(),

@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 const BROADCAST: MacAddress = [0xff; 6];
 const UNKNOWN: MacAddress = [0; 6];
 const ETHERTYPE: u16 = 0x0806;
-/// Ethernet and IPv4, with the lengths of their addresses.
+/// The fixed start of an ARP packet: the types Ethernet and IPv4, and their address lengths.
 const FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
@@ -24,7 +24,7 @@ pub(super) struct ArpSocket {
     /// A packet socket, which behaves like a UDP socket in tokio.
     socket: UdpSocket,
     mac: MacAddress,
-    /// An address of the node at this interface. The kernel of the owner answers only senders with an address.
+    /// The node IP on this interface. The owner of an address only answers senders that have an IP.
     source: Ipv4Addr,
 }
 
@@ -33,7 +33,8 @@ impl ArpSocket {
     /// Without `CAP_NET_RAW`, or if the interface is gone.
     pub(super) fn open(interface: u32, mac: MacAddress, source: Ipv4Addr) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        // Without a protocol, it receives nothing before it is bound: pods could send what they like.
+        // Without a protocol, the socket receives nothing until it is bound to the uplink.
+        // Otherwise it could receive forged packets from pods.
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
         bind(&socket, &PacketAddress::new(interface)?)?;
         Ok(Self {
@@ -43,12 +44,12 @@ impl ArpSocket {
         })
     }
 
-    /// Asks who has an address.
+    /// Broadcasts an ARP request for `address`.
     pub(super) fn ask(&self, address: Ipv4Addr) -> io::Result<()> {
         self.send(REQUEST, self.source, UNKNOWN, address)
     }
 
-    /// Tells all hosts that this one has the address. Some evaluate requests only, others replies only.
+    /// Sends gratuitous ARP as both a request and a reply, because some hosts only accept one kind.
     pub(super) fn announce(&self, address: Ipv4Addr) -> io::Result<()> {
         self.send(REQUEST, address, UNKNOWN, address)?;
         self.send(REPLY, address, self.mac, address)
@@ -65,7 +66,7 @@ impl ArpSocket {
         self.socket.try_send(&frame).map(drop)
     }
 
-    /// Returns the address and the MAC address of the next sender. `None` for another packet.
+    /// Reads a packet and returns its sender's IP and MAC address, or `None` if it is not valid ARP.
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] without a packet; errors of the socket.
@@ -115,7 +116,7 @@ fn sender(frame: &[u8; FRAME_LEN]) -> Option<(Ipv4Addr, MacAddress)> {
 #[repr(C)]
 struct PacketAddress {
     family: u16,
-    /// Network byte order.
+    /// The Ethernet protocol, in network byte order.
     protocol: u16,
     interface: i32,
     hardware_type: u16,

@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// Replaces what other hosts have in their cache.
+/// The advertisement flag that makes other hosts replace their neighbour cache entry.
 const OVERRIDE: u8 = 0x20;
 /// Options with the link-layer address of the sender and of the target.
 const SOURCE_MAC: u8 = 1;
@@ -42,7 +42,7 @@ impl NdpSocket {
         )?;
         sockopt::set_ipv6_multicast_hops(&socket, HOP_LIMIT)?;
         let socket = UdpSocket::from_std(socket.into())?;
-        // Pods could send what they like.
+        // Only receive from the uplink, because pods could send forged messages.
         socket.bind_device(Some(name.as_bytes()))?;
         Ok(Self {
             socket,
@@ -51,7 +51,7 @@ impl NdpSocket {
         })
     }
 
-    /// Asks who has an address.
+    /// Sends a neighbour solicitation to the solicited-node multicast group of `address`.
     pub(super) fn ask(&self, address: Ipv6Addr) -> io::Result<()> {
         let [.., a, b, c] = address.octets();
         let group = Ipv6Addr::new(
@@ -66,19 +66,19 @@ impl NdpSocket {
         );
         self.send(
             group,
-            message(SOLICITATION, 0, address, (SOURCE_MAC, self.mac)),
+            message(SOLICITATION, 0, address, SOURCE_MAC, self.mac),
         )
     }
 
-    /// Tells all hosts that this one has the address.
+    /// Sends an unsolicited neighbour advertisement for `address` to all nodes.
     pub(super) fn announce(&self, address: Ipv6Addr) -> io::Result<()> {
         self.send(
             ALL_NODES,
-            message(ADVERTISEMENT, OVERRIDE, address, (TARGET_MAC, self.mac)),
+            message(ADVERTISEMENT, OVERRIDE, address, TARGET_MAC, self.mac),
         )
     }
 
-    /// The kernel adds the checksum.
+    /// Sends a message on this interface. The kernel fills in the checksum.
     fn send(&self, to: Ipv6Addr, message: [u8; MESSAGE_LEN]) -> io::Result<()> {
         let to = SocketAddr::V6(SocketAddrV6::new(to, 0, 0, self.interface));
         self.socket.try_send_to(&message, to).map(drop)
@@ -107,13 +107,17 @@ fn message(
     kind: u8,
     flags: u8,
     target: Ipv6Addr,
-    (option, mac): (u8, MacAddress),
+    option: u8,
+    mac: MacAddress,
 ) -> [u8; MESSAGE_LEN] {
     let mut message = [0; MESSAGE_LEN];
-    (message[0], message[4]) = (kind, flags);
+    message[0] = kind;
+    message[4] = flags;
     message[8..24].copy_from_slice(&target.octets());
-    // The length counts units of 8 bytes.
-    (message[24], message[25]) = (option, 1);
+
+    message[24] = option;
+    // The option length is in units of 8 bytes.
+    message[25] = 1;
     message[26..].copy_from_slice(&mac);
     message
 }
@@ -137,11 +141,12 @@ mod tests {
 
     #[test]
     fn only_advertisements_tell_the_owner_of_an_address() {
-        let (mac, address) = ([2, 0, 0, 0, 0, 7], "2001:db8::7".parse().unwrap());
-        let advertisement = message(ADVERTISEMENT, OVERRIDE, address, (TARGET_MAC, mac));
+        let mac = [2, 0, 0, 0, 0, 7];
+        let address = "2001:db8::7".parse().unwrap();
+        let advertisement = message(ADVERTISEMENT, OVERRIDE, address, TARGET_MAC, mac);
         assert_eq!(advertised(&advertisement), Some((address, mac)));
         assert_eq!(
-            advertised(&message(SOLICITATION, 0, address, (SOURCE_MAC, mac))),
+            advertised(&message(SOLICITATION, 0, address, SOURCE_MAC, mac)),
             None
         );
     }

@@ -22,9 +22,11 @@ const MAX_ANSWERS: usize = 2048;
 pub(super) struct Inquirer {
     channel: InquiryChannel,
     view: NodeView,
-    /// The open inquiries of this interval and of the one before it, each with the node that may answer.
-    open: [BTreeMap<Inquiry, NodeRef>; 2],
-    /// How many inquiries of each node were taken in this interval.
+    /// The unanswered inquiries of this interval, each with the node that may answer.
+    open: BTreeMap<Inquiry, NodeRef>,
+    /// The unanswered inquiries of the previous interval. Answers to them are still accepted.
+    previously_open: BTreeMap<Inquiry, NodeRef>,
+    /// The number of inquiries accepted from each node in this interval.
     taken: BTreeMap<NodeRef, usize>,
 }
 
@@ -33,23 +35,24 @@ impl Inquirer {
         Self {
             channel,
             view,
-            open: Default::default(),
+            open: BTreeMap::new(),
+            previously_open: BTreeMap::new(),
             taken: BTreeMap::new(),
         }
     }
 
-    /// Starts an interval, and makes its inquiries. Those about backends on this node are answered at once.
+    /// Starts an interval and sends its inquiries. Inquiries about local backends are answered
+    /// immediately.
     pub(super) async fn ask(&mut self, outliers: &mut Outliers) {
-        self.open.swap(0, 1);
-        self.open[0].clear();
+        self.previously_open = std::mem::take(&mut self.open);
         self.taken.clear();
 
         let inquiries = outliers.inquiries(Instant::now());
-        let own = inquiries.iter().map(|inquiry| (*inquiry, None)).collect();
-        for (inquiry, finding) in inquiries.iter().zip(self.check(own).await) {
+        let local_inquiries = inquiries.iter().map(|inquiry| (*inquiry, None)).collect();
+        for (inquiry, finding) in inquiries.iter().zip(self.check(local_inquiries).await) {
             if let PolicyFinding::Elsewhere(node) = finding {
                 self.send(node.clone(), *inquiry, None);
-                self.open[0].insert(*inquiry, node);
+                self.open.insert(*inquiry, node);
             } else if let Some(answer) = answer(outliers, inquiry, &finding) {
                 outliers.apply_answer(Instant::now(), inquiry, &answer);
             }
@@ -101,19 +104,20 @@ impl Inquirer {
         }
     }
 
-    /// Closes an inquiry, and returns whether `node` was asked. So a node can only speak for its own backends.
+    /// Closes an inquiry if it was sent to `node`, and returns whether it was. This ensures that a
+    /// node can only answer for its own backends.
     fn take_open(&mut self, inquiry: &Inquiry, node: &NodeRef) -> bool {
-        let mut intervals = self.open.iter_mut();
-        intervals
+        [&mut self.open, &mut self.previously_open]
+            .into_iter()
             .find(|open| open.get(inquiry) == Some(node))
             .is_some_and(|open| open.remove(inquiry).is_some())
     }
 
     fn take_from_budget(&mut self, node: &NodeRef) -> bool {
         let total: usize = self.taken.values().sum();
-        let of_node = self.taken.entry(node.clone()).or_default();
-        let has_room = total < MAX_ANSWERS && *of_node < MAX_ANSWERS_PER_NODE;
-        *of_node += usize::from(has_room);
+        let node_count = self.taken.entry(node.clone()).or_default();
+        let has_room = total < MAX_ANSWERS && *node_count < MAX_ANSWERS_PER_NODE;
+        *node_count += usize::from(has_room);
         has_room
     }
 

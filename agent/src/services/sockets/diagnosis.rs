@@ -60,13 +60,13 @@ impl Diagnosis {
 
     /// Lists all sockets of these protocols, TCP or UDP, that have a peer.
     pub(super) fn connected_sockets(&self, protocols: &[u8]) -> io::Result<Vec<Socket>> {
-        let tcp =
+        let tcp_states =
             StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::CLOSE - StateFlags::LISTEN;
         let list = |protocol: &u8| {
             self.list(
                 *protocol,
                 if *protocol == TCP {
-                    &tcp
+                    &tcp_states
                 } else {
                     &StateFlags::ESTABLISHED
                 },
@@ -79,7 +79,7 @@ impl Diagnosis {
             .concat())
     }
 
-    /// Lists the TCP connections on which this side may still send, also if the other one has closed its half.
+    /// Lists the TCP connections on which the local side may still send, including half-closed ones.
     pub(super) fn sending_sockets(&self) -> io::Result<Vec<Socket>> {
         self.list(
             TCP,
@@ -118,28 +118,28 @@ impl Diagnosis {
     }
 
     fn list(&self, protocol: u8, states: &StateFlags) -> io::Result<Vec<Socket>> {
-        let mut found = Vec::new();
+        let mut sockets = Vec::new();
         for id in [SocketId::new_v4(), SocketId::new_v6()] {
             let request =
                 Socket { protocol, id }.message(StateFlags::from_bits_retain(states.bits()));
-            found.extend(
+            sockets.extend(
                 self.request(request, NLM_F_DUMP)?
                     .into_iter()
                     .map(|id| Socket { protocol, id }),
             );
         }
-        Ok(found)
+        Ok(sockets)
     }
 
     /// Sends a request, and returns the sockets in its replies.
     fn request(&self, request: impl NetlinkSerializable, flags: u16) -> io::Result<Vec<SocketId>> {
-        let mut found = Vec::new();
+        let mut sockets = Vec::new();
         self.0.request(request, flags, |reply| {
             if let SockDiagMessage::InetResponse(socket) = reply {
-                found.push(socket.header.socket_id);
+                sockets.push(socket.header.socket_id);
             }
             true
         })?;
-        Ok(found)
+        Ok(sockets)
     }
 }

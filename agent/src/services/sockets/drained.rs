@@ -1,7 +1,7 @@
 //! Counts the TCP connections that drained backends of this node still have, and closes them when the drain says so.
 //!
-//! It looks at the sockets of the servers. So it sees all clients, whichever cluster they are in, and needs none of them. A client
-//! gets a RST.
+//! The count uses the server-side sockets, so it covers clients in every cluster and needs no help
+//! from them. The client of a closed connection receives a TCP reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -30,7 +30,8 @@ const PAUSE_RATIO: u32 = 10;
 pub(crate) struct DrainedSockets {
     view: NodeView,
     connections: watch::Sender<Option<DrainedConnections>>,
-    /// The ends of the schedules that are complete. Later connections stay: their clients have no other backends.
+    /// The end times of the closing schedules that have finished. Later connections are kept,
+    /// because their clients have no other backends.
     closed: BTreeSet<i64>,
 }
 
@@ -51,7 +52,7 @@ impl DrainedSockets {
     pub(crate) async fn run(mut self) -> ! {
         loop {
             let begin = Instant::now();
-            // The reconciler has ended otherwise. Its error has to be the first that the agent sees.
+            // Counting only fails if the reconciler has ended. The agent must see that error first.
             let Ok(counted) = self.count().await else {
                 pending().await
             };
@@ -64,6 +65,7 @@ impl DrainedSockets {
         let Some((generation, backends)) = self.view.drained_backends().await? else {
             return Ok(None);
         };
+
         let endpoints = self.view.endpoints().await?.into_iter();
         let paths: BTreeMap<IpAddr, PathBuf> = endpoints
             .filter_map(|endpoint| {
@@ -73,24 +75,28 @@ impl DrainedSockets {
                 ))
             })
             .collect();
+
         let now = unix_millis();
-        let ended = backends
+        let finished_schedules = backends
             .iter()
             .filter_map(|backend| Some(backend.close?.end))
             .filter(|end| *end <= now)
             .collect();
+
         let mut namespaces: BTreeMap<Option<PathBuf>, Vec<DrainedBackend>> = BTreeMap::new();
         for mut backend in backends {
             backend
                 .close
                 .take_if(|ramp| self.closed.contains(&ramp.end));
-            // Without an endpoint, it is in the network of the node.
+            // A backend without an endpoint is in the node's network namespace.
             namespaces
                 .entry(paths.get(&backend.address.ip()).cloned())
                 .or_default()
                 .push(backend);
         }
-        // A separate thread, because it cannot return to the node's namespace. That one comes first.
+
+        // Use a separate thread, because a thread cannot return to the node's network namespace.
+        // The node's namespace has the key `None`, so it is visited first.
         let visit = move || {
             thread::spawn(move || visit_all(&namespaces, now))
                 .join()
@@ -99,7 +105,7 @@ impl DrainedSockets {
         };
         let by_service = spawn_blocking(visit).await.ok().flatten();
         if by_service.is_some() {
-            self.closed = ended;
+            self.closed = finished_schedules;
         }
         Ok(by_service.map(|by_service| DrainedConnections {
             generation,
@@ -113,7 +119,8 @@ fn visit_all(
     namespaces: &BTreeMap<Option<PathBuf>, Vec<DrainedBackend>>,
     now: i64,
 ) -> Option<BTreeMap<NamespacedName, u64>> {
-    let (mut open, mut closed) = (BTreeMap::new(), 0_u64);
+    let mut open = BTreeMap::new();
+    let mut closed = 0_u64;
     for (path, backends) in namespaces {
         // The namespace of a pod that was just deleted cannot be entered.
         if path
@@ -122,6 +129,7 @@ fn visit_all(
         {
             continue;
         }
+
         let listed =
             Diagnosis::open().and_then(|diagnosis| Ok((diagnosis.sending_sockets()?, diagnosis)));
         let (sockets, diagnosis) = listed
@@ -132,6 +140,7 @@ fn visit_all(
                 );
             })
             .ok()?;
+
         for socket in sockets {
             let local = SocketAddr::new(
                 socket.id.source_address.to_canonical(),
@@ -151,6 +160,7 @@ fn visit_all(
             }
         }
     }
+
     if closed > 0 {
         info!(
             connections = closed,

@@ -12,7 +12,7 @@ use tracing::debug;
 use super::diagnosis::{Diagnosis, TCP, UDP};
 use crate::host::network_namespace;
 
-/// Whether connections from other hosts find a process.
+/// Whether a process in a pod accepts connections from other hosts at a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Listening {
     Yes,
@@ -33,14 +33,15 @@ pub(crate) fn listening(path: &Path, protocol: u8, port: u16) -> Option<Listenin
     if !matches!(protocol, TCP | UDP) {
         return None;
     }
+
     let list = || {
         network_namespace::enter(path)?;
         Diagnosis::open()?.listening_sockets(protocol)
     };
-    // A separate thread, because it cannot return to the node's namespace.
-    let found = thread::scope(|scope| scope.spawn(list).join());
-    let found = found.unwrap_or_else(|_| Err(io::ErrorKind::Other.into()));
-    let sockets = found
+    // Use a separate thread, because a thread cannot return to the node's network namespace.
+    let listing = thread::scope(|scope| scope.spawn(list).join());
+    let listing = listing.unwrap_or_else(|_| Err(io::ErrorKind::Other.into()));
+    let sockets = listing
         .inspect_err(|error| debug!(?path, error = chain(error), "sockets not listed"))
         .ok()?;
     Some(evaluate(&sockets, port))
@@ -51,9 +52,10 @@ fn evaluate(sockets: &[(IpAddr, u16)], port: u16) -> Listening {
     let at_port = || {
         sockets
             .iter()
-            .filter(|(_, found)| *found == port)
+            .filter(|(_, local_port)| *local_port == port)
             .map(|(address, _)| address)
     };
+
     if at_port().any(is_open) {
         Listening::Yes
     } else if at_port().next().is_some() {
