@@ -113,14 +113,12 @@ impl NodeConfig {
     #[inline]
     #[must_use]
     pub const fn is_node_port(range: [u16; 2], port: [u8; 2]) -> bool {
-        let ([first, last], port) = (
-            if range[1] == 0 {
-                [30_000, 32_767]
-            } else {
-                range
-            },
-            u16::from_be_bytes(port),
-        );
+        let [first, last] = if range[1] == 0 {
+            [30_000, 32_767]
+        } else {
+            range
+        };
+        let port = u16::from_be_bytes(port);
         first <= port && port <= last
     }
 

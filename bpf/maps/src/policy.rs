@@ -63,7 +63,8 @@ impl PolicyKey {
     #[inline]
     #[must_use]
     pub const fn known(identity: u32) -> Self {
-        let (set, kind) = (PolicySet::NOT_ENFORCED, PeerKind::Identity as u8);
+        let set = PolicySet::NOT_ENFORCED;
+        let kind = PeerKind::Identity as u8;
         Self {
             set,
             peer: identity,

@@ -23,10 +23,8 @@ pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
 /// Tracks a packet to the proxy, so that its replies pass. Returns false if there is no room, or the connection has ended.
 #[inline(always)]
 pub fn track(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
-    let (key, now) = (
-        flow.connection(Direction::Egress, tag),
-        to_nanoseconds(flow.time),
-    );
+    let key = flow.connection(Direction::Egress, tag);
+    let now = to_nanoseconds(flow.time);
     let flags = closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE);
     if is_syn(flow) {
         tables.create_connection(&key, identity::UNKNOWN, flags, now)

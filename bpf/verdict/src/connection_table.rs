@@ -266,7 +266,8 @@ pub const fn has_evicted(before: u64, fingerprint: u32, now: u64) -> bool {
 #[inline(always)]
 pub fn slot_to_reuse<G: Group + ?Sized>(group: &G, now: u64) -> usize {
     let now = u64::from(coarse_time(now)) << 32;
-    let (mut slot, mut earliest) = (0, LOCKED);
+    let mut slot = 0;
+    let mut earliest = LOCKED;
     while slot < CONNECTIONS_PER_GROUP {
         let state = group.state(slot);
         if state < now {

@@ -41,8 +41,9 @@ pub fn is_outsider(client: IpcacheEntry) -> bool {
 )]
 pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
     let [_, _, high, low] = backend.address.words();
-    let ([a, b, c, d], [e, f, g, h], [i, j]) =
-        (high.to_ne_bytes(), low.to_ne_bytes(), backend.port);
+    let [a, b, c, d] = high.to_ne_bytes();
+    let [e, f, g, h] = low.to_ne_bytes();
+    let [i, j] = backend.port;
     [
         u32::from_ne_bytes([LOCAL_MAC, a, b, c]),
         u32::from_ne_bytes([d, e, LOCAL_MAC, f]),
@@ -59,11 +60,9 @@ pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
     reason = "they are the bytes, in their order"
 )]
 pub const fn decode(macs: [u32; 3], gateway: &Address) -> (Address, [u8; 2]) {
-    let ([_, a, b, c], [d, e, _, f], [g, h, i, j]) = (
-        macs[0].to_ne_bytes(),
-        macs[1].to_ne_bytes(),
-        macs[2].to_ne_bytes(),
-    );
+    let [_, a, b, c] = macs[0].to_ne_bytes();
+    let [d, e, _, f] = macs[1].to_ne_bytes();
+    let [g, h, i, j] = macs[2].to_ne_bytes();
     let [first, second, ..] = gateway.words();
     let words = [
         first,

@@ -64,7 +64,8 @@ pub fn effect(
     }
     let chance = random % Fault::ALL;
     let is_egress = matches!(direction, Direction::Egress);
-    let (mut millis, mut through) = (0, 0);
+    let mut millis = 0;
+    let mut through = 0;
     for number in 0..FAULTS_LEN {
         if of_peer & 1 << number == 0 {
             continue;

@@ -120,7 +120,8 @@ fn read_transport<P: Packet + ?Sized>(packet: &P, at: usize, key: &mut FlowKey) 
         _ => return None,
     };
     let [a, b, c, d] = ports.to_ne_bytes();
-    (key.source_port, key.destination_port) = ([a, b], [c, d]);
+    key.source_port = [a, b];
+    key.destination_port = [c, d];
     Some(len)
 }
 
@@ -156,7 +157,8 @@ pub fn merge_tunnel_flows(key: &mut FlowKey, port: u16) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn slot_index(key: &FlowKey) -> u32 {
-    let ([.., source], [.., destination]) = (key.source.words(), key.destination.words());
+    let [.., source] = key.source.words();
+    let [.., destination] = key.destination.words();
     let ports = u16::from_be_bytes(key.source_port) ^ u16::from_be_bytes(key.destination_port);
     let both = (source ^ destination) as u64 | (source.wrapping_add(destination) as u64) << 32;
     let mixed = both ^ ((ports & !ADJACENT_PORTS) as u64).wrapping_mul(MULTIPLIERS[1]);

@@ -339,11 +339,9 @@ pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     else {
         return true;
     };
-    let ([_, _, a, b], [c, d, ..], [offset, ..]) = (
-        first.to_ne_bytes(),
-        second.to_ne_bytes(),
-        offset.to_ne_bytes(),
-    );
+    let [_, _, a, b] = first.to_ne_bytes();
+    let [c, d, ..] = second.to_ne_bytes();
+    let [offset, ..] = offset.to_ne_bytes();
     // The frame may have padding behind the packet.
     let len = match flow.version {
         4 => usize::from(u16::from_be_bytes([a, b])),

@@ -37,7 +37,8 @@ impl Hash {
     #[inline(always)]
     #[must_use]
     pub const fn ports(self, one: [u8; 2], other: [u8; 2]) -> Self {
-        let ([a, b], [c, d]) = (one, other);
+        let [a, b] = one;
+        let [c, d] = other;
         self.word(u32::from_be_bytes([a, b, c, d]) as u64)
     }
 

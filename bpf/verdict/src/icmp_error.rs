@@ -256,9 +256,12 @@ pub(crate) mod tests {
                 (6, [1, 187], [0x9c, 0x40])
             );
         }
-        let (sender, router) = (Address([0xfd; 16]), Address([0xfc; 16]));
+        let sender = Address([0xfd; 16]);
+        let router = Address([0xfc; 16]);
         let mut sent = [0; 4 * QUOTED6];
-        (sent[0], sent[6], sent[7]) = (0x60, protocol::UDP, 1);
+        sent[0] = 0x60;
+        sent[6] = protocol::UDP;
+        sent[7] = 1;
         sent[8..24].copy_from_slice(&sender.0);
         sent[24..40].copy_from_slice(&[0xfe; 16]);
         sent[40..44].copy_from_slice(&[1, 2, 3, 4]);

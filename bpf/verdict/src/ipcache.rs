@@ -67,11 +67,15 @@ pub fn index_of(address: &Address, len: u32) -> u32 {
 /// than the comparison.
 #[inline(always)]
 pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
-    let (taken, [a, b], is_ipv6) = (taken_by(address), first_bytes(address), if_ipv6(address));
-    let (mut entry, mut is_here) = (0, 0);
+    let taken = taken_by(address);
+    let [a, b] = first_bytes(address);
+    let is_ipv6 = if_ipv6(address);
+    let mut entry = 0;
+    let mut is_here = 0;
     let mut slot = 0;
     while slot < LINE {
-        let (state, found) = (read(slot), read(slot + ENTRY));
+        let state = read(slot);
+        let found = read(slot + ENTRY);
         let mut differs = (state ^ taken) & (ADDRESS_SUFFIX | ONE_SEQUENCE);
         // For IPv6, every second slot of IPv4 holds the first bytes of an address.
         differs |= is_ipv6
@@ -226,10 +230,8 @@ pub fn entries(
         let [a, b, c] = if is_ipv4 {
             Address::IPV4_PREFIX
         } else {
-            let ([a, b], [c, _]) = (
-                halves(words[slot + FIRST_BYTES]),
-                halves(words[slot + FIRST_BYTES + 1]),
-            );
+            let [a, b] = halves(words[slot + FIRST_BYTES]);
+            let [c, _] = halves(words[slot + FIRST_BYTES + 1]);
             [a, b, c]
         };
         let [last, _] = halves(words[slot]);

@@ -64,7 +64,8 @@ impl Permutation {
             .address(&backend.address)
             .ports(backend.port, [0; 2])
             .end();
-        let [start, step] = [hash >> 32, hash & u64::from(u32::MAX)];
+        let start = hash >> 32;
+        let step = hash & u64::from(u32::MAX);
         Self {
             name: (backend.address.0, backend.port),
             place,

@@ -108,7 +108,8 @@ pub fn existing_mapping<T: MasqueradeMappings>(
     // One variable for both keys, because the stack is small.
     let mut key = key_of(flow);
     let entry = tables.mapping(&key)?;
-    (key.local, key.local_port) = (entry.address, entry.port);
+    key.local = entry.address;
+    key.local_port = entry.port;
     let is_ours =
         entry.address == *node && tables.mapping(&key)? == port_holder(flow, endpoint_tag);
     is_ours.then_some(entry)
@@ -248,7 +249,8 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
         return;
     };
     tables.remove_mapping(&key);
-    (key.local, key.local_port) = (entry.address, entry.port);
+    key.local = entry.address;
+    key.local_port = entry.port;
     let ConnectionKey {
         source: address,
         source_port: port,

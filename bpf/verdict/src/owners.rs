@@ -42,7 +42,8 @@ pub fn slot_to_reuse(
     remaining: impl Fn(u32) -> u32,
 ) -> Option<u32> {
     let mut slot = turn.checked_rem(slots)?;
-    let (mut number, mut probes) = (u64::from(random), 0);
+    let mut number = u64::from(random);
+    let mut probes = 0;
     // The lifetime is above the slot, so that the minimum also tells the slot.
     let mut earliest = u64::MAX;
     while probes < PROBES {

@@ -104,9 +104,13 @@ pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, R
     }
     let none = half(packet.zero());
     flow.origin = flow.source;
-    (flow.source_port, flow.destination_port, flow.policy_port) = (none, none, none);
+    flow.source_port = none;
+    flow.destination_port = none;
+    flow.policy_port = none;
     let [none, _] = none;
-    (flow.tcp_flags, flow.policy_protocol, flow.icmp_kind) = (none, flow.protocol, IcmpKind::OTHER);
+    flow.tcp_flags = none;
+    flow.policy_protocol = flow.protocol;
+    flow.icmp_kind = IcmpKind::OTHER;
     if flow.fragment == Fragment::LATER {
         return if is_supported(flow) {
             Ok(Scope::Network)

@@ -130,7 +130,8 @@ pub struct Redirected<'a>(pub &'a TriedBackend);
 impl Candidates for Redirected<'_> {
     #[inline(always)]
     fn candidate(&self, _: u32) -> Option<Candidate> {
-        let (TriedBackend { address, port, .. }, position) = (*self.0, ServiceFlow::REDIRECTED);
+        let TriedBackend { address, port, .. } = *self.0;
+        let position = ServiceFlow::REDIRECTED;
         let entry = ServiceFlow {
             address,
             port,
@@ -406,12 +407,10 @@ pub fn search_step<S: Services + ?Sized>(
     let Some(backend) = maps.backend(next) else {
         return index;
     };
-    let ([high, low], [found_high, found_low]) =
-        (wanted.address.halves(), backend.address.halves());
-    let (port, found_port) = (
-        u16::from_be_bytes(wanted.port),
-        u16::from_be_bytes(backend.port),
-    );
+    let [high, low] = wanted.address.halves();
+    let [found_high, found_low] = backend.address.halves();
+    let port = u16::from_be_bytes(wanted.port);
+    let found_port = u16::from_be_bytes(backend.port);
     let is_not_greater = found_high < high
         || found_high == high && (found_low < low || found_low == low && found_port <= port);
     if is_not_greater { next } else { index }
@@ -647,7 +646,8 @@ pub fn track_request<T: Connections>(
 /// Changes a parsed packet as the translation to `backend` would.
 #[inline(always)]
 pub fn set_backend(flow: &mut Flow, backend: &ServiceFlow) {
-    (flow.destination, flow.destination_port) = (backend.address, backend.port);
+    flow.destination = backend.address;
+    flow.destination_port = backend.port;
     flow.source_port = backend.client_port_or(flow.source_port);
     if !flow.is_error() {
         flow.policy_port = backend.port;
@@ -735,11 +735,13 @@ pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     entry: &ServiceFlow,
 ) -> bool {
     // Copies, because Linux 6.1 does not accept arguments of a global function as key or value.
-    let (mut key, mut value) = (*flow_key, *entry);
+    let mut key = *flow_key;
+    let mut value = *entry;
     if !tables.insert_service_flow(&key, &value) {
         return false;
     }
-    (key, value) = (reply_key_of(flow_key, entry), reply_entry(flow_key, entry));
+    key = reply_key_of(flow_key, entry);
+    value = reply_entry(flow_key, entry);
     tables.insert_service_flow(&key, &value)
 }
 
@@ -751,12 +753,14 @@ pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionK
         return false;
     };
     tables.remove_service_flow(&key);
-    (key.server, key.server_port, key.direction) =
-        (service.address, service.port, ServiceFlowKey::TO_SERVICE);
+    key.server = service.address;
+    key.server_port = service.port;
+    key.direction = ServiceFlowKey::TO_SERVICE;
     key.client_port = service.client_port_or(key.client_port);
     // The client may have another backend or alias by now.
     let is_same = |entry: ServiceFlow| {
-        let (connection, own_port) = (reloaded(connection), reloaded(&key).client_port);
+        let connection = reloaded(connection);
+        let own_port = reloaded(&key).client_port;
         entry.address == connection.destination
             && entry.port == connection.destination_port
             && entry.client_port_or(own_port) == connection.source_port

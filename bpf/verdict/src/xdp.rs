@@ -62,9 +62,11 @@ const fn checksum_word(is_tcp: bool) -> usize {
 /// Gives a plain packet the addresses and ports of `flow`, and decrements its time to live.
 #[inline(always)]
 pub fn translate<P: PacketMut>(packet: &mut P, flow: &Flow) -> Option<()> {
-    let ([a, b], [c, d]) = (flow.source_port, flow.destination_port);
+    let [a, b] = flow.source_port;
+    let [c, d] = flow.destination_port;
     let ports = u32::from_ne_bytes([a, b, c, d]);
-    let (from, to) = (flow.source.words(), flow.destination.words());
+    let from = flow.source.words();
+    let to = flow.destination.words();
     let (transport, change) = if flow.version == 4 {
         let of_addresses = replace(packet, ETHERNET_LEN + 12, [from[3], to[3]])?;
         add_to_checksum(packet, ETHERNET_LEN + 8, of_addresses)?;
@@ -176,15 +178,14 @@ impl Tunnel {
     /// Writes all outer headers except for the MAC addresses. The plain frame begins after [`Tunnel::overhead`] bytes.
     #[inline(always)]
     pub fn write<P: PacketMut>(&self, packet: &mut P, is_geneve: bool) -> Option<()> {
-        let (from, to) = (self.source.words(), self.destination.words());
+        let from = self.source.words();
+        let to = self.destination.words();
         let udp_len = self
             .inner_len
             .wrapping_add(const { (UDP_LEN + TUNNEL_LEN + ETHERNET_LEN) as u16 });
         let [len_high, len_low] = udp_len.to_be_bytes();
-        let ([a, b], [c, d]) = (
-            (SOURCE_PORTS.0 | self.hash & SOURCE_PORTS.1).to_be_bytes(),
-            self.port.to_be_bytes(),
-        );
+        let [a, b] = (SOURCE_PORTS.0 | self.hash & SOURCE_PORTS.1).to_be_bytes();
+        let [c, d] = self.port.to_be_bytes();
         let mut rest = [
             u32::from_ne_bytes([a, b, c, d]),
             u32::from_ne_bytes([len_high, len_low, 0, 0]),
@@ -200,10 +201,8 @@ impl Tunnel {
         ];
         if self.destination.is_ipv4() {
             let inner = Inner::read(packet, ETHERNET_LEN + IPV4_LEN + UDP_LEN + TUNNEL_LEN)?;
-            let ([a, b], [c, d]) = (
-                udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes(),
-                self.identification.to_ne_bytes(),
-            );
+            let [a, b] = udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes();
+            let [c, d] = self.identification.to_ne_bytes();
             let mut ip = [
                 u32::from_ne_bytes([0x45, inner.ecn, a, b]),
                 u32::from_ne_bytes([c, d, 0, 0]),
@@ -255,7 +254,8 @@ impl Inner {
         const CONGESTED: u8 = 3;
         let [link, start, next, third, source, destination] =
             packet.words(frame + ETHERNET_LEN - 4)?;
-        let ([_, class], kind) = (first(start), second(link));
+        let [_, class] = first(start);
+        let kind = second(link);
         let (ecn, header, pseudo) = if kind == TYPE_IPV4 {
             // A correct header adds up to 0.
             let [high, low] = u16::from_be_bytes(second(start))

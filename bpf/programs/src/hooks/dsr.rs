@@ -191,7 +191,8 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
         return 0;
     }
     // Linux and gVisor put this option first.
-    let (ctx, header) = (TcContext::new(skb), usize::from(flow.transport));
+    let ctx = TcContext::new(skb);
+    let header = usize::from(flow.transport);
     let Ok([offset, _, old]) = ctx.load::<[u32; 3]>(header + 12) else {
         return 0;
     };

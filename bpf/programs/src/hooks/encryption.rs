@@ -82,7 +82,8 @@ pub fn refuse_plain(ctx: TcContext) -> i32 {
 /// nodes to pods.
 #[classifier]
 pub fn require_tunnel(ctx: TcContext) -> i32 {
-    let (mut from, mut to) = (Address::default(), Address::default());
+    let mut from = Address::default();
+    let mut to = Address::default();
     if address_global(ctx.skb.skb, SOURCE, &mut from) == 0
         || address_global(ctx.skb.skb, DESTINATION, &mut to) == 0
     {
@@ -134,7 +135,8 @@ pub extern "C" fn address_global(skb: *mut __sk_buff, which: u32, result: *mut A
 #[inline(always)]
 fn load<T>(skb: *mut __sk_buff, offset: u32) -> Option<T> {
     const FROM_NETWORK_HEADER: u32 = 1;
-    let (mut value, len) = (MaybeUninit::<T>::uninit(), size_of::<T>() as u32);
+    let mut value = MaybeUninit::<T>::uninit();
+    let len = size_of::<T>() as u32;
     // SAFETY: the helper writes all bytes of the value, and all are valid for integers.
     unsafe {
         let failed = bpf_skb_load_bytes_relative(

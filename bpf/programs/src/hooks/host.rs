@@ -101,7 +101,8 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
         return Ok(());
     }
     Maps.fill_in_ports(&mut flow)?;
-    let (has_no_rules, peer) = (peer & UNRESTRICTED != 0, peer as u32);
+    let has_no_rules = peer & UNRESTRICTED != 0;
+    let peer = peer as u32;
     let is_ingress = u32::from(direction == IN);
     let exemption = exemption_global(&flow, is_ingress, peer);
     if exemption == ALWAYS || is_older_reply(ctx, &flow, is_ingress) {
@@ -237,10 +238,8 @@ pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    let (direction, now) = (
-        if is_ingress != 0 { IN } else { OUT },
-        to_nanoseconds(flow.time),
-    );
+    let direction = if is_ingress != 0 { IN } else { OUT };
+    let now = to_nanoseconds(flow.time);
     u64::from(
         Maps.has_connection(&flow.connection(direction, TAG), now)
             || Maps.has_connection(&flow.replied_connection(direction, TAG), now),
@@ -261,32 +260,32 @@ pub extern "C" fn has_socket_global(
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    let (source, destination) = (
-        (&flow.source, flow.source_port),
-        (&flow.destination, flow.destination_port),
-    );
+    let source = (&flow.source, flow.source_port);
+    let destination = (&flow.destination, flow.destination_port);
     let ((peer, peer_port), (own, port)) = if is_ingress != 0 {
         (source, destination)
     } else {
         (destination, source)
     };
-    let (peer_port, port) = (
-        u16::from_ne_bytes(peer_port) & mask as u16,
-        u16::from_ne_bytes(port),
-    );
+    let peer_port = u16::from_ne_bytes(peer_port) & mask as u16;
+    let port = u16::from_ne_bytes(port);
     // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
         let both = &mut tuple.__bindgen_anon_1;
         let size = if flow.version == 4 {
             let ipv4 = &mut both.ipv4;
-            (ipv4.saddr, ipv4.sport, ipv4.daddr, ipv4.dport) =
-                (peer.words()[3], peer_port, own.words()[3], port);
+            ipv4.saddr = peer.words()[3];
+            ipv4.sport = peer_port;
+            ipv4.daddr = own.words()[3];
+            ipv4.dport = port;
             size_of_val(ipv4)
         } else {
             let ipv6 = &mut both.ipv6;
-            (ipv6.saddr, ipv6.sport, ipv6.daddr, ipv6.dport) =
-                (peer.words(), peer_port, own.words(), port);
+            ipv6.saddr = peer.words();
+            ipv6.sport = peer_port;
+            ipv6.daddr = own.words();
+            ipv6.dport = port;
             size_of_val(ipv6)
         };
         let socket = bpf_skc_lookup_tcp(skb.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);

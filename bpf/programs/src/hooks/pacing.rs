@@ -31,7 +31,8 @@ pub fn pace(ctx: TcContext) -> i32 {
     let Some(pacing) = PACING.get_ptr_mut(interface(&ctx)) else {
         return PASS;
     };
-    let (skb, mut to) = (ctx.skb.skb, Address::default());
+    let skb = ctx.skb.skb;
+    let mut to = Address::default();
     if address_global(skb, DESTINATION, &mut to) == 0
         || endpoint(&to).is_some()
         || ipcache_entry(&to).identity == identity::HOST
@@ -45,7 +46,8 @@ pub fn pace(ctx: TcContext) -> i32 {
         } else {
             0
         };
-        let (now, state) = (bpf_ktime_get_ns(), &raw mut (*pacing).next_departure);
+        let now = bpf_ktime_get_ns();
+        let state = &raw mut (*pacing).next_departure;
         for _ in 0..ATTEMPTS {
             let next = state.read_volatile();
             let Some(departure) = schedule((*pacing).bits_per_second, next, ctx.len(), wanted, now)

@@ -243,7 +243,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     };
     let is_outside = node == NodeNumber::NONE;
     let mut underlay = Address::default();
-    let (mut target, mut mtu) = (sender.identity, 0);
+    let mut target = sender.identity;
+    let mut mtu = 0;
     // The rest is the same for all ways, because the verifier follows each of them to the end.
     let (forward_to, point) = if has_tunnel(node) {
         underlay = node_underlay(node).or_drop(OUT)?;

@@ -127,7 +127,8 @@ pub extern "C" fn route_from_pod(
 ) -> u64 {
     const PROXIED: u64 = ConntrackStatus::PROXIED.0 as u64;
     const REPLY: u64 = ConntrackStatus::REPLY.0 as u64;
-    let (ctx, mut status) = (TcContext::new(skb), u64::from(status));
+    let ctx = TcContext::new(skb);
+    let mut status = u64::from(status);
     // SAFETY: null or valid, see `tables`.
     let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else {
         return status;
@@ -262,7 +263,8 @@ fn forward(ctx: &TcContext, prepared: u64, direction: Direction) -> Outcome {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -> u64 {
-    let (ctx, mut flow) = (TcContext::new(skb), Flow::default());
+    let ctx = TcContext::new(skb);
+    let mut flow = Flow::default();
     if let Err(reason) = read_packet(&ctx, &mut flow) {
         return reason.0.into();
     }
@@ -385,7 +387,8 @@ fn leave(ctx: &TcContext) -> Outcome {
     }
     // Only replies are known by now. A later fragment of a request overtakes its first one here.
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
-    let (sender, receiver) = (endpoint(&flow.source), endpoint(&flow.destination));
+    let sender = endpoint(&flow.source);
+    let receiver = endpoint(&flow.destination);
     if ctx.load::<u8>(5) == Ok(Proxy::INGRESS_MAC[5]) {
         if !sender.is_some_and(|server| {
             is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0

@@ -197,7 +197,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             count_failure(service);
             return refuse(ctx, cookie, protocol, &translation);
         };
-        (translation.backend, translation.backend_port) = (chosen.address, chosen.port);
+        translation.backend = chosen.address;
+        translation.backend_port = chosen.port;
         // Packets of a pod to itself pass no program, which could move them to another backend later.
         if connects
             && protocol == protocol::UDP

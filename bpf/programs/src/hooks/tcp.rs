@@ -162,7 +162,8 @@ fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
 /// Lets a socket repeat its SYN more often. Each time doubles its timeout, so it makes up for half the first one.
 #[inline(always)]
 fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
-    let (mut count, len) = (0i32, size_of::<i32>() as i32);
+    let mut count = 0i32;
+    let len = size_of::<i32>() as i32;
     // SAFETY: the helpers take the context, and a number with its size.
     unsafe {
         if bpf_getsockopt(
@@ -188,10 +189,8 @@ fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
 
 #[inline(always)]
 fn on_state(ctx: &SockOpsContext) {
-    let (old, new) = (
-        field!(ctx.ops, __bindgen_anon_1.args[0]),
-        field!(ctx.ops, __bindgen_anon_1.args[1]),
-    );
+    let old = field!(ctx.ops, __bindgen_anon_1.args[0]);
+    let new = field!(ctx.ops, __bindgen_anon_1.args[1]);
     if new != BPF_TCP_CLOSE && new != BPF_TCP_ESTABLISHED {
         return;
     }
@@ -280,6 +279,7 @@ fn follow_translation(ends: &Ends, key: &mut BackendKey) {
         endpoint_tag: pod.tag(),
     };
     if let Some(backend) = Maps.service_flow(&flow_key) {
-        (key.address, key.port) = (backend.address, backend.port);
+        key.address = backend.address;
+        key.port = backend.port;
     }
 }

@@ -198,7 +198,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
 /// Turns a packet to an unused port of a service's address into an ICMP error. Returns false if none may be sent.
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow, direction: Direction) -> bool {
-    let (error, reason) = (IcmpError::PortUnreachable, Reason::NO_SERVICE_BACKEND);
+    let error = IcmpError::PortUnreachable;
+    let reason = Reason::NO_SERVICE_BACKEND;
     reply_with_error_from(ctx, flow, ErrorSource::Called, error, reason, direction)
 }
 

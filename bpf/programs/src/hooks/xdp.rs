@@ -133,7 +133,8 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     let Some(len) = plain_len(&Linear::of_xdp(&XdpContext::new(ctx)), flow) else {
         return 0;
     };
-    (tunnel.inner_len, identities[0]) = (len, client.identity);
+    tunnel.inner_len = len;
+    identities[0] = client.identity;
     let is_for_xdp = u32::from(len) + ETHERNET_LEN as u32 <= frame_len(ctx)
         && encrypted(&flow.source).is_none()
         && (!is_beside_kube_proxy() || is_for_service(flow, Client::EXTERNAL));
@@ -158,8 +159,9 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     };
     set_backend(flow, backend);
     let receiver = ipcache_entry(&backend.address);
-    (identities[1], *node, tunnel.destination) =
-        (receiver.identity, receiver.node, Address::default());
+    identities[1] = receiver.identity;
+    *node = receiver.node;
+    tunnel.destination = Address::default();
     let mut len = u32::from(tunnel.inner_len);
     let mut to = backend.address;
     if receiver.node != NodeNumber::NONE
@@ -173,7 +175,9 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         else {
             return 0;
         };
-        (tunnel.source, tunnel.destination, to) = (source, underlay, underlay);
+        tunnel.source = source;
+        tunnel.destination = underlay;
+        to = underlay;
         len += tunnel.overhead() as u32;
     } else if backend.has_dsr()
         || receiver.node == NodeNumber::NONE && receiver.identity != identity::REMOTE_NODE
@@ -248,7 +252,8 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         else {
             return XDP_PASS.into();
         };
-        (passage.flow.source, passage.flow.source_port) = (source.address, source.port);
+        passage.flow.source = source.address;
+        passage.flow.source_port = source.port;
     }
     let len = frame_len(ctx);
     let point = if passage.tunnel.destination.is_none() {
@@ -307,7 +312,8 @@ pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         let hash = Hash::new()
             .address(&flow.source)
             .ports(flow.source_port, flow.destination_port);
-        (tunnel.hash, tunnel.port) = ((hash.end() >> 32) as u16, overlay_port() as u16);
+        tunnel.hash = (hash.end() >> 32) as u16;
+        tunnel.port = overlay_port() as u16;
         // SAFETY: the helpers take nothing, or the context and a number.
         let is_longer = unsafe {
             tunnel.identification = bpf_get_prandom_u32() as u16;

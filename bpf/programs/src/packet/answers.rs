@@ -181,7 +181,8 @@ pub extern "C" fn after_check_global(
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return checked;
     };
-    let (reason, status) = (Reason(checked as u8), ConntrackStatus((checked >> 8) as u8));
+    let reason = Reason(checked as u8);
+    let status = ConntrackStatus((checked >> 8) as u8);
     if reason != Reason::FORWARDED {
         let is_denied = matches!(
             reason,
@@ -325,7 +326,9 @@ pub extern "C" fn return_to_backend_global(
     } else {
         ServiceFlow::SAME_PORT
     };
-    let (address, port, position) = (answer.origin, answer.source_port, ServiceFlow::REDIRECTED);
+    let address = answer.origin;
+    let port = answer.source_port;
+    let position = ServiceFlow::REDIRECTED;
     Maps.insert_service_flow(
         &key,
         &ServiceFlow {

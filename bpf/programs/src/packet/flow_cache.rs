@@ -248,7 +248,8 @@ pub extern "C" fn cache_flow_global(
     if !is_cacheable(flow, ConntrackStatus((packed >> 40) as u8), generation) {
         return 0;
     }
-    let (hook, action) = ((packed >> 36) as u8 & 0xf, (packed >> 32) as u16 & 0xf);
+    let hook = (packed >> 36) as u8 & 0xf;
+    let action = (packed >> 32) as u16 & 0xf;
     let mut key = flow_key(flow, packed as u32, hook);
     // Pods may use the tunnel port, too. Their packets are not merged with those of the tunnel, and not
     // cached.
@@ -268,11 +269,14 @@ pub extern "C" fn cache_flow_global(
     cached.generation = generation;
     // SAFETY: the helper only reads the clock.
     cached.expires_at = unsafe { bpf_jiffies64() } + LIFETIME;
-    (cached.forward_to, cached.mtu) = (action, (packed >> 48) as u16);
+    cached.forward_to = action;
+    cached.mtu = (packed >> 48) as u16;
     let target = (generation_and_target >> 32) as u32;
-    (cached.identity, cached.interface) = (target, target);
+    cached.identity = target;
+    cached.interface = target;
     if let Some(pod) = pod {
-        (cached.interface, cached.mac_addresses) = (pod.interface, *mac_addresses_of(pod));
+        cached.interface = pod.interface;
+        cached.mac_addresses = *mac_addresses_of(pod);
         // The fast path bypasses queueing disciplines. An odd generation is never valid.
         const _: () = assert!(Endpoint::RATE_LIMITED == 2);
         cached.generation = generation.wrapping_sub(pod.flags >> 1 & 1);

@@ -96,7 +96,8 @@ pub extern "C" fn is_held_global(
     hook: u32,
     tunnel: *const TunnelKey,
 ) -> u64 {
-    let (ctx, queue) = (TcContext::new(skb), hook.wrapping_sub(1));
+    let ctx = TcContext::new(skb);
+    let queue = hook.wrapping_sub(1);
     // SAFETY: null or valid, see `tables`.
     let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue))
     else {
@@ -112,7 +113,8 @@ pub extern "C" fn is_held_global(
     // SAFETY: as above. If two CPUs get the same slot, only one of them can mark it as busy.
     let (slot, state) = unsafe {
         let slot = (*slots).next % SLOTS;
-        ((*slots).next, (*slots).last_time) = (slot + 1, flow.time);
+        (*slots).next = slot + 1;
+        (*slots).last_time = flow.time;
         (slot, &raw mut (*slots).states[slot as usize])
     };
     let (Some(held), Some(len)) = (
@@ -204,7 +206,8 @@ fn release(ctx: &TcContext) -> Outcome {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_global(skb: *mut __sk_buff, hook: u32, slot: u32, own: u64) -> u64 {
-    let (queue, slot) = (hook.wrapping_sub(1), slot % SLOTS);
+    let queue = hook.wrapping_sub(1);
+    let slot = slot % SLOTS;
     let (Some(slots), Some(held)) = (
         HELD_SLOTS.get_ptr_mut(queue),
         HELD_FRAGMENTS.get_ptr(queue * SLOTS + slot),

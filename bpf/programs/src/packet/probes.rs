@@ -36,12 +36,14 @@ pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) 
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 1;
     };
-    let (ctx, transport) = (TcContext::new(skb), usize::from(flow.transport));
+    let ctx = TcContext::new(skb);
+    let transport = usize::from(flow.transport);
     // The addresses change places, so only the type changes the checksum.
     let write = || {
         ctx.store(6, &REPLY_SOURCE, 0)?;
         let (request, reply) = if flow.version == 4 {
-            let ([.., source], [.., destination]) = (flow.source.words(), flow.destination.words());
+            let [.., source] = flow.source.words();
+            let [.., destination] = flow.destination.words();
             ctx.store(ETHERNET_LEN + 12, &[destination, source], 0)?;
             (8, 0)
         } else {

@@ -131,7 +131,8 @@ pub extern "C" fn route_back(
     // SAFETY: as in `route_global`.
     let outcome =
         unsafe { bpf_fib_lookup(ctx.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
-    let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (route.dmac, route.smac);
+    let [a, b, c, d, e, f] = route.dmac;
+    let [g, h, i, j, k, l] = route.smac;
     *macs = [[a, b, c, d], [e, f, g, h], [i, j, k, l]].map(u32::from_ne_bytes);
     u64::from(outcome == 0 && route.ifindex == interface)
 }
@@ -147,11 +148,13 @@ fn route_query(
     // SAFETY: the struct consists of numbers.
     let mut route: FibLookup = unsafe { zeroed() };
     route.ifindex = interface;
-    let (mut source, mut destination) = (source.words(), destination.words());
+    let mut source = source.words();
+    let mut destination = destination.words();
     route.family = AF_INET6;
     if is_ipv4 {
         route.family = AF_INET;
-        (source[0], destination[0]) = (source[3], destination[3]);
+        source[0] = source[3];
+        destination[0] = destination[3];
     }
     // An IPv4 address is the first word.
     route.__bindgen_anon_3.ipv6_src = source;

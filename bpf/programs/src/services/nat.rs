@@ -110,7 +110,8 @@ pub fn find_backend(
     sender: &Endpoint,
     receiver: &mut ServiceFlow,
 ) -> Result<bool, Reason> {
-    let (skb, client) = (ctx.skb.skb, Client::pod(sender));
+    let skb = ctx.skb.skb;
+    let client = Client::pod(sender);
     let existing = |flow: &mut Flow, receiver: &mut ServiceFlow| {
         find_backend_global(skb, flow, client.0, receiver)
     };
@@ -153,7 +154,8 @@ fn find_receiver(
     ),
 ) -> Result<bool, Reason> {
     // 0 stands for a packet to no service.
-    let (mut number, mut is_redirected) = (0, tries::is_redirected(ctx, flow));
+    let mut number = 0;
+    let mut is_redirected = tries::is_redirected(ctx, flow);
     if !is_redirected {
         number = existing(flow, receiver);
         if number == NEW {
@@ -342,7 +344,8 @@ pub fn forget_external_flow(flow: &Flow) {
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
-    let (hidden, port) = (hairpin_address(&flow.source), flow.source_port);
+    let hidden = hairpin_address(&flow.source);
+    let port = flow.source_port;
     rewrite(ctx, flow, End::Source, &hidden, port)
 }
 
@@ -660,7 +663,8 @@ pub extern "C" fn find_alias_global(
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
         return 0;
     };
-    let (tag, now) = (Client(client).tag(), to_nanoseconds(flow.time));
+    let tag = Client(client).tag();
+    let now = to_nanoseconds(flow.time);
     if flow.is_error() || !Maps.needs_alias(&flow.connection(Direction::Egress, tag), now) {
         return 0;
     }

@@ -139,19 +139,19 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
     if endpoint(&translation.backend).is_none() {
         return false;
     }
-    let (words @ [.., last], port) = (
-        translation.backend.words(),
-        u16::from_ne_bytes(translation.backend_port),
-    );
+    let words @ [.., last] = translation.backend.words();
+    let port = u16::from_ne_bytes(translation.backend_port);
     // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
         let both = &mut tuple.__bindgen_anon_1;
         let size = if translation.backend.is_ipv4() {
-            (both.ipv4.daddr, both.ipv4.dport) = (last, port);
+            both.ipv4.daddr = last;
+            both.ipv4.dport = port;
             size_of_val(&both.ipv4)
         } else {
-            (both.ipv6.daddr, both.ipv6.dport) = (words, port);
+            both.ipv6.daddr = words;
+            both.ipv6.dport = port;
             size_of_val(&both.ipv6)
         };
         let socket =

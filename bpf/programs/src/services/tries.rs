@@ -36,7 +36,8 @@ pub const NEW: u64 = 257;
 /// such a socket.
 #[inline(always)]
 pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> bool {
-    let (skb, tag) = (ctx.skb.skb, sender.tag().into());
+    let skb = ctx.skb.skb;
+    let tag = sender.tag().into();
     if !is_whole_syn(flow) {
         is_redirected_global(flow, tag, 0) != 0
     } else if let Some(state) = repeated(ctx, flow) {
@@ -161,8 +162,10 @@ pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Fl
         return 0;
     };
     let Some(new) = new_handshake() else { return 0 };
-    (new.frontend, new.client) = (called_service(socket, protocol::TCP), flow.source);
-    (new.tried[0].address, new.tried[0].port) = (flow.destination, flow.destination_port);
+    new.frontend = called_service(socket, protocol::TCP);
+    new.client = flow.source;
+    new.tried[0].address = flow.destination;
+    new.tried[0].port = flow.destination_port;
     1
 }
 
@@ -181,7 +184,8 @@ pub extern "C" fn prepare_for_packet_global(
     let Some(new) = new_handshake() else { return 0 };
     new.frontend = service_key(&request_key(flow, 0), scope as u8);
     new.client = flow.source;
-    (new.tried[0].address, new.tried[0].port) = (backend.address, backend.port);
+    new.tried[0].address = backend.address;
+    new.tried[0].port = backend.port;
     1
 }
 
@@ -209,8 +213,9 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     if take_allowance_global(&raw const *new, service, &raw const new.tried[0]) == 0 {
         new.state = State(new.state).after(Event::Skipped).0;
     }
-    (new.called, new.called_port, new.client_port) =
-        (flow.destination, flow.destination_port, flow.source_port);
+    new.called = flow.destination;
+    new.called_port = flow.destination_port;
+    new.client_port = flow.source_port;
     (new.tried[1], new.tried[2]) = Default::default();
     new.sent_at = now();
     let is_stored = Syn(syn)
@@ -255,7 +260,8 @@ pub extern "C" fn take_allowance_global(
     if !client_allowance(&mut key, is_of_external_client(handshake), -1) {
         return 0;
     }
-    (key.client, key.service) = (BackendKey::OUTSIDE, BackendKey::UNKNOWN_SERVICE);
+    key.client = BackendKey::OUTSIDE;
+    key.service = BackendKey::UNKNOWN_SERVICE;
     u64::from(service.has_limit == 0 || allowance(&key, -1))
 }
 
@@ -286,7 +292,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     let Some(next) = tried(handshake, state.present() + u32::from(!state.is_skipped())) else {
         return 1;
     };
-    (next.address, next.port) = (backend.address, backend.port);
+    next.address = backend.address;
+    next.port = backend.port;
     take_allowance_global(whole, service, next);
     handshake.sent_at = now();
     apply(handshake, Event::Moved);
@@ -297,7 +304,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
 #[inline(always)]
 fn locate(backend: &mut TriedBackend) {
     let entry = ipcache_entry(&backend.address);
-    (backend.cluster, backend.node) = ((entry.identity >> cluster_shift()) as u16, entry.node.0);
+    backend.cluster = (entry.identity >> cluster_shift()) as u16;
+    backend.node = entry.node.0;
 }
 
 /// The parameters of a search for a substitute, in one word so that global functions can take them.
@@ -425,7 +433,8 @@ pub extern "C" fn rank_global(
     let mut key = BackendKey::limit(backend.address, backend.port);
     // SAFETY: null or valid, see `tables`.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
-        (key.client, key.service) = (BackendKey::NODE, service.service);
+        key.client = BackendKey::NODE;
+        key.service = service.service;
         key.is_udp = Search(search).is_udp().into();
         return Rank::new(!allowance(&key, 0), backend.weight == 0, false)
             .0
@@ -435,7 +444,8 @@ pub extern "C" fn rank_global(
     if service.has_limit != 0 && !allowance(&key, 0) {
         return 0;
     }
-    (key.client, key.service) = (handshake.client, service.service);
+    key.client = handshake.client;
+    key.service = service.service;
     let is_ejected = !client_allowance(&mut key, is_of_external_client(handshake), 0);
     let state = state_of(handshake);
     let rank = Rank::new(
@@ -502,7 +512,8 @@ pub extern "C" fn redirect_global(
         return Reason::CONNECTION_NOT_TRACKED.0.into();
     };
     let flow_key = request_key(flow, tag as u16);
-    let (flow_key, now) = (reloaded(&flow_key), to_nanoseconds(flow.time));
+    let flow_key = reloaded(&flow_key);
+    let now = to_nanoseconds(flow.time);
     if service_nat::existing_backend(&Maps, &Redirected(backend), flow, flow_key, now, found) {
         return EXISTING;
     }

@@ -145,7 +145,8 @@ pub extern "C" fn count_changes_global(
     if !State(after).differs(State(before), number) {
         return 0;
     }
-    let (client, service) = (handshake.client, handshake.service);
+    let client = handshake.client;
+    let service = handshake.service;
     let is_external = is_of_external_client(handshake);
     let Some(backend) = tried(handshake, number) else {
         return 0;

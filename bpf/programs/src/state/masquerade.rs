@@ -248,7 +248,8 @@ pub extern "C" fn create_mapping_global(
     let (Some(flow), Some(result)) = (unsafe { flow.as_ref() }, unsafe { result.as_mut() }) else {
         return 0;
     };
-    (result.address, result.endpoint_tag) = (client.address(flow.version), client.tag());
+    result.address = client.address(flow.version);
+    result.endpoint_tag = client.tag();
     // SAFETY: the helpers take no arguments.
     let (choice, now) = unsafe { (bpf_get_prandom_u32(), bpf_ktime_get_ns()) };
     let search = PortSearch {

@@ -105,10 +105,8 @@ fn extensions<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> u8 {
 #[inline(always)]
 fn addresses(header: &[u32; WORDS]) -> Result<(Address, Address), Reason> {
     let [begin, _, s0, s1, s2, s3, d0, d1, d2, d3] = *header;
-    let (source, destination) = (
-        Address::from_words([s0, s1, s2, s3]),
-        Address::from_words([d0, d1, d2, d3]),
-    );
+    let source = Address::from_words([s0, s1, s2, s3]);
+    let destination = Address::from_words([d0, d1, d2, d3]);
     let is_valid = first(begin)[0] >> 4 == 6 && !source.is_ipv4() && !destination.is_ipv4();
     if is_valid {
         Ok((source, destination))
