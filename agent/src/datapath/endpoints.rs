@@ -72,7 +72,7 @@ enum PendingRequest {
 impl Endpoints {
     /// Restores the endpoints of the previous agent.
     ///
-    /// Programs go back to their interfaces. An endpoint without an interface is deleted.
+    /// The BPF programs are reattached. An endpoint whose interface is gone is deleted.
     ///
     /// # Errors
     /// If interfaces cannot be read or an endpoint cannot be deleted.
@@ -107,8 +107,8 @@ impl Endpoints {
         Ok(self.table.forget_cidr()?)
     }
 
-    /// Refuses new endpoints because the node has another `PodCIDR` by now, or accepts them again. Returns whether that is
-    /// new.
+    /// Sets the node's new pod CIDR, and returns whether the value changed. New endpoints are
+    /// refused while the value is `Some`.
     pub(crate) fn set_next_cidr(&mut self, cidr: Option<IpPrefix>) -> bool {
         std::mem::replace(&mut self.next_cidr, cidr) != cidr
     }
@@ -185,9 +185,11 @@ impl Endpoints {
     pub(crate) async fn handle(&mut self, request: EndpointRequest, datapath: &mut DatapathWriter) {
         // A reply is dropped if the caller has gone.
         match request {
-            EndpointRequest::Allocate(new, reply) => {
-                match self.release_predecessors(&new, datapath) {
-                    Ok(()) => self.pending.push(PendingRequest::Allocate(new, reply)),
+            EndpointRequest::Allocate(new_endpoint, reply) => {
+                match self.release_predecessors(&new_endpoint, datapath) {
+                    Ok(()) => self
+                        .pending
+                        .push(PendingRequest::Allocate(new_endpoint, reply)),
                     Err(error) => drop(reply.send(Err(error))),
                 }
             }
@@ -213,9 +215,9 @@ impl Endpoints {
         }
     }
 
-    /// Answers the pending requests whose condition holds. Forgets those whose caller has gone.
+    /// Answers the pending requests that are ready, and drops requests whose caller has gone.
     ///
-    /// Call it after a pass, or when no pass is necessary.
+    /// Call this after a reconciler pass, or when no pass is necessary.
     pub(crate) fn answer_pending(
         &mut self,
         mesh: &Mesh,
@@ -227,14 +229,16 @@ impl Endpoints {
                 PendingRequest::Allocate(_, reply) if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
                 // Wait for all records of the store, because the `PodCIDR` and the policies may have changed.
-                PendingRequest::Allocate(new, reply) => {
-                    match mesh.pod(&new.pod).filter(|found| {
-                        has_read_store && mesh.is_complete() && has_uid(found, &new.uid)
+                PendingRequest::Allocate(new_endpoint, reply) => {
+                    match mesh.pod(&new_endpoint.pod).filter(|pod| {
+                        has_read_store && mesh.is_complete() && has_uid(pod, &new_endpoint.uid)
                     }) {
                         Some(published) => {
-                            drop(reply.send(self.allocate(new, published, datapath)));
+                            drop(reply.send(self.allocate(new_endpoint, published, datapath)));
                         }
-                        None => self.pending.push(PendingRequest::Allocate(new, reply)),
+                        None => self
+                            .pending
+                            .push(PendingRequest::Allocate(new_endpoint, reply)),
                     }
                 }
                 PendingRequest::Activate { attachment, reply } => {
@@ -254,10 +258,10 @@ impl Endpoints {
     /// Releases the endpoints whose address or interface name another CNI has given to a new pod. The agent has missed their DEL.
     fn release_predecessors(
         &mut self,
-        new: &NewEndpoint,
+        new_endpoint: &NewEndpoint,
         datapath: &mut DatapathWriter,
     ) -> Result<(), EndpointError> {
-        let Some(chained) = &new.chained else {
+        let Some(chained) = &new_endpoint.chained else {
             return Ok(());
         };
         let is_replaced = |record: &&EndpointRecord| {
@@ -265,9 +269,10 @@ impl Endpoints {
                 .chained
                 .iter()
                 .any(|address| chained.addresses.contains(address));
-            record.attachment != new.attachment
+            record.attachment != new_endpoint.attachment
                 && (has_address || record.host_interface == chained.host_interface)
         };
+
         for record in self
             .table
             .iter()
@@ -294,10 +299,12 @@ impl Endpoints {
         if let Some(cidr) = self.next_cidr {
             return Err(EndpointError::OldPodCidr(cidr));
         }
+
         let network = self.network();
         let identity = published.identity;
-        let record = self.table.allocate(&attachment, (&pod, chained))?;
+        let record = self.table.allocate(&attachment, &pod, chained)?;
         info!(%pod, address = %record.address, endpoint = record.id, identity, "endpoint allocated");
+
         let mut allocation = Allocation {
             addresses: record.addresses(network),
             gateways: network.routers(),
@@ -306,7 +313,8 @@ impl Endpoints {
             identity,
             rate_limits: published.rate_limits,
         };
-        // What is paced, the plugin does not limit.
+
+        // If the datapath paces the pod's egress, the CNI plugin must not limit it as well.
         let paced_rate = if datapath.can_pace() {
             std::mem::take(&mut allocation.rate_limits.egress)
         } else {
@@ -326,9 +334,12 @@ impl Endpoints {
             .table
             .get(attachment)
             .ok_or_else(|| UnknownEndpoint(attachment.clone()))?;
-        let (name, id, pod) = (record.host_interface.clone(), record.id, record.pod());
+        let name = record.host_interface.clone();
+        let id = record.id;
+        let pod = record.pod();
         let interface = self.netlink.existing(&name).await?;
-        // First the programs: they drop every packet until the maps have the endpoint.
+
+        // Attach the programs first. They drop every packet until the endpoint is in the maps.
         datapath.attach_endpoint(record)?;
         block_in_place(|| self.table.activate(attachment, activation))?;
         self.interfaces.insert(attachment.clone(), interface.index);
@@ -385,6 +396,7 @@ impl Endpoints {
             pod: record.pod(),
             defect,
         };
+
         if record.activation.is_none() {
             return Err(broken("was never activated"));
         }
@@ -406,7 +418,7 @@ impl Endpoints {
 
     /// Returns whether the maps contain all addresses of an endpoint, or `None` if the endpoint is unknown.
     ///
-    /// Its policy is then in the maps, too, because policies are written first.
+    /// The endpoint's policy is then in the maps too, because policies are written first.
     fn is_in_maps(&self, attachment: &Attachment, datapath: &DatapathWriter) -> Option<bool> {
         let record = self.table.get(attachment)?;
         let interface = self.interfaces.get(attachment);
@@ -431,17 +443,19 @@ impl Endpoints {
             .filter(|record| record.activation.is_some())
             .cloned()
             .collect();
+
         for record in activated {
             if let Some(interface) = self.netlink.interface(&record.host_interface).await? {
-                let before = self
+                let previous_index = self
                     .interfaces
                     .insert(record.attachment.clone(), interface.index);
-                if before.is_some_and(|before| before != interface.index) {
+                if previous_index.is_some_and(|previous_index| previous_index != interface.index) {
                     datapath.attach_endpoint(&record)?;
                 }
-                self.is_changed |= before != Some(interface.index);
+                self.is_changed |= previous_index != Some(interface.index);
                 continue;
             }
+
             warn!(
                 pod = %record.pod(), endpoint = record.id, interface = record.host_interface,
                 "interface of an endpoint is gone, deleting the endpoint"
@@ -523,6 +537,7 @@ impl Endpoints {
                 warn!(pod = %record.pod(), endpoint = record.id, error, "endpoint keeps its previous programs");
             }
         }
+
         for interface in datapath.attached_endpoints()? {
             if interface != PROXY_INTERFACE
                 && !self
@@ -541,7 +556,7 @@ impl Endpoints {
     }
 }
 
-/// Whether a record is that of the pod with this UID, and not that of an earlier pod with the same name.
+/// Returns whether a record describes the pod with this UID, not an earlier pod of the same name.
 ///
 /// Manifests and some container runtimes have no UIDs.
 fn has_uid(record: &LocalPod, uid: &str) -> bool {

@@ -26,7 +26,7 @@ use crate::host::sysctl::SysctlError;
 
 pub(crate) use self::delay::{DELAY_INTERFACE, DelayLine};
 
-/// Requests that wait for the reconciler. When the queue is full, callers wait.
+/// Capacity of the reconciler's request queue. When the queue is full, callers wait.
 const QUEUE_LEN: usize = 16;
 
 /// Why this node does not enforce a fault.
@@ -70,7 +70,7 @@ impl WantedFault {
 }
 
 pub(crate) enum FaultRequest {
-    /// `lease`: `None` to check only whether the node can inject the fault.
+    /// Injects a fault. If `lease` is `None`, only checks whether the node can inject the fault.
     Inject {
         fault: Box<WantedFault>,
         lease: Option<Duration>,
@@ -148,7 +148,7 @@ pub(crate) struct Faults(BTreeMap<String, PresentFault>);
 
 #[derive(Clone, Debug)]
 struct PresentFault {
-    /// Its key in the `FAULTS` map.
+    /// The fault's key in the `FAULTS` map.
     number: u32,
     wanted: WantedFault,
     deadline: Duration,
@@ -163,7 +163,7 @@ impl Faults {
         self.0.contains_key(id)
     }
 
-    /// Adds a fault. One with the same ID is replaced.
+    /// Adds a fault, replacing any fault with the same ID.
     ///
     /// # Errors
     /// [`FaultError::TooMany`] if the node has no room for another fault.
@@ -174,8 +174,8 @@ impl Faults {
     ) -> Result<(), FaultError> {
         let id = wanted.request.id.clone();
         let is_free = |number: &u32| self.0.values().all(|fault| fault.number != *number);
-        let known = self.0.get(&id).map(|fault| fault.number);
-        let number = known
+        let existing_number = self.0.get(&id).map(|fault| fault.number);
+        let number = existing_number
             .or_else(|| (0..FAULTS_LEN).find(is_free))
             .ok_or(FaultError::TooMany)?;
         self.0.insert(
@@ -196,9 +196,9 @@ impl Faults {
 
     /// Removes the faults whose lease has ended. Returns whether there were any.
     pub(crate) fn remove_expired(&mut self, now: Duration) -> bool {
-        let before = self.0.len();
+        let previous_len = self.0.len();
         self.0.retain(|_, fault| now < fault.deadline);
-        self.0.len() < before
+        self.0.len() < previous_len
     }
 
     /// When the next lease ends.

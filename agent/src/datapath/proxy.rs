@@ -1,4 +1,5 @@
-//! Gives the node's [proxy](landbridge_proxy_contract) its namespace and its rules, and starts one if none runs.
+//! Provides the node's [proxy](landbridge_proxy_contract) with its network namespace and its rules,
+//! and starts the proxy if it is not running.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -31,11 +32,13 @@ use crate::host::{files, sysctl};
 
 /// How often the proxy is checked while pods need it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two starts.
+/// Minimum time between two attempts to start the proxy.
 const START_INTERVAL: Duration = Duration::from_secs(5);
-/// A proxy that is late is killed after this time, unless there is a new sign of life. The proxy may only have been short of CPU time.
+/// How long a proxy with an overdue heartbeat may stay silent before it is killed. The proxy may
+/// only have been short of CPU time.
 const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
-/// If any proxy shows signs of life, the late proxy has this long to notice its successor and to drain its connections.
+/// If heartbeats have resumed, the unresponsive proxy has this long to notice its successor and to
+/// drain its connections.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
 /// How long a relabelled pod stays in the file when further pods follow. The proxy reads the file ten times a second.
 const RELABELLING_MEMORY: Duration = Duration::from_secs(2);
@@ -46,9 +49,9 @@ pub(crate) struct ProxyKeeper {
     maps: ProxyMaps,
     options: Options,
     namespace: OwnedFd,
-    /// Whether this agent has created it.
+    /// Whether this agent created the proxy's network namespace instead of taking it over.
     is_namespace_new: bool,
-    /// The rules in the file. `None` until it is written.
+    /// The rules in the proxy's rules file, or `None` until the file is written.
     rules: Option<Arc<ProxyRules>>,
     /// See [`Settings::are_in_maps`].
     are_in_maps: bool,
@@ -56,32 +59,32 @@ pub(crate) struct ProxyKeeper {
     pod_interfaces: BTreeMap<IpAddr, u32>,
     /// The content of [`Folder::relabelled_pods`], with the time of each change.
     relabelled_pods: BTreeMap<IpAddr, Instant>,
-    /// The services in their file. `None` until it is written.
+    /// The content of the services file, or `None` until the file is written.
     services: Option<BalancedServices>,
-    /// Likewise.
+    /// The content of the routing file, or `None` until the file is written.
     routing: Option<Arc<Routing>>,
     /// The proxies that this agent has started, and that have not ended.
     children: Vec<Child>,
-    /// The PID of the last child, until any proxy has shown a sign of life.
+    /// The PID of the most recently started proxy, until any proxy has sent a heartbeat.
     starting_child: Option<u32>,
-    /// When the active proxy was found to be late, until it is killed or has had its grace period.
+    /// When the active proxy's heartbeat was found overdue. This is cleared after the grace period.
     late_since: Option<Instant>,
-    /// `None` before the first start.
+    /// When this agent last tried to start a proxy, or `None` before the first attempt.
     last_start: Option<Instant>,
     next_check: Instant,
-    /// An earlier agent has started the one that runs.
+    /// Whether the running proxy was started by an agent of another version and must be replaced.
     is_outdated: bool,
 }
 
-/// Hands the namespace and the sockets to proxies without a predecessor. It holds the sockets, so that no query is lost between
-/// two of them.
+/// Hands the network namespace and the sockets to a proxy that has no predecessor. The server keeps
+/// the sockets open, so that no DNS query is lost while the proxy restarts.
 pub(crate) struct HandoverServer {
     listener: UnixListener,
     handover: Handover,
 }
 
 impl ProxyKeeper {
-    /// Keeps the namespace of a proxy that runs, or creates one.
+    /// Takes over the network namespace of the running proxy, or creates a new namespace.
     ///
     /// # Errors
     /// If the kernel refuses a step, or the folder is not writable.
@@ -96,30 +99,15 @@ impl ProxyKeeper {
         let mut maps = datapath
             .take_proxy_maps()
             .context("the maps of the proxy are in use")?;
-        let known = maps.proxy()?.interface;
-        let fits = netlink
-            .interface(PROXY_INTERFACE)
-            .await?
-            .is_some_and(|found| (found.index, found.mtu) == (known, mtu));
-        let has_port =
-            |socket: &OwnedFd, port| listeners::port_of(socket).is_ok_and(|own| own == port);
-        // That of an earlier version has another namespace.
-        let is_usable = |running: &Handover| {
-            fits && running
-                .listeners
-                .iter()
-                .any(|socket| has_port(socket, LISTENER_PORT))
-        };
-        let running = block_in_place(|| Handover::request(&folder.proxy_socket()))
-            .ok()
-            .filter(is_usable);
-        let own = Sender::this_version(false);
+        let running = find_reusable_proxy(&folder, netlink, maps.proxy()?.interface, mtu).await?;
+        let this_version = Sender::this_version(false);
         let is_incompatible = running
             .as_ref()
             .is_some_and(|running| !running.sender.releases_held_packets);
         let is_outdated = running
             .as_ref()
-            .is_some_and(|running| !running.sender.is_supervised && running.sender != own);
+            .is_some_and(|running| !running.sender.is_supervised && running.sender != this_version);
+
         let is_namespace_new = running.is_none();
         let (namespace, listeners) = if let Some(Handover {
             namespace,
@@ -127,7 +115,7 @@ impl ProxyKeeper {
             ..
         }) = running
         {
-            // The proxy closes the others when no rule has their port.
+            // The proxy closes the remaining sockets once no rule uses their port.
             listeners.retain(|socket| {
                 has_port(socket, dns::PORT)
                     || has_port(socket, LISTENER_PORT)
@@ -136,12 +124,13 @@ impl ProxyKeeper {
             (namespace, listeners)
         } else {
             maps.set_proxy(Proxy::default())?;
-            // A proxy that still runs ends then. No successor may get its namespace.
+            // A proxy that is still running exits now, and must not hand over its old namespace.
             let _ = std::fs::remove_file(folder.proxy_socket());
             netlink.remove_link(PROXY_INTERFACE).await?;
             block_in_place(|| datapath.detach_endpoint(PROXY_INTERFACE))?;
             block_in_place(|| proxy_namespace::create(mtu, has_ipv6))?
         };
+
         let listener = listeners
             .iter()
             .find(|socket| has_port(socket, LISTENER_PORT))
@@ -155,17 +144,19 @@ impl ProxyKeeper {
             interface,
             ..maps.proxy()?
         })?;
+
         let [first, second] = maps.fds().map(|fd| fd.try_clone_to_owned());
         let handover = Handover {
-            sender: own,
+            sender: this_version,
             namespace,
             maps: [first?, second?],
             listeners,
         };
+
         let path = folder.agent_socket();
         let listener = landbridge_daemon::take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
-        let (children, next_check) = (Vec::new(), Instant::now());
+
         let mut keeper = Self {
             folder,
             maps,
@@ -178,16 +169,17 @@ impl ProxyKeeper {
             relabelled_pods: BTreeMap::new(),
             services: None,
             routing: None,
-            children,
+            children: Vec::new(),
             starting_child: None,
             // The previous agent may have stopped during a grace period.
             late_since: Some(Instant::now()),
             last_start: None,
-            next_check,
+            next_check: Instant::now(),
             is_outdated,
         };
 
-        // Such a proxy gets no new connections from this version's programs, so it cannot wait for its own upgrade.
+        // An incompatible proxy gets no new connections from this version's BPF programs, so it
+        // must be replaced immediately.
         if is_incompatible {
             keeper
                 .start()
@@ -198,7 +190,8 @@ impl ProxyKeeper {
         Ok((keeper, HandoverServer { listener, handover }))
     }
 
-    /// Gives the proxy new rules and pods. Call it before the maps get them. Returns false if that has to be repeated.
+    /// Publishes new rules and pods to the proxy. Call this before writing them to the BPF maps.
+    /// Returns false if the write failed and must be retried.
     pub(crate) fn publish(&mut self, mesh: &Mesh) -> bool {
         let rules = mesh.proxy_rules();
         let has_same_rules = self
@@ -227,11 +220,7 @@ impl ProxyKeeper {
 
     /// Tells the proxy which pods have got another identity. If that fails, the proxy learns it from its next keep-alive probe.
     pub(crate) fn publish_relabelled_pods(&mut self, addresses: &[IpAddr]) {
-        let has_rules = self
-            .rules
-            .as_ref()
-            .is_some_and(|rules| !rules.pods.is_empty());
-        if addresses.is_empty() || !has_rules {
+        if addresses.is_empty() || !self.has_pod_rules() {
             return;
         }
 
@@ -245,19 +234,25 @@ impl ProxyKeeper {
         write_json(&self.folder.relabelled_pods(), &recent);
     }
 
-    /// Returns its network namespace, and whether an earlier agent had another one.
-    pub(crate) const fn namespace(&self) -> (&OwnedFd, bool) {
-        (&self.namespace, self.is_namespace_new)
+    /// Returns the proxy's network namespace.
+    pub(crate) const fn namespace(&self) -> &OwnedFd {
+        &self.namespace
     }
 
-    /// Gives the proxy the routes, and then the backends that the maps have. Returns false if that has to be repeated.
+    /// Returns whether this agent created the network namespace instead of taking it over.
+    pub(crate) const fn is_namespace_new(&self) -> bool {
+        self.is_namespace_new
+    }
+
+    /// Publishes the routes to the proxy, followed by the backends that are in the BPF maps.
+    /// Returns false if a write failed and must be retried.
     pub(crate) fn publish_services(&mut self, mesh: &Mesh, maps: &MapContents) -> bool {
         let services = match &self.services {
             Some(previous) => mesh.balanced_services(maps, previous),
             None => mesh.balanced_services(maps, &self.services_of_previous_agent()),
         };
 
-        // A node that serves nothing needs no keys on its disk.
+        // A node without L7 services or Gateways does not need the TLS keys on its disk.
         let routing = if services.frontends.is_empty() && services.gateways.is_empty() {
             &Arc::default()
         } else {
@@ -315,12 +310,14 @@ impl ProxyKeeper {
 
     /// When to call [`ProxyKeeper::check`]. `None` while no pod needs the proxy.
     pub(crate) fn next_check(&self) -> Option<Instant> {
-        (self
-            .rules
+        let is_needed = self.has_pod_rules() || self.has_services();
+        is_needed.then_some(self.next_check)
+    }
+
+    fn has_pod_rules(&self) -> bool {
+        self.rules
             .as_ref()
             .is_some_and(|rules| !rules.pods.is_empty())
-            || self.has_services())
-        .then_some(self.next_check)
     }
 
     fn has_services(&self) -> bool {
@@ -329,12 +326,14 @@ impl ProxyKeeper {
             .is_some_and(|services| !services.frontends.is_empty() || !services.gateways.is_empty())
     }
 
-    /// Starts a proxy if pods need one, and none has shown a sign of life for a second. Queries wait for a further second.
+    /// Starts a proxy if pods need it and there has been no heartbeat for a second. DNS queries
+    /// wait for another second.
     pub(crate) fn check(&mut self) {
         let now = Instant::now();
         if self.next_check().is_none_or(|next| now < next) {
             return;
         }
+
         self.next_check = now + CHECK_INTERVAL;
         self.children
             .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
@@ -347,13 +346,14 @@ impl ProxyKeeper {
         }
         self.kill_hanging_proxy(is_late, now);
 
-        if !is_late && !self.is_outdated
-            || self
-                .last_start
-                .is_some_and(|last| now < last + START_INTERVAL)
-        {
+        let needs_start = is_late || self.is_outdated;
+        let started_recently = self
+            .last_start
+            .is_some_and(|last_start| now < last_start + START_INTERVAL);
+        if !needs_start || started_recently {
             return;
         }
+
         if is_late {
             self.give_up_unresponsive_proxy(now);
         }
@@ -363,7 +363,8 @@ impl ProxyKeeper {
                 "cannot start the proxy, which rules for layer 7 need"
             );
         }
-        (self.last_start, self.is_outdated) = (Some(now), false);
+        self.last_start = Some(now);
+        self.is_outdated = false;
     }
 
     /// Records that the active proxy has failed. A child that has never become active has no connections, and is killed at once.
@@ -399,7 +400,7 @@ impl ProxyKeeper {
 
         let crash_log = CrashLog::new(&self.folder.0);
         if !is_late {
-            // If no successor has taken over, the signs of life come from the late proxy itself.
+            // If no successor has taken over, the heartbeats come from the late proxy itself.
             crash_log.clear_hang();
         }
         crash_log.kill_hanging_processes();
@@ -408,25 +409,26 @@ impl ProxyKeeper {
     fn start(&mut self) -> anyhow::Result<()> {
         let program = env::current_exe()?.with_file_name("landbridge-proxy");
         let mut command = Command::new(&program);
-        // Signals for the agent's group do not reach it.
+        // A separate process group keeps signals for the agent from reaching the proxy.
         command
             .arg("--dir")
             .arg(&self.folder.0)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .process_group(0);
+
         let child = command
             .spawn()
             .with_context(|| program.display().to_string())?;
         info!(pid = child.id(), "started the proxy");
         self.starting_child = Some(child.id());
         self.children.push(child);
-        // The first queries wait for it. If it keeps failing, they do not.
-        Ok(if self.last_start.is_none() {
-            self.maps.keep_alive()
-        } else {
-            Ok(())
-        }?)
+
+        // DNS queries wait for the first proxy to start, but not for a proxy that keeps failing.
+        if self.last_start.is_none() {
+            self.maps.keep_alive()?;
+        }
+        Ok(())
     }
 
     pub(crate) fn is_alive(&self) -> bool {
@@ -438,7 +440,36 @@ impl ProxyKeeper {
     }
 }
 
-/// Replaces a file of the proxy. Returns whether it could.
+/// Asks the running proxy for its namespace and sockets. Returns `None` if no proxy answers, or if
+/// its namespace cannot be reused.
+async fn find_reusable_proxy(
+    folder: &Folder,
+    netlink: &Netlink,
+    interface_index: u32,
+    mtu: u32,
+) -> anyhow::Result<Option<Handover>> {
+    let interface = netlink.interface(PROXY_INTERFACE).await?;
+    let is_interface_unchanged = interface
+        .is_some_and(|interface| interface.index == interface_index && interface.mtu == mtu);
+
+    let Ok(handover) = block_in_place(|| Handover::request(&folder.proxy_socket())) else {
+        return Ok(None);
+    };
+
+    // A proxy from an older version uses a different network namespace, without this listener.
+    let is_reusable = is_interface_unchanged
+        && handover
+            .listeners
+            .iter()
+            .any(|socket| has_port(socket, LISTENER_PORT));
+    Ok(is_reusable.then_some(handover))
+}
+
+fn has_port(socket: &OwnedFd, port: u16) -> bool {
+    listeners::port_of(socket).is_ok_and(|bound_port| bound_port == port)
+}
+
+/// Replaces one of the proxy's settings files. Returns whether the write succeeded.
 fn write_json(path: &Path, content: &impl Serialize) -> bool {
     let text = serde_json::to_vec(content).map_err(io::Error::from);
     let written = text.and_then(|text| files::replace(path, &text, 0o600));
@@ -451,13 +482,12 @@ fn write_json(path: &Path, content: &impl Serialize) -> bool {
 
 /// Returns the state for the report of the node.
 pub(crate) fn proxy_state(keeper: Option<&ProxyKeeper>, rules: &ProxyRules) -> ProxyState {
-    match (
-        rules.pods.is_empty() && !keeper.is_some_and(ProxyKeeper::has_services),
-        keeper.is_some_and(ProxyKeeper::is_alive),
-    ) {
-        (true, _) => ProxyState::Unused,
-        (false, true) => ProxyState::Running,
-        (false, false) => ProxyState::Stopped,
+    if rules.pods.is_empty() && !keeper.is_some_and(ProxyKeeper::has_services) {
+        ProxyState::Unused
+    } else if keeper.is_some_and(ProxyKeeper::is_alive) {
+        ProxyState::Running
+    } else {
+        ProxyState::Stopped
     }
 }
 
@@ -467,7 +497,7 @@ impl HandoverServer {
         loop {
             let (mut stream, _) = self.listener.accept().await?;
             if Request::read(&mut stream).await == Some(Request::Handover) {
-                // The proxy asks again.
+                // If sending fails, the proxy repeats its request.
                 let _ = self.handover.send(&stream);
             }
         }

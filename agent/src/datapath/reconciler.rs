@@ -46,7 +46,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use self::desired_routes::desired_routes;
+use self::desired_routes::{RemoteNodes, desired_routes};
 use self::progress::StoreProgress;
 use crate::datapath::endpoints::{EndpointRequest, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
@@ -90,7 +90,7 @@ pub(crate) struct Reconciler {
     reachability: Arc<Reachability>,
     /// Faults that drills inject at this node.
     faults: Faults,
-    /// `None` if the kernel cannot have a proxy.
+    /// The node's L7 proxy, or `None` if it could not be set up.
     proxy: Option<ProxyKeeper>,
     /// When Gateways may get endpoints again, after an error.
     next_gateways: Instant,
@@ -106,7 +106,7 @@ pub(crate) struct Reconciler {
     failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The services without backends, for the metrics.
     without_backends: Arc<BTreeSet<NamespacedName>>,
-    /// Something changed since the last pass.
+    /// Whether any input has changed since the last pass.
     is_dirty: bool,
     /// End of the pause after the last pass.
     next_pass: Instant,
@@ -120,15 +120,15 @@ pub(crate) struct Reconciler {
 /// The load balancer addresses of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressStatus {
-    /// Addresses that the node has. `None` until they are read from the kernel.
+    /// The addresses that the node holds, or `None` until they are read from the kernel.
     pub(crate) held: Option<BTreeSet<IpAddr>>,
     /// The held addresses that the node has as a standby for another node.
     pub(crate) taken_over: BTreeSet<IpAddr>,
-    /// Wanted addresses that another machine has.
+    /// Addresses that this node should announce, but that another machine already uses.
     pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
 }
 
-/// The WireGuard interface exists, and needs its programs.
+/// A request to attach the BPF programs to a new WireGuard interface, with the reply channel.
 pub(crate) type NewWireGuard = (WireGuardKind, oneshot::Sender<Result<(), DatapathError>>);
 
 /// Queues and values that the reconciler reads.
@@ -214,6 +214,7 @@ impl Reconciler {
         let mut batch = Vec::with_capacity(BATCH_LEN);
         let mut audit = interval(AUDIT_INTERVAL);
         audit.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let wake_at = self.wake_at();
             let inputs = &mut self.inputs;
@@ -248,7 +249,7 @@ impl Reconciler {
                 Ok(()) = inputs.announced.changed() => {
                     let conflicts = inputs.announced.borrow_and_update().conflicts.clone();
                     self.mesh.set_address_conflicts(conflicts);
-                    // For the routes.
+                    // Recompute, so that the announced addresses get their routes.
                     self.mesh.recompute();
                     self.is_dirty = true;
                     true
@@ -267,11 +268,13 @@ impl Reconciler {
                 }
                 () = sleep_until(wake_at) => false,
             };
+
             if self.repairs.take_due(Instant::now().into()) {
                 self.repair_network().await?;
             }
             self.remove_expired_faults().await;
             self.proxy.iter_mut().for_each(ProxyKeeper::check);
+
             let is_urgent = self.datapath.use_larger_maps() || is_urgent;
             self.is_dirty |= self
                 .until_traffic_change()
@@ -282,6 +285,7 @@ impl Reconciler {
                 // The maps may already have what the request waits for.
                 self.answer_endpoint_requests();
             }
+
             self.report_gateways();
             self.publish_status();
         }
@@ -305,14 +309,20 @@ impl Reconciler {
 
     fn wake_at(&self) -> Instant {
         let next_pass = self.is_dirty.then_some(self.next_pass);
-        // A change that is due waits for the next pass.
-        let next_shift = self.until_traffic_change().filter(|_| !self.is_dirty);
-        let next_shift = next_shift.map(|left| Instant::now() + left.min(CLOCK_INTERVAL));
+        // If a pass is already scheduled, that pass also applies the traffic shift.
+        let until_shift = if self.is_dirty {
+            None
+        } else {
+            self.until_traffic_change()
+        };
+        let next_shift =
+            until_shift.map(|remaining| Instant::now() + remaining.min(CLOCK_INTERVAL));
         let growth = self
             .datapath
             .is_growing()
             .then(|| Instant::now() + GROWTH_INTERVAL);
         let proxy = self.proxy.as_ref().and_then(ProxyKeeper::next_check);
+
         let times = [
             self.progress.deadline(),
             self.repairs.due().map(Instant::from),
@@ -328,13 +338,14 @@ impl Reconciler {
 
     /// Time until a share of traffic changes, by the clock of this node. `None` while passes write no maps.
     fn until_traffic_change(&self) -> Option<Duration> {
-        let next = self
-            .mesh
-            .next_traffic_change()
-            .filter(|_| self.progress.is_running())?;
-        let left = next.saturating_sub(unix_millis());
+        if !self.progress.is_running() {
+            return None;
+        }
+
+        let change_at_millis = self.mesh.next_traffic_change()?;
+        let remaining_millis = change_at_millis.saturating_sub(unix_millis());
         Some(Duration::from_millis(
-            u64::try_from(left).unwrap_or_default(),
+            u64::try_from(remaining_millis).unwrap_or_default(),
         ))
     }
 
@@ -361,7 +372,8 @@ impl Reconciler {
     fn note_progress(&mut self, feed: usize, event: &FeedEvent) {
         if let FeedEvent::Interrupted { error } = event {
             if self.progress.disconnected(feed) {
-                let (prefix, error) = (PREFIXES[feed], chain(error));
+                let prefix = PREFIXES[feed];
+                let error = chain(error);
                 warn!(
                     prefix,
                     error, "store connection lost, the datapath keeps its state"
@@ -369,11 +381,13 @@ impl Reconciler {
             }
             return;
         }
+
         if self.progress.connected(feed) {
             info!("store connected again");
             // The pass confirms the epochs that other feeds have delivered meanwhile.
             self.is_dirty = true;
         }
+
         let now = Instant::now();
         match event {
             FeedEvent::Upsert(entry) => self.progress.advance(feed, entry.mod_revision, now),
@@ -405,23 +419,28 @@ impl Reconciler {
         self.mesh
             .set_path_quality(&self.inputs.health.borrow().quality);
         if self.progress.needs_probes() {
-            // Probes need the device, which may be gone.
+            // Probes need the WireGuard device, which may have to be created again.
             self.publish_encryption_plan();
             // Even an empty list has to reach the prober: only then can it report that it has settled.
             self.plan.probe_targets.send_replace(self.probe_targets());
         }
     }
 
-    /// Refuses new pods while the node has another `PodCIDR` than the agent uses. Returns that range.
+    /// Refuses new pods while the node's published pod CIDR differs from the pod CIDR in use.
+    /// Returns the published pod CIDR in that case.
     fn notice_pod_cidr(&mut self) -> Option<IpPrefix> {
         let current = self.endpoints.network().cidr()?;
-        let node = self
-            .mesh
-            .own_node()
-            .filter(|_| self.mesh.is_complete() && self.progress.has_read_store());
-        let next = node.and_then(|node| current.replacement(&node.pod_cidrs().collect::<Vec<_>>()));
-        if self.endpoints.set_next_cidr(next)
-            && let Some(published) = next
+        let are_records_current = self.mesh.is_complete() && self.progress.has_read_store();
+        let node = if are_records_current {
+            self.mesh.own_node()
+        } else {
+            None
+        };
+        let next_cidr =
+            node.and_then(|node| current.replacement(&node.pod_cidrs().collect::<Vec<_>>()));
+
+        if self.endpoints.set_next_cidr(next_cidr)
+            && let Some(published) = next_cidr
             && self.endpoints.iter().next().is_some()
         {
             error!(
@@ -430,13 +449,13 @@ impl Reconciler {
                 "PodCIDR of the node changed, no new pod can start: drain the node, and delete the pods of DaemonSets"
             );
         }
-        next
+        next_cidr
     }
 
     /// Follows a changed `PodCIDR` when the last pod is gone. Until then, pods have addresses from the old one.
     ///
     /// # Errors
-    /// [`NetworkChanged::PodCidr`]: the next setup uses the new one.
+    /// [`NetworkChanged::PodCidr`] if the node must be set up again with the new pod CIDR.
     fn check_pod_cidr(&mut self) -> Result<(), NetworkChanged> {
         if let Some(published) = self.notice_pod_cidr()
             && self.endpoints.iter().next().is_none()
@@ -474,6 +493,7 @@ impl Reconciler {
             self.mesh.set_reachability(&self.reachability);
             self.are_sockets_stale = true;
         }
+
         let has_changed = self.mesh.set_path_mtus(&health.mtus)
             | self.mesh.set_path_quality(&health.quality)
             | has_changed;
@@ -491,6 +511,7 @@ impl Reconciler {
             .check_queues(self.endpoints.is_any_paced())
             .await;
         self.check_pod_cidr()?;
+
         let checked = self
             .endpoints
             .delete_without_interface(&mut self.datapath)
@@ -504,6 +525,7 @@ impl Reconciler {
                 "endpoints not compared with interfaces"
             );
         }
+
         if self.mesh.has_old_problems() {
             self.is_dirty = true;
             self.mesh.recompute();
@@ -532,22 +554,12 @@ impl Reconciler {
             self.endpoints.follow_store(&self.mesh);
         }
         self.follow_gateways().await;
+
         self.is_dirty = false;
         let scope = if self.progress.is_running() {
             let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
             if scope != PassScope::Entries {
-                self.update_probe_targets(scope, &nodes);
-                if (scope == PassScope::Everything || !nodes.is_empty())
-                    && self.datapath.is_guarded()
-                {
-                    self.publish_encryption_plan();
-                }
-                send_if_changed(&self.plan.health_checks, self.mesh.health_checks());
-                send_if_changed(&self.plan.announced_addresses, self.mesh.announced_here());
-                send_if_changed(&self.plan.prefilter, Some(self.mesh.prefilter()));
-                if self.datapath.network().routing == Routing::Overlay {
-                    send_if_changed(&self.plan.return_probes, self.mesh.return_probes());
-                }
+                self.publish_plan(scope, &nodes);
             }
             if !self.faults.is_empty() {
                 self.refresh_faults().await;
@@ -564,19 +576,38 @@ impl Reconciler {
             self.write_all_routes().await;
             PassScope::Parts
         };
+
         self.answer_endpoint_requests();
         if scope == PassScope::Everything {
             heap::trim();
         }
+
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
-        // An immediate retry would fail again.
+        // After a failed write, an immediate retry would fail again.
         let pause = if self.datapath.has_failed_writes() {
             MAX_PAUSE
         } else {
             pause_after(duration, scope)
         };
         self.next_pass = Instant::now() + pause;
+    }
+
+    /// Publishes the results of a pass that the other parts of the agent act on.
+    fn publish_plan(&self, scope: PassScope, nodes: &[NodeChange]) {
+        self.update_probe_targets(scope, nodes);
+
+        let have_nodes_changed = scope == PassScope::Everything || !nodes.is_empty();
+        if have_nodes_changed && self.datapath.is_guarded() {
+            self.publish_encryption_plan();
+        }
+
+        send_if_changed(&self.plan.health_checks, self.mesh.health_checks());
+        send_if_changed(&self.plan.announced_addresses, self.mesh.announced_here());
+        send_if_changed(&self.plan.prefilter, Some(self.mesh.prefilter()));
+        if self.datapath.network().routing == Routing::Overlay {
+            send_if_changed(&self.plan.return_probes, self.mesh.return_probes());
+        }
     }
 
     fn publish_encryption_plan(&self) {
@@ -591,7 +622,8 @@ impl Reconciler {
         self.mesh
             .set_required_epochs(self.endpoints.required_epochs());
         let pass = self.mesh.pass(self.datapath.maps());
-        // A check lists the sockets of all pods, which is expensive.
+
+        // A socket check lists the sockets of all pods, so request it only if a write requires it.
         self.are_sockets_stale |= pass
             .writes
             .iter()
@@ -602,22 +634,31 @@ impl Reconciler {
                 .is_complete()
                 .then(|| self.mesh.wanted_certificates()),
         );
+
         if self.write_proxy_files_and_maps(&pass) {
             self.report_epochs();
         } else {
             self.is_dirty = true;
             self.mesh.recompute();
         }
+
         if std::mem::take(&mut self.are_sockets_stale) {
             self.outputs.socket_checks.send_replace(());
         }
         send_if_changed(&self.plan.slow_starts, self.mesh.slow_starts());
         self.log_problems();
+        self.update_service_reports();
+        pass
+    }
+
+    /// Copies the failovers and the services without backends for the status, if they changed.
+    fn update_service_reports(&mut self) {
         let failovers = || self.mesh.failovers().iter().take(MAX_FAILOVERS);
         if failovers().ne(self.failovers.iter()) {
             let copies = failovers().map(|(service, report)| (service.clone(), report.clone()));
             self.failovers = Arc::new(copies.collect());
         }
+
         let without_backends = || {
             self.mesh
                 .services_without_backends()
@@ -627,7 +668,6 @@ impl Reconciler {
         if without_backends().ne(self.without_backends.iter()) {
             self.without_backends = Arc::new(without_backends().cloned().collect());
         }
-        pass
     }
 
     /// Writes the files of the proxy and the maps, in the order that the proxy relies on. Returns
@@ -639,7 +679,7 @@ impl Reconciler {
             None => true,
         };
 
-        // 2. The maps.
+        // 2. Write the BPF maps.
         let relabelled_pods: Vec<IpAddr> = pass
             .writes
             .iter()
@@ -699,7 +739,7 @@ impl Reconciler {
             .await;
     }
 
-    /// Writes the routes to these nodes, and all that do not lead to nodes.
+    /// Writes the routes to the changed nodes, and all routes that do not lead to a node.
     async fn write_changed_routes(&mut self, nodes: &[NodeChange]) {
         let present: Vec<MeshNode> = nodes.iter().filter_map(|node| node.after.clone()).collect();
         let cidrs: BTreeSet<_> = nodes
@@ -735,7 +775,11 @@ impl Reconciler {
             self.datapath.network(),
             cidr,
             pods,
-            remote_nodes.map(|nodes| (nodes, self.mesh.path_mtus(), self.mesh.encryption())),
+            remote_nodes.map(|nodes| RemoteNodes {
+                nodes,
+                mtus: self.mesh.path_mtus(),
+                encryption: self.mesh.encryption(),
+            }),
             self.inputs.announced.borrow().held.as_ref(),
             self.datapath.routes(),
         )
@@ -762,11 +806,12 @@ impl Reconciler {
             .collect()
     }
 
-    /// `None` if the node has no addresses in the IP families of this one.
+    /// Returns the addresses to probe, or `None` if `node` shares no IP family with the local node.
     fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
         let network = self.endpoints.network();
-        let usable = |all: &[IpAddr]| {
-            all.iter()
+        let usable = |addresses: &[IpAddr]| {
+            addresses
+                .iter()
                 .copied()
                 .find(|address| network.has_family_of(*address))
         };
@@ -813,8 +858,9 @@ impl Reconciler {
             .filter(|entry| entry.identity != landbridge_bpf_maps::identity::HOST)
             .map(|entry| entry.id)
             .collect();
+
         self.outputs.status.send_if_modified(|status| {
-            let now = SyncStatus {
+            let new_status = SyncStatus {
                 takes_pods: if self.progress.is_running() && !self.mesh.needs_everything() {
                     Some(self.mesh.takes_pods())
                 } else {
@@ -825,11 +871,10 @@ impl Reconciler {
                 proxy: proxy_state(self.proxy.as_ref(), self.mesh.proxy_rules()),
                 synced_feeds: self.progress.synced_feeds(),
                 current_at: self.progress.current_at(),
-                applied_revision: self
-                    .progress
-                    .revision()
-                    .filter(|_| is_current)
-                    .unwrap_or(status.applied_revision),
+                applied_revision: match self.progress.revision() {
+                    Some(revision) if is_current => revision,
+                    _ => status.applied_revision,
+                },
                 synced_clusters: if is_current {
                     self.mesh.synced_clusters()
                 } else {
@@ -841,21 +886,22 @@ impl Reconciler {
                 failovers: Arc::clone(&self.failovers),
                 without_backends: Arc::clone(&self.without_backends),
             };
-            let has_changed = *status != now;
-            *status = now;
+            let has_changed = *status != new_status;
+            *status = new_status;
             has_changed
         });
     }
 }
 
-/// Returns how long store events wait after a pass. A series of new policies needs few passes in this way.
+/// Returns how long store events wait after a pass. The pause batches a series of changes, such as
+/// new policies, into few passes.
 fn pause_after(pass: Duration, scope: PassScope) -> Duration {
-    let for_batch = if scope == PassScope::Entries {
+    let batching_pause = if scope == PassScope::Entries {
         Duration::ZERO
     } else {
         (pass * BATCH_FACTOR).min(BATCH_PAUSE)
     };
-    pass.clamp(for_batch, MAX_PAUSE)
+    pass.clamp(batching_pause, MAX_PAUSE)
 }
 
 /// The time in milliseconds since 1970.
@@ -866,16 +912,21 @@ pub(crate) fn unix_millis() -> i64 {
     i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Returns the first problems as text, and how many there are besides.
+/// Formats the first [`MAX_REPORTED`] problems, followed by the number of omitted problems.
 fn report_of(problems: &BTreeSet<Problem>) -> Arc<[String]> {
-    let more = problems.len().saturating_sub(MAX_REPORTED);
-    let more = (more > 0).then(|| format!("{more} more problems are in the agent's log"));
-    problems
+    let mut lines: Vec<String> = problems
         .iter()
         .take(MAX_REPORTED)
         .map(Problem::to_string)
-        .chain(more)
-        .collect()
+        .collect();
+
+    let omitted_count = problems.len().saturating_sub(MAX_REPORTED);
+    if omitted_count > 0 {
+        lines.push(format!(
+            "{omitted_count} more problems are in the agent's log"
+        ));
+    }
+    lines.into()
 }
 
 fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {

@@ -258,6 +258,7 @@ fn log_environment(datapath: &Datapath, settings: &NodeSettings) {
         &settings.ports.node_ports.ports(),
     );
     log_dropping_chains(settings.masquerade, settings.ports.tunnel);
+
     let Kernel { release, missing } = datapath.kernel();
     if datapath.kernel().is_older_than_tested() {
         warn!(
@@ -269,15 +270,15 @@ fn log_environment(datapath: &Datapath, settings: &NodeSettings) {
         let fallback = feature.fallback().unwrap_or_default();
         warn!(kernel = release, %feature, fallback, "kernel feature missing, using the fallback");
     }
-    let (empty, full) = (
-        datapath.reserved().memory().empty,
-        datapath.sizes().memory().full,
-    );
+
+    let empty_bytes = datapath.reserved().memory().empty;
+    let full_bytes = datapath.sizes().memory().full;
     info!(
-        now_mib = empty >> 20,
-        full_mib = full >> 20,
+        now_mib = empty_bytes >> 20,
+        full_mib = full_bytes >> 20,
         "memory of the BPF maps"
     );
+
     if settings.policies.policy_audit_mode {
         warn!("policy audit mode: packets that policies deny are forwarded (--policy-audit-mode)");
     }

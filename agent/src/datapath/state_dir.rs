@@ -168,7 +168,7 @@ impl StateDir {
         let mut records = Vec::new();
         for entry in fs::read_dir(&folder).map_err(failed("list", &folder))? {
             let path = entry.map_err(failed("list", &folder))?.path();
-            // Other files were left half written by a crash.
+            // Files without the suffix are temporary files that a crash has left behind.
             if path.to_string_lossy().ends_with(SUFFIX) {
                 records.extend(read(&path)?);
             }

@@ -45,7 +45,7 @@ use crate::datapath::writer::{DatapathStats, DatapathWriter};
 pub(crate) use self::map_entries::{About, MapQuery};
 pub(crate) use self::trace::Reception;
 
-/// Queries that wait for the reconciler. When the queue is full, callers wait.
+/// Capacity of the reconciler's query queue. When the queue is full, callers wait.
 const QUEUE_LEN: usize = 64;
 
 /// How far the maps reflect the store.
@@ -72,17 +72,17 @@ pub(crate) struct SyncStatus {
     pub(crate) proxy: ProxyState,
     /// The first problems of the last pass, one sentence each.
     pub(crate) problems: Arc<[String]>,
-    /// The first of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
+    /// The first entries of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
     pub(crate) failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
-    /// The first of [`Mesh::services_without_backends`](landbridge_agent_mesh::Mesh::services_without_backends).
+    /// The first entries of [`Mesh::services_without_backends`].
     pub(crate) without_backends: Arc<BTreeSet<NamespacedName>>,
 }
 
-/// What has become of the connections from this node to services.
+/// The outcomes of the connections from this node to services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceHealth {
     pub(crate) reports: BTreeMap<NamespacedName, ServiceReport>,
-    /// Accepted connections, and errors, since the agent knows the service.
+    /// The number of accepted connections and of errors since the agent first saw each service.
     pub(crate) totals: BTreeMap<NamespacedName, (u64, ConnectErrors)>,
     pub(crate) ejected: BTreeMap<EjectionKey, EjectionDetails>,
 }
@@ -103,7 +103,7 @@ pub(crate) enum QueryError {
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointStatus {
     pub(crate) record: EndpointRecord,
-    /// Security identity: the one in the maps, or before that the published one.
+    /// The security identity in the BPF maps, or the published identity until the maps have one.
     pub(crate) identity: Option<u32>,
 }
 
@@ -119,7 +119,7 @@ pub(crate) struct NameQuery {
     pub(crate) policies: BTreeSet<PolicyLookup>,
 }
 
-/// Answer to a [`NameQuery`], without what is unknown.
+/// The answer to a [`NameQuery`]. Unknown addresses and identities are left out.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     pub(crate) addresses: BTreeMap<IpAddr, AddressName>,
@@ -139,7 +139,7 @@ pub(crate) struct ServiceConnection {
     pub(crate) translation: SocketTranslation,
 }
 
-/// Where clients call a service, or why they cannot.
+/// The address at which clients reach a service, or the reason why it has no such address.
 type ServiceAddress = Result<SocketAddr, ServiceAddressError>;
 
 /// Changed records of policies, as for [`Mesh::preview`].
@@ -216,7 +216,7 @@ pub(crate) struct NodeState<'a> {
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) datapath: &'a DatapathWriter,
     pub(crate) proxy: Option<&'a ProxyKeeper>,
-    /// Whether the maps have all that the mesh knows.
+    /// Whether the BPF maps are up to date with the mesh.
     pub(crate) is_current: bool,
 }
 
@@ -254,17 +254,17 @@ impl NodeView {
         }
     }
 
-    /// Asks the proxy. If no pod needs it, the reply is empty.
+    /// Sends a request to the proxy. Returns an empty reply if no pod needs the proxy.
     ///
     /// # Errors
-    /// If it does not answer within `patience`.
+    /// If the proxy does not answer within `time_limit`.
     pub(crate) async fn ask_proxy<T: DeserializeOwned + Default>(
         &self,
         request: Request,
-        patience: Duration,
+        time_limit: Duration,
     ) -> io::Result<T> {
         match self.used_proxy() {
-            Some(folder) => tokio::time::timeout(patience, folder.ask(request)).await?,
+            Some(folder) => tokio::time::timeout(time_limit, folder.ask(request)).await?,
             None => Ok(T::default()),
         }
     }
@@ -272,23 +272,23 @@ impl NodeView {
     /// Sends the proxy a request with a body, if a pod needs it.
     ///
     /// # Errors
-    /// If it does not take it within `patience`.
+    /// If the proxy does not accept the request within `time_limit`.
     pub(crate) async fn tell_proxy(
         &self,
         request: Request,
         body: &(impl serde::Serialize + Sync),
-        patience: Duration,
+        time_limit: Duration,
     ) -> io::Result<()> {
         let Some(folder) = self.used_proxy() else {
             return Ok(());
         };
-        tokio::time::timeout(patience, folder.tell(request, body)).await?
+        tokio::time::timeout(time_limit, folder.tell(request, body)).await?
     }
 
     fn used_proxy(&self) -> Option<&Folder> {
-        self.proxy
-            .as_ref()
-            .filter(|_| self.status.borrow().proxy != ProxyState::Unused)
+        let folder = self.proxy.as_ref()?;
+        let is_used = self.status.borrow().proxy != ProxyState::Unused;
+        is_used.then_some(folder)
     }
 
     pub(crate) fn status(&self) -> SyncStatus {
@@ -338,7 +338,7 @@ impl NodeView {
             .await
     }
 
-    /// Returns the cluster IP and a TCP port of a service. `port` is 0 for the only one.
+    /// Returns the cluster IP and a TCP port of a service. Port 0 selects the service's only port.
     pub(crate) async fn service_address(
         &self,
         service: NamespacedName,
@@ -352,7 +352,7 @@ impl NodeView {
         .await
     }
 
-    /// Follows a connection from a sender on this node to the way out.
+    /// Traces a connection from a sender on this node until it leaves the node.
     pub(crate) async fn depart(&self, question: Question) -> Result<Departure, QueryError> {
         let question = Box::new(question);
         self.send(|reply| Query::Depart { question, reply }).await
@@ -530,6 +530,7 @@ impl NodeState<'_> {
             let entry = self.datapath.maps().ipcache.get(&Address::from(address))?;
             Some((address, entry.identity))
         };
+
         let identities: BTreeMap<_, _> = query
             .unidentified
             .into_iter()
@@ -540,6 +541,7 @@ impl NodeState<'_> {
             .copied()
             .chain(query.identities)
             .collect();
+
         Names {
             addresses: self.mesh.address_names(&query.addresses),
             encrypted: query
@@ -575,11 +577,13 @@ impl NodeState<'_> {
                 protocol,
                 scope: ServiceKey::INTERNAL,
             };
-            self.datapath
-                .maps()
-                .is_stale(&service, backend, backend_port, &events, |at| {
-                    is_in_mesh(at.into())
-                })
+            self.datapath.maps().is_stale(
+                &service,
+                backend,
+                backend_port,
+                &events,
+                |backend_address| is_in_mesh(backend_address.into()),
+            )
         };
         connections.iter().map(is_stale).collect()
     }

@@ -35,7 +35,8 @@ use crate::host::proxy_namespace::PROXY_INTERFACE;
 use crate::host::routes::{self, Route, RouteTable};
 use crate::host::sysctl::set_ipv6;
 
-/// Lower numbers are reasons to forward a packet (Cilium, `bpf/lib/drop_reasons.h`).
+/// The first reason code for dropped packets. Lower codes describe forwarded packets (Cilium,
+/// `bpf/lib/drop_reasons.h`).
 const FIRST_DROP_REASON: u8 = 130;
 /// How long an address counts as relabelled. Another task closes the UDP sockets that send to it, and needs this information until then.
 const RELABEL_MEMORY: Duration = Duration::from_secs(30);
@@ -55,11 +56,11 @@ pub(crate) struct DatapathWriter {
     routes: RouteTable,
     /// The kernel refused the last change of these routes.
     refused_routes: RouteTable,
-    /// When addresses have got another identity.
+    /// When the identity of each recently relabelled address changed.
     relabelled: BTreeMap<Address, Instant>,
     /// Map writes that failed in the last pass.
     failed_writes: usize,
-    /// Whether the last pass could keep plain packets from all nodes that need encryption.
+    /// Whether the last pass blocked plaintext packets to all nodes that require encryption.
     is_guarded: bool,
     queues: Queues,
 }
@@ -70,7 +71,7 @@ pub(crate) struct DatapathStats {
     /// Dropped packets since the maps were created, by reason and direction.
     pub(crate) drops: Vec<(Reason, Direction, TrafficCount)>,
     pub(crate) maps: Vec<MapUsage>,
-    /// With the uplinks and the count of XDP.
+    /// The state of the uplinks, and the number of packets that XDP has accelerated.
     pub(crate) edge: EdgeReport,
 }
 
@@ -101,11 +102,12 @@ impl DatapathWriter {
     ) -> anyhow::Result<Self> {
         let (maps, faults) = block_in_place(|| {
             let mut maps = Maps::read(datapath)?;
-            // A drill that still runs repeats its requests.
+            // Clear the previous agent's faults. A drill that is still running injects them again.
             let mut faults = faults::read(&mut maps.datapath)?;
             faults::write(&mut maps.datapath, &mut faults, &FaultMaps::default())?;
             Ok::<_, DatapathError>((maps, faults))
         })?;
+
         Ok(Self {
             maps,
             faults,
@@ -146,14 +148,14 @@ impl DatapathWriter {
     /// Returns the sizes of the maps that users can fill.
     pub(crate) fn limits(&self) -> MapLimits {
         let sizes = self.maps.datapath.sizes();
-        let of = |size: u32| usize::try_from(size).unwrap_or(usize::MAX);
+        let to_usize = |size: u32| usize::try_from(size).unwrap_or(usize::MAX);
         MapLimits {
-            cidrs: of(sizes.cidrs),
-            policy: of(sizes.policy),
-            services: of(sizes.services),
-            backends: of(sizes.backends),
-            tables: of(sizes.tables),
-            sources: of(sizes.sources),
+            cidrs: to_usize(sizes.cidrs),
+            policy: to_usize(sizes.policy),
+            services: to_usize(sizes.services),
+            backends: to_usize(sizes.backends),
+            tables: to_usize(sizes.tables),
+            sources: to_usize(sizes.sources),
         }
     }
 
@@ -200,6 +202,7 @@ impl DatapathWriter {
             Ok(()) => block_in_place(|| self.maps.write(writes)),
             Err(error) => maps::Outcome::of_error(writes.len().max(1), &error),
         };
+
         if failed != self.failed_writes {
             if failed > 0 {
                 let error = error.unwrap_or_default();
@@ -215,6 +218,7 @@ impl DatapathWriter {
         if failed > 0 {
             return false;
         }
+
         let replaced = block_in_place(|| self.maps.datapath.take_over());
         if let Err(error) = &replaced {
             warn!(
@@ -225,13 +229,16 @@ impl DatapathWriter {
         replaced.is_ok() && self.follow_optional_programs()
     }
 
-    /// Attaches the programs for host policies and for encryption only while they have work. Returns whether that has worked.
+    /// Attaches the host firewall and encryption programs while they are needed, and detaches them
+    /// otherwise. Returns whether this succeeded.
     fn follow_optional_programs(&mut self) -> bool {
-        let are_needed = self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
-        let (has_guards, datapath) = (!self.maps().encrypted.is_empty(), &mut self.maps.datapath);
+        let has_host_firewall = self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
+        let has_guards = !self.maps().encrypted.is_empty();
+
+        let datapath = &mut self.maps.datapath;
         let attached = block_in_place(|| {
             datapath
-                .set_host_programs(are_needed)
+                .set_host_programs(has_host_firewall)
                 .and(datapath.set_guards(has_guards))
         });
         if let Err(error) = &attached {
@@ -248,7 +255,7 @@ impl DatapathWriter {
         self.maps.is_growing()
     }
 
-    /// Continues with larger maps if they are ready. Returns whether they were.
+    /// Switches to the larger maps if they are ready. Returns whether they were ready.
     pub(crate) fn use_larger_maps(&mut self) -> bool {
         let is_ready = self.maps.has_larger_maps();
         if is_ready {
@@ -275,13 +282,15 @@ impl DatapathWriter {
                 .values_mut()
                 .for_each(|fault| fault.hold_interface = hold_interface);
         }
+
         let written =
             block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
-        // After the maps, so that no packet goes to an interface that is gone.
-        if let Some(delay) = self.delay.take_if(|_| !has_delay) {
+
+        // Stop the delay line after writing the maps, so that no packet goes to a deleted interface.
+        if !has_delay && let Some(delay) = self.delay.take() {
             delay.stop().await;
         }
-        // Last, because held packets need a program that releases them.
+        // Detach the programs last, because held packets need a program that releases them.
         if desired.targets.is_empty() {
             block_in_place(|| self.maps.datapath.detach_faults())?;
         }
@@ -291,7 +300,7 @@ impl DatapathWriter {
     /// Starts to hold delayed packets, unless that is done already. Returns the index of the interface.
     async fn start_delay(&mut self) -> Result<u32, FaultError> {
         if self.delay.as_ref().is_none_or(|delay| !delay.is_running()) {
-            // It has ended, so that its interface is gone.
+            // A delay line that has ended has lost its interface, so the interface is set up again.
             self.delay = Some(DelayLine::start().map_err(FaultError::Delay)?);
             set_ipv6(DELAY_INTERFACE, false)?;
             let interface = self.netlink.existing(DELAY_INTERFACE).await?;
@@ -329,6 +338,7 @@ impl DatapathWriter {
             let is_planned = desired.contains_key(prefix) || may_be_gone(prefix, route);
             !is_planned || desired.get(prefix) != self.routes.get(prefix)
         });
+
         for change in routes::plan(desired, &self.routes, may_be_gone) {
             let (prefix, route) = change.route();
             match routes::apply(&self.netlink, routes::MAIN_TABLE, change).await {
@@ -395,8 +405,8 @@ impl DatapathWriter {
         Ok(())
     }
 
-    /// Returns the addresses of the node, except those for itself and for its pods; `None` if the kernel does not return
-    /// them.
+    /// Returns the node IPs, without loopback addresses and the addresses of the overlay interface.
+    /// Returns `None` if the addresses cannot be read.
     ///
     /// # Errors
     /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
@@ -405,22 +415,23 @@ impl DatapathWriter {
         has_ipv6: bool,
     ) -> Result<Option<BTreeSet<IpAddr>>, NetworkChanged> {
         match self.uplinks.find_again(&self.netlink).await {
-            Ok(found) if found.replace(&self.uplinks, has_ipv6) => {
-                return Err(NetworkChanged::Uplinks(found));
+            Ok(uplinks) if uplinks.replace(&self.uplinks, has_ipv6) => {
+                return Err(NetworkChanged::Uplinks(uplinks));
             }
-            Ok(found) => self.unserved_interfaces = found.unserved(&self.uplinks),
+            Ok(uplinks) => self.unserved_interfaces = uplinks.unserved(&self.uplinks),
             Err(error) => warn!(error = chain(&error), "uplinks not checked"),
         }
+
         match self.netlink.host_addresses().await {
             Ok(addresses) => {
-                let is_outside = |found: &&HostAddress| {
-                    found.interface != self.network.overlay && !found.address.is_loopback()
+                let is_outside = |entry: &&HostAddress| {
+                    entry.interface != self.network.overlay && !entry.address.is_loopback()
                 };
                 Ok(Some(
                     addresses
                         .iter()
                         .filter(is_outside)
-                        .map(|found| found.address)
+                        .map(|entry| entry.address)
                         .collect(),
                 ))
             }
@@ -443,14 +454,13 @@ impl DatapathWriter {
 
     /// Attaches the programs that guard a pod's host interface.
     pub(crate) fn attach_endpoint(&mut self, record: &EndpointRecord) -> Result<(), DatapathError> {
-        let (
-            datapath,
-            EndpointRecord {
-                host_interface,
-                paced_rate,
-                ..
-            },
-        ) = (&mut self.maps.datapath, record);
+        let datapath = &mut self.maps.datapath;
+        let EndpointRecord {
+            host_interface,
+            paced_rate,
+            ..
+        } = record;
+
         block_in_place(|| {
             datapath.attach_endpoint(host_interface)?;
             if *paced_rate > 0 {

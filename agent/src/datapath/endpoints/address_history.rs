@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::pod_cidr::PodCidr;
 
-/// Maximum number of withdrawn addresses with an entry of their own. An IPv6 pod CIDR never runs out of new ones.
+/// Maximum number of withdrawn addresses that are tracked individually. Without a limit, the
+/// history of an IPv6 pod CIDR would grow forever.
 const MAX_RELEASES: usize = 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,9 +25,10 @@ const MAX_RELEASES: usize = 1024;
 pub(crate) struct AddressHistory {
     /// The epoch for all addresses without an entry. They may have belonged to an earlier node with the same pod CIDR.
     base_epoch: u64,
-    /// Whether the node has had pods that this history lacks. The base epoch has to follow their withdrawal.
+    /// Whether the node had pods that are missing from this history. If so, the base epoch must be
+    /// raised past the withdrawal of their addresses.
     has_gap: bool,
-    /// The oldest comes first. An address that is in use has an entry, too.
+    /// One entry per address, oldest first. Addresses that are in use have an entry, too.
     releases: VecDeque<Release>,
 }
 
@@ -49,23 +51,23 @@ impl AddressHistory {
         }
     }
 
-    /// Selects an address of `cidr` that is not `taken`. `None` if all are.
+    /// Selects an address of `cidr` that is not `taken`. Returns `None` if the range is exhausted.
     pub(super) fn free_address(
         &self,
         cidr: PodCidr,
         pod: &NamespacedName,
         taken: &BTreeSet<IpAddr>,
     ) -> Option<IpAddr> {
-        let free = self.releases.iter().filter(|release| {
+        let free_releases = self.releases.iter().filter(|release| {
             cidr.is_for_pods(release.address) && !taken.contains(&release.address)
         });
 
         // A pod with a new sandbox, or a Gateway with a new proxy, takes back the address at which others know it.
-        if let Some(own) = free
+        if let Some(previous_release) = free_releases
             .clone()
             .find(|release| release.published_for.as_ref() == Some(pod))
         {
-            return Some(own.address);
+            return Some(previous_release.address);
         }
 
         let used: BTreeSet<IpAddr> = self
@@ -76,7 +78,7 @@ impl AddressHistory {
         let unused = cidr
             .pod_addresses()
             .find(|address| !taken.contains(address) && !used.contains(address));
-        let oldest = free.min_by_key(|release| release.published_for.is_some());
+        let oldest = free_releases.min_by_key(|release| release.published_for.is_some());
         unused.or(oldest.map(|release| release.address))
     }
 
@@ -106,7 +108,8 @@ impl AddressHistory {
         }
     }
 
-    /// Notes that a free address may be published for a pod. Returns whether that is new.
+    /// Records that a free address may still be published for a pod. Returns whether the history
+    /// changed.
     pub(super) fn note_published(&mut self, address: IpAddr, pod: NamespacedName) -> bool {
         let earlier = self.entry(address);
         if earlier.is_some_and(|earlier| earlier.published_for.as_ref() == Some(&pod)) {
@@ -132,7 +135,8 @@ impl AddressHistory {
         is_new
     }
 
-    /// Gives the next epoch to all addresses if the history was [lost](Self::lost). Returns whether it was.
+    /// Assigns the next epoch to all addresses if the history was [lost](Self::lost). Returns
+    /// whether the history changed.
     ///
     /// Each unknown pod is either withdrawn before `epoch` ends, or is still published and then gets an entry.
     pub(super) fn close_gap(&mut self, epoch: Epoch) -> bool {

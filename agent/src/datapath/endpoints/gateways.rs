@@ -1,4 +1,5 @@
-//! The endpoints of Gateways. They are those of pods, but the agent creates them, in the namespace of the proxy.
+//! Gateway endpoints. They work like pod endpoints, but the agent creates their interfaces itself,
+//! in the proxy's network namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use super::{Endpoints, NewEndpoint};
 use crate::datapath::writer::DatapathWriter;
 use crate::host::proxy_namespace::GatewayInterface;
 
-/// No container has this name for an interface, and no CNI for a network: both have a `/`.
+/// The interface and network name that marks a Gateway endpoint. Real names cannot contain `/`.
 const MARK: &str = "landbridge/gateway";
 
 /// The Gateways of one namespace may use `1 / ADDRESS_SHARE` of a node's pod addresses, rounded up. Kubernetes' scheduler does not count
@@ -22,19 +23,20 @@ const MARK: &str = "landbridge/gateway";
 const ADDRESS_SHARE: usize = 4;
 
 impl EndpointRecord {
-    /// The Gateway that it belongs to, if any.
+    /// Returns the Gateway that this endpoint belongs to, if any.
     fn gateway(&self) -> Option<NamespacedName> {
-        (self.attachment.interface == MARK).then(|| self.attachment.container_id.parse().ok())?
+        if self.attachment.interface != MARK {
+            return None;
+        }
+        self.attachment.container_id.parse().ok()
     }
 
     fn gateway_interface<'a>(&'a self, addresses: &'a [IpAddr]) -> GatewayInterface<'a> {
-        let (endpoint, host_interface, host_mac) =
-            (self.id, &self.host_interface, self.attachment.host_mac());
         GatewayInterface {
-            endpoint,
+            endpoint: self.id,
             addresses,
-            host_interface,
-            host_mac,
+            host_interface: &self.host_interface,
+            host_mac: self.attachment.host_mac(),
         }
     }
 }
@@ -45,17 +47,17 @@ impl Endpoints {
         &self,
         datapath: &DatapathWriter,
     ) -> BTreeMap<NamespacedName, Vec<IpAddr>> {
-        let all = self
+        let gateways = self
             .iter()
             .filter_map(|record| Some((record.gateway()?, record)));
-        let working =
-            all.filter(|(_, record)| self.is_in_maps(&record.attachment, datapath) == Some(true));
+        let working = gateways
+            .filter(|(_, record)| self.is_in_maps(&record.attachment, datapath) == Some(true));
         working
             .map(|(name, record)| (name, record.addresses(self.network())))
             .collect()
     }
 
-    /// Deletes the endpoints of all Gateways that `is_kept` refuses.
+    /// Deletes the endpoints of all Gateways for which `is_kept` returns false.
     ///
     /// # Errors
     /// If the kernel refuses a step.
@@ -95,7 +97,7 @@ impl Endpoints {
         namespace: &OwnedFd,
         datapath: &mut DatapathWriter,
     ) -> anyhow::Result<Vec<String>> {
-        // They must not keep the node from getting its new pod CIDR.
+        // Gateway endpoints must not keep the node from switching to its new pod CIDR.
         let can_serve = self.network().cidr().is_some() && self.next_cidr.is_none();
         self.retain_gateways(
             |name| {
@@ -106,16 +108,20 @@ impl Endpoints {
         )
         .await?;
 
+        if !can_serve {
+            return Ok(Vec::new());
+        }
+
         let mut refusals = Vec::new();
-        for (name, pod) in mesh.gateway_pods().filter(|_| can_serve) {
+        for (name, pod) in mesh.gateway_pods() {
             let attachment = Attachment {
                 container_id: name.to_string(),
                 interface: MARK.to_owned(),
             };
-            let Some(published) = mesh
-                .pod(&pod)
-                .filter(|_| !self.interfaces.contains_key(&attachment))
-            else {
+            if self.interfaces.contains_key(&attachment) {
+                continue;
+            }
+            let Some(published) = mesh.pod(&pod) else {
                 continue;
             };
             if let Some(refusal) = self.exceeded_share(name) {
@@ -123,7 +129,7 @@ impl Endpoints {
                 continue;
             }
 
-            let failed = || format!("Gateway {name} has no endpoint on this node");
+            let error_context = || format!("Gateway {name} has no endpoint on this node");
             let new = NewEndpoint {
                 attachment: attachment.clone(),
                 pod,
@@ -132,17 +138,18 @@ impl Endpoints {
             };
             let allocation = self
                 .allocate(new, published, datapath)
-                .with_context(failed)?;
+                .with_context(error_context)?;
+
             let interface = self
                 .table
                 .get(&attachment)
-                .with_context(failed)?
+                .with_context(error_context)?
                 .gateway_interface(&allocation.addresses);
             let activation = Activation {
                 pod_mac: interface
                     .create(&self.netlink, namespace, allocation.mtu)
                     .await
-                    .with_context(failed)?,
+                    .with_context(error_context)?,
                 host_mac: interface.host_mac,
                 network_namespace: String::new(),
                 is_rate_limited: false,
@@ -150,7 +157,7 @@ impl Endpoints {
             };
             self.activate(&attachment, activation, datapath)
                 .await
-                .with_context(failed)?;
+                .with_context(error_context)?;
         }
         Ok(refusals)
     }

@@ -36,10 +36,10 @@ pub(crate) struct EndpointRecord {
     pub(crate) address: IpAddr,
     /// Name of the host side of the veth pair.
     pub(crate) host_interface: String,
-    /// All addresses, if another CNI has created the interface. It also deletes it.
+    /// All pod IPs if another CNI owns the interface (CNI chaining), and otherwise empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) chained: Vec<IpAddr>,
-    /// The highest rate of its egress in bits per second, if that is paced. Otherwise 0.
+    /// The pod's egress rate limit in bits per second, or 0 if its egress is not paced.
     #[serde(default)]
     pub(crate) paced_rate: u64,
     /// Set once the CNI plugin has created the interface.
@@ -50,7 +50,7 @@ pub(crate) struct EndpointRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChainedInterface {
     pub(crate) host_interface: String,
-    /// At least one.
+    /// The pod IPs. The list is never empty.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
@@ -112,7 +112,7 @@ impl Attachment {
 }
 
 impl EndpointRecord {
-    /// Returns its addresses, one for each IP family.
+    /// Returns the endpoint's addresses, one for each IP family.
     pub(crate) fn addresses(&self, network: PodNetwork) -> Vec<IpAddr> {
         network.cidr().map_or_else(
             || self.chained.clone(),

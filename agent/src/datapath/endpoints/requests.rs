@@ -11,7 +11,7 @@ use crate::datapath::endpoints::record::{Activation, Attachment, ChainedInterfac
 use crate::datapath::state_dir::StateError;
 use crate::host::netlink::NetlinkError;
 
-/// Requests that wait for the reconciler. When the queue is full, callers wait.
+/// Capacity of the reconciler's request queue. When the queue is full, callers wait.
 const QUEUE_LEN: usize = 64;
 
 /// Why a request about an endpoint failed.
@@ -64,7 +64,7 @@ pub(crate) struct Allocation {
 pub(crate) struct NewEndpoint {
     pub(crate) attachment: Attachment,
     pub(crate) pod: NamespacedName,
-    /// Empty if the container runtime does not know it.
+    /// The pod UID, or an empty string if the container runtime does not provide it.
     pub(crate) uid: String,
     pub(crate) chained: Option<ChainedInterface>,
 }

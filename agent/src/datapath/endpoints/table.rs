@@ -21,7 +21,7 @@ use crate::host::pod_network::PodNetwork;
 pub(crate) enum AllocateError {
     #[error("all addresses of the node's PodCIDR {} are taken: delete pods, or give the node a larger range", .0.first())]
     Exhausted(PodCidr),
-    /// Does not happen in practice: a `PodCIDR` has fewer addresses.
+    /// All endpoint IDs are in use. In practice, the pod CIDR runs out of addresses first.
     #[error("all 65535 endpoint ids of the node are taken")]
     NoFreeId,
     #[error(
@@ -65,7 +65,7 @@ impl EndpointTable {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);
 
-        // An allocation is saved with its endpoint only.
+        // An allocation is saved only in the endpoint's file, so it is replayed into the history.
         let mut history = state.address_history()?;
         for record in &records {
             history.allocate(record.address, &record.pod());
@@ -109,7 +109,8 @@ impl EndpointTable {
     pub(crate) fn allocate(
         &mut self,
         attachment: &Attachment,
-        (pod, chained): (&NamespacedName, Option<ChainedInterface>),
+        pod: &NamespacedName,
+        chained: Option<ChainedInterface>,
     ) -> Result<&EndpointRecord, AllocateError> {
         if let Some(record) = self.records.get(attachment) {
             if record.pod() != *pod {
@@ -120,6 +121,7 @@ impl EndpointTable {
             }
             return Ok(&self.records[attachment]);
         }
+
         let ChainedInterface {
             host_interface,
             addresses: chained,
@@ -133,6 +135,7 @@ impl EndpointTable {
         {
             return Err(AllocateError::NameTaken(host_interface));
         }
+
         let addresses: BTreeSet<_> = self.iter().map(|record| record.address).collect();
         let ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
         let address = match (self.network.cidr(), chained.first()) {
@@ -146,6 +149,7 @@ impl EndpointTable {
         let id = (1..=u16::MAX)
             .find(|id| !ids.contains(id))
             .ok_or(AllocateError::NoFreeId)?;
+
         let record = EndpointRecord {
             id,
             attachment: attachment.clone(),
@@ -187,6 +191,7 @@ impl EndpointTable {
         if record.activation.as_ref() == Some(&activation) {
             return Ok(());
         }
+
         let activated = EndpointRecord {
             activation: Some(activation),
             ..record.clone()
@@ -296,7 +301,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut first = table(folder.path(), "10.1.2.0/24");
         let before = first
-            .allocate(&attachment(1), (&pod(1), None))
+            .allocate(&attachment(1), &pod(1), None)
             .unwrap()
             .clone();
         assert_eq!(
@@ -304,14 +309,14 @@ mod tests {
             (1, "10.1.2.3")
         );
         assert_eq!(
-            *first.allocate(&attachment(1), (&pod(1), None)).unwrap(),
+            *first.allocate(&attachment(1), &pod(1), None).unwrap(),
             before,
             "a second call returns the same endpoint"
         );
         first.activate(&attachment(1), activation()).unwrap();
-        first.allocate(&attachment(2), (&pod(2), None)).unwrap();
+        first.allocate(&attachment(2), &pod(2), None).unwrap();
         first.release(&attachment(2)).unwrap().unwrap();
-        first.allocate(&attachment(3), (&pod(3), None)).unwrap();
+        first.allocate(&attachment(3), &pod(3), None).unwrap();
         drop(first);
 
         let second = table(folder.path(), "10.1.2.0/24");
@@ -329,8 +334,8 @@ mod tests {
     fn an_attachment_belongs_to_one_pod() {
         let folder = tempfile::tempdir().unwrap();
         let mut table = table(folder.path(), "10.1.2.0/24");
-        table.allocate(&attachment(1), (&pod(1), None)).unwrap();
-        let error = table.allocate(&attachment(1), (&pod(2), None)).unwrap_err();
+        table.allocate(&attachment(1), &pod(1), None).unwrap();
+        let error = table.allocate(&attachment(1), &pod(2), None).unwrap_err();
         assert!(
             error.to_string().contains("belongs to pod shop/cart-1"),
             "{error}"
@@ -343,13 +348,13 @@ mod tests {
         let mut table = table(folder.path(), "10.1.2.0/29");
         for number in 0..4 {
             table
-                .allocate(&attachment(number), (&pod(number), None))
+                .allocate(&attachment(number), &pod(number), None)
                 .unwrap();
         }
-        let error = table.allocate(&attachment(9), (&pod(9), None)).unwrap_err();
+        let error = table.allocate(&attachment(9), &pod(9), None).unwrap_err();
         assert!(error.to_string().contains("10.1.2.0/29"), "{error}");
         table.release(&attachment(2)).unwrap();
-        table.allocate(&attachment(9), (&pod(9), None)).unwrap();
+        table.allocate(&attachment(9), &pod(9), None).unwrap();
     }
 
     proptest! {
@@ -361,7 +366,7 @@ mod tests {
             let mut first = table(folder.path(), "10.1.2.0/28");
             for (allocates, number) in calls {
                 if allocates {
-                    first.allocate(&attachment(number), (&pod(number), None)).unwrap();
+                    first.allocate(&attachment(number), &pod(number), None).unwrap();
                     first.activate(&attachment(number), activation()).unwrap();
                 } else {
                     first.release(&attachment(number)).unwrap();

@@ -23,16 +23,16 @@ use crate::host::tun;
 
 /// Name of the interface.
 pub(crate) const DELAY_INTERFACE: &str = "lb_delay";
-/// Largest frame. The kernel has split larger ones.
+/// Maximum frame size in bytes. The kernel segments larger packets.
 const MAX_FRAME: usize = 1 << 16;
-/// Memory for packets: a delay of a second at 500 Mbit/s.
+/// The memory limit for delayed packets, enough for one second of traffic at 500 Mbit/s.
 const MAX_BYTES: usize = 64 << 20;
-/// Frames that are read before others are sent.
+/// Maximum number of frames to read before the frames that are due are sent.
 const BATCH_LEN: usize = 64;
-/// Frames that can wait in the interface: the default of Linux.
+/// The length of the interface's transmit queue in frames, which is the Linux default.
 const INTERFACE_QUEUE_LEN: usize = 1000;
 
-/// Holds packets until it is dropped.
+/// The handle of the task that delays packets. Dropping the handle stops the task.
 #[derive(Debug)]
 pub(crate) struct DelayLine {
     task: JoinHandle<()>,
@@ -81,6 +81,7 @@ impl Drop for DelayLine {
 async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Result<()> {
     let mut queue = DelayQueue::new(MAX_BYTES);
     let mut buffer = vec![0; MAX_FRAME];
+
     loop {
         let next = queue.next();
         let due = async {
@@ -106,11 +107,14 @@ async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Res
             () = due => {}
             _ = &mut stopped => break,
         }
+
         while let Some(frame) = queue.pop(Instant::now()) {
             // A frame that the kernel refuses is lost.
             let _ = rustix::io::write(tap.get_ref(), &frame);
         }
     }
+
+    // The delay line is stopping: drain the interface, and release all frames without delay.
     for _ in 0..INTERFACE_QUEUE_LEN {
         let Ok(len) = rustix::io::read(tap.get_ref(), &mut buffer[..]) else {
             break;
@@ -123,10 +127,10 @@ async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Res
     Ok(())
 }
 
-/// Frames by the time when they go on.
+/// Delayed frames, ordered by their release time.
 struct DelayQueue {
     frames: BTreeMap<(Instant, u64), Vec<u8>>,
-    /// Orders frames with the same time.
+    /// A sequence number that keeps frames with the same release time in order.
     count: u64,
     bytes: usize,
     max_bytes: usize,
@@ -156,7 +160,7 @@ impl DelayQueue {
         self.frames.insert((time, self.count), frame.to_owned());
     }
 
-    /// When the next frame goes on.
+    /// Returns the release time of the next frame.
     fn next(&self) -> Option<Instant> {
         self.frames.first_key_value().map(|((time, _), _)| *time)
     }

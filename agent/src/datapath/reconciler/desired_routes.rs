@@ -11,7 +11,16 @@ use crate::host::node_network::Routing;
 use crate::host::pod_cidr::PodCidr;
 use crate::host::routes::{Route, RouteTable};
 
-type RemoteNodes<'a> = (&'a [MeshNode], &'a PathMtus, &'a Encryption);
+/// The smallest MTU that IPv6 allows, in bytes (RFC 8200, section 5).
+const MIN_IPV6_MTU: u32 = 1280;
+
+/// The remote nodes, and the settings that determine the routes to their pods.
+#[derive(Clone, Copy)]
+pub(super) struct RemoteNodes<'a> {
+    pub(super) nodes: &'a [MeshNode],
+    pub(super) mtus: &'a PathMtus,
+    pub(super) encryption: &'a Encryption,
+}
 
 /// Returns a route to each pod of this node, and to each `PodCIDR` of the nodes behind tunnels. All other
 /// addresses of this node's `PodCIDR` are unreachable: otherwise a packet to a deleted pod would return to the network
@@ -31,16 +40,17 @@ pub(super) fn desired_routes(
     announced: Option<&BTreeSet<IpAddr>>,
     current: &RouteTable,
 ) -> RouteTable {
-    let kept = |is_to_node: bool| {
-        let kept = current.iter().filter(move |(_, route)| {
+    let current_overlay_routes = |is_to_node: bool| {
+        let entries = current.iter().filter(move |(_, route)| {
             route.interface == Some(network.overlay) && route.is_to_node() == is_to_node
         });
-        kept.map(|(prefix, route)| (*prefix, *route))
+        entries.map(|(prefix, route)| (*prefix, *route))
     };
     let mut routes = remote_nodes.map_or_else(
-        || kept(true).collect(),
+        || current_overlay_routes(true).collect(),
         |nodes| through_overlay(network, cidr, nodes),
     );
+
     if let Some(announced) = announced {
         let route = Route {
             interface: Some(network.overlay),
@@ -52,18 +62,16 @@ pub(super) fn desired_routes(
             .filter(|address| cidr.has_family_of(**address));
         routes.extend(announced.map(|address| (IpPrefix::host(*address), route)));
     } else {
-        routes.extend(kept(false));
+        routes.extend(current_overlay_routes(false));
     }
-    routes.extend(cidr.prefixes().map(|prefix| {
-        (
-            prefix,
-            Route {
-                interface: None,
-                source: None,
-                mtu: None,
-            },
-        )
-    }));
+
+    let unreachable_route = Route {
+        interface: None,
+        source: None,
+        mtu: None,
+    };
+    routes.extend(cidr.prefixes().map(|prefix| (prefix, unreachable_route)));
+
     for (address, interface) in pods {
         let route = Route {
             interface: Some(interface),
@@ -81,42 +89,52 @@ pub(super) fn desired_routes(
 fn through_overlay(
     network: NodeNetwork,
     cidr: PodCidr,
-    (nodes, mtus, encryption): RemoteNodes<'_>,
+    RemoteNodes {
+        nodes,
+        mtus,
+        encryption,
+    }: RemoteNodes<'_>,
 ) -> RouteTable {
     let router = |prefix: &IpPrefix| {
         let mut routers = cidr.of_each_family(cidr.router());
         routers.find(|router| router.is_ipv4() == prefix.network().is_ipv4())
     };
-    // With direct routing, the network has the routes to the others.
-    let nodes = nodes.iter().filter(|node| {
-        network.routing == Routing::Overlay || encryption.is_required(&node.name.cluster)
-    });
-    let prefixes = nodes.flat_map(|node| {
-        let mtu = [mtus.get(&node.name.cluster), encryption.mtu(node)]
+
+    let mut routes = RouteTable::new();
+    for node in nodes {
+        // With direct routing, the underlay network routes all unencrypted traffic.
+        if network.routing != Routing::Overlay && !encryption.is_required(&node.name.cluster) {
+            continue;
+        }
+
+        let path_mtu = [mtus.get(&node.name.cluster), encryption.mtu(node)]
             .into_iter()
             .flatten()
             .min();
-        node.pod_cidrs.iter().map(move |prefix| (prefix, mtu))
-    });
-    let routes = prefixes.filter_map(|(prefix, path_mtu)| {
-        // Without an address of this family, no pod of this node can send packets there.
-        let source = Some(router(prefix)?);
-        // IPv6 needs 1,280 bytes (RFC 8200, section 5).
-        let smallest = if prefix.network().is_ipv4() { 0 } else { 1280 };
-        let mtu = path_mtu
-            .map_or(u32::MAX, u32::from)
-            .max(smallest)
-            .min(network.overlay_mtu);
-        Some((
-            *prefix,
-            Route {
+        for prefix in &node.pod_cidrs {
+            // Without an address of this IP family, no local pod can send to the prefix.
+            let Some(source) = router(prefix) else {
+                continue;
+            };
+
+            let min_mtu = if prefix.network().is_ipv4() {
+                0
+            } else {
+                MIN_IPV6_MTU
+            };
+            let mtu = path_mtu
+                .map_or(u32::MAX, u32::from)
+                .max(min_mtu)
+                .min(network.overlay_mtu);
+            let route = Route {
                 interface: Some(network.overlay),
-                source,
+                source: Some(source),
                 mtu: Some(mtu),
-            },
-        ))
-    });
-    routes.collect()
+            };
+            routes.insert(*prefix, route);
+        }
+    }
+    routes
 }
 
 #[cfg(test)]
@@ -207,7 +225,11 @@ mod tests {
             nodes[0].name.cluster.clone(),
             &std::collections::BTreeMap::new(),
         );
-        let of_node = Some((&nodes[..], &mtus, &plain));
+        let of_node = Some(RemoteNodes {
+            nodes: &nodes,
+            mtus: &mtus,
+            encryption: &plain,
+        });
         let [own, pod] = ["unreachable 10.1.1.0/24", "10.1.1.3/32 dev 3"];
         assert_eq!(routes(Routing::Direct, v4, of_node), [own, pod]);
         assert_eq!(

@@ -43,15 +43,17 @@ impl Reconciler {
         }
         self.mesh.fault_targets(&fault.part)?;
         let Some(lease) = lease else { return Ok(()) };
-        let before = self.faults.clone();
+
+        let previous_faults = self.faults.clone();
         let id = fault.request.id.clone();
-        let is_new = !before.contains(&id);
+        let is_new = !previous_faults.contains(&id);
         self.faults.insert(fault, boot_time() + lease)?;
         if let Err(error) = self.write_faults().await {
-            self.faults = before;
+            self.faults = previous_faults;
             self.refresh_faults().await;
             return Err(error);
         }
+
         if is_new {
             warn!(
                 id,

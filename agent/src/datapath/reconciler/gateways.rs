@@ -20,7 +20,7 @@ impl Reconciler {
         let are_kept = self
             .proxy
             .as_ref()
-            .is_some_and(|proxy| !proxy.namespace().1);
+            .is_some_and(|proxy| !proxy.is_namespace_new());
         self.endpoints
             .retain_gateways(|_| are_kept, None, &mut self.datapath)
             .await
@@ -41,7 +41,7 @@ impl Reconciler {
         let followed = self.endpoints.follow_gateways(
             &self.mesh,
             &closing,
-            proxy.namespace().0,
+            proxy.namespace(),
             &mut self.datapath,
         );
         self.gateway_problems = Box::pin(followed).await.unwrap_or_else(|error| {
@@ -56,10 +56,10 @@ impl Reconciler {
     /// Returns the deleted Gateways whose connections the proxy may still be resetting.
     fn closing_gateways(&mut self) -> BTreeSet<NamespacedName> {
         let now = Instant::now();
-        let wanted = &self.mesh.routing().gateways;
+        let desired_gateways = &self.mesh.routing().gateways;
 
         let mut removed = self.endpoints.gateways(&self.datapath);
-        removed.retain(|name, _| !wanted.contains_key(name));
+        removed.retain(|name, _| !desired_gateways.contains_key(name));
         self.removed_gateways
             .retain(|name, _| removed.contains_key(name));
 

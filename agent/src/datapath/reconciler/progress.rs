@@ -34,8 +34,8 @@ pub(super) struct StoreProgress {
 struct Position {
     /// The feed has sent every change up to this revision.
     revision: i64,
-    /// When it did.
-    at: Instant,
+    /// When the feed was last known to be up to date.
+    updated_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ enum Phase {
     Reading { took_over: bool },
     /// Every feed is synced, and the first results of the probes are missing.
     Probing { deadline: Instant },
-    /// Passes write maps.
+    /// Startup is complete, and reconciler passes write the BPF maps.
     Running,
 }
 
@@ -60,14 +60,14 @@ impl StoreProgress {
         }
     }
 
-    /// Records a lost connection. Returns true if all feeds had one before.
+    /// Records a lost connection. Returns true if all feeds were connected until now.
     pub(super) fn disconnected(&mut self, feed: usize) -> bool {
         let is_first = self.disconnected.is_empty();
         self.disconnected.insert(feed);
         is_first
     }
 
-    /// Records that a feed has a connection. Returns true if it was the last one without.
+    /// Records that a feed is connected. Returns true if it was the last disconnected feed.
     pub(super) fn connected(&mut self, feed: usize) -> bool {
         self.disconnected.remove(&feed) && self.disconnected.is_empty()
     }
@@ -77,15 +77,18 @@ impl StoreProgress {
         if let Some(position) = &mut self.feeds[feed] {
             *position = Position {
                 revision: revision.max(position.revision),
-                at: now,
+                updated_at: now,
             };
         }
     }
 
     /// Records a complete list. Returns true if it completes the first read of all feeds.
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
-        // Not the maximum: a store that was restored from a backup continues at an earlier revision.
-        self.feeds[feed] = Some(Position { revision, at: now });
+        // The revision may decrease, because the store may have been restored from a backup.
+        self.feeds[feed] = Some(Position {
+            revision,
+            updated_at: now,
+        });
         self.completed(feed, now)
     }
 
@@ -115,7 +118,7 @@ impl StoreProgress {
         matches!(self.phase, Phase::Probing { .. })
     }
 
-    /// Ends the wait for the probes. Returns whether there was one.
+    /// Ends the wait for the probes. Returns whether the first pass was waiting for them.
     pub(super) fn probes_settled(&mut self) -> bool {
         let needed = self.needs_probes();
         if needed {
@@ -165,7 +168,7 @@ impl StoreProgress {
 
     /// Returns when the feed that lags most was last up to date, once all feeds are synced.
     pub(super) fn current_at(&self) -> Option<Instant> {
-        self.oldest(|position| position.at)
+        self.oldest(|position| position.updated_at)
     }
 
     fn oldest<T: Ord>(&self, value: impl Fn(&Position) -> T) -> Option<T> {

@@ -25,7 +25,8 @@ impl Reconciler {
         &mut self,
         change: NetworkChange,
     ) -> Result<bool, NetworkChanged> {
-        // The neighbours of uplinks expire all the time.
+        // Only pod interfaces matter here, because the neighbour entries of uplinks expire
+        // routinely.
         if let NetworkChange::Neighbour(interface) = change
             && self
                 .endpoints

@@ -8,7 +8,8 @@ use tracing::warn;
 use super::Reconciler;
 
 impl Reconciler {
-    /// Call this before the writes of `pass`. Returns false if it has to be repeated.
+    /// Writes the small maps, which must precede the writes of `pass`. Returns false if a write
+    /// failed and must be retried.
     pub(super) fn write_small_maps(&mut self, pass: &Pass) -> bool {
         let written = self.try_write_small_maps(pass);
         if let Err(error) = &written {
@@ -26,7 +27,8 @@ impl Reconciler {
 
         maps.set_route_consumers(&self.mesh.route_consumers())?;
         if let Some(namespaces) = latest(&self.inputs.pod_namespaces) {
-            // Only packets with the address of a service find the proxy.
+            // These pods bypass socket load balancing, because only packets that still have the
+            // service IP are redirected to a proxy.
             let consumers = self.mesh.consumer_pods();
             let cookies = namespaces
                 .iter()

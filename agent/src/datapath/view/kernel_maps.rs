@@ -10,7 +10,8 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 
-/// Reads the kernel's maps, and keeps the first error: the functions of the datapath know none.
+/// Reads the kernel's maps. The datapath's lookup traits cannot fail, so the first error is kept
+/// for [`KernelMaps::finish`].
 pub(super) struct KernelMaps<'a> {
     maps: &'a DatapathMaps,
     error: Cell<Option<MapError>>,
@@ -25,15 +26,15 @@ impl<'a> KernelMaps<'a> {
     }
 
     /// # Errors
-    /// If a map could not be read. What was decided with it has no meaning.
+    /// If a map could not be read. Any verdict that was computed from the lookups is then invalid.
     pub(super) fn finish(self) -> Result<(), DatapathError> {
         self.error
             .into_inner()
             .map_or(Ok(()), |error| Err(error.into()))
     }
 
-    fn read<T>(&self, found: Result<Option<T>, MapError>) -> Option<T> {
-        found.unwrap_or_else(|error| {
+    fn read<T>(&self, lookup: Result<Option<T>, MapError>) -> Option<T> {
+        lookup.unwrap_or_else(|error| {
             self.error.set(Some(self.error.take().unwrap_or(error)));
             None
         })
@@ -76,7 +77,7 @@ impl LiveMaps for KernelMaps<'_> {
     }
 
     fn service(&self, key: &ServiceKey) -> Option<ServiceSpec> {
-        let found = self.read(self.maps.find_service(key));
-        found.map(|(settings, backends)| ServiceSpec::new(settings, backends))
+        let lookup = self.read(self.maps.find_service(key));
+        lookup.map(|(settings, backends)| ServiceSpec::new(settings, backends))
     }
 }

@@ -30,11 +30,11 @@ use crate::datapath::view::protocol::protocol_name;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MapQuery {
     pub(crate) map: Map,
-    /// Only entries about this.
+    /// Restricts the result to the entries about these addresses, pods or services.
     pub(crate) about: Option<About>,
     /// Maximum number of entries.
     pub(crate) limit: usize,
-    /// For [`Map::Names`]: what the proxy knows.
+    /// The addresses that the proxy has learned from DNS responses. Used for [`Map::Names`].
     pub(crate) learned: Vec<LearnedAddress>,
 }
 
@@ -43,23 +43,31 @@ pub(crate) enum About {
     Addresses(IpPrefix),
     /// A pod of this node.
     Pod(NamespacedName),
-    /// Pods or a service, here or elsewhere.
+    /// Pods or a service with this name, on any node.
     Name(NamespacedName),
 }
 
-/// The addresses that entries are about; `None` for all.
-struct Wanted(Option<Vec<IpPrefix>>);
+/// The address ranges whose entries are listed. `None` matches every address.
+struct AddressFilter(Option<Vec<IpPrefix>>);
 
-impl Wanted {
+impl AddressFilter {
     fn has(&self, address: Address) -> bool {
         let address = IpAddr::from(address);
         self.0
             .as_ref()
-            .is_none_or(|wanted| wanted.iter().any(|range| range.contains(address)))
+            .is_none_or(|filter| filter.iter().any(|range| range.contains(address)))
     }
 }
 
-/// Entries up to a limit, and the number of others.
+/// A local pod whose DNS entries may be listed.
+struct DnsClient {
+    address: Address,
+    egress_rules: PolicySet,
+    /// Whether the filter matches any address of the pod.
+    is_selected: bool,
+}
+
+/// Collects entries up to a limit, and counts the omitted entries.
 struct Limited<T> {
     entries: Vec<T>,
     limit: usize,
@@ -93,7 +101,7 @@ impl NodeState<'_> {
             limit,
             learned,
         } = query;
-        let wanted = Wanted(about.as_ref().map(|about| {
+        let filter = AddressFilter(about.as_ref().map(|about| {
             match about {
                 About::Addresses(range) => vec![*range],
                 About::Pod(name) | About::Name(name) => self
@@ -104,44 +112,51 @@ impl NodeState<'_> {
                     .collect(),
             }
         }));
+
         let listed = match map {
-            Map::Services => self.service_entries(&wanted, *limit),
-            Map::Policy => self.policy_entries(&wanted, *limit),
-            Map::Ipcache => self.address_entries(&wanted, *limit),
-            Map::Names => Ok(self.name_entries(&wanted, learned, *limit)),
+            Map::Services => self.service_entries(&filter, *limit),
+            Map::Policy => self.policy_entries(&filter, *limit),
+            Map::Ipcache => self.address_entries(&filter, *limit),
+            Map::Names => Ok(self.name_entries(&filter, learned, *limit)),
             Map::Connections => {
                 let is_of_pod = matches!(about, Some(About::Pod(_)));
-                Ok(self.connection_entries(wanted, is_of_pod, *limit))
+                Ok(self.connection_entries(filter, is_of_pod, *limit))
             }
         };
         Ok(listed.map_err(landbridge_bpf_loader::DatapathError::from)?)
     }
 
-    fn service_entries(self, wanted: &Wanted, limit: usize) -> Result<ListResponse, MapError> {
-        let known = &self.datapath.maps().services;
-        let mut found = Limited::new(limit);
-        for (key, spec) in known
+    fn service_entries(
+        self,
+        filter: &AddressFilter,
+        limit: usize,
+    ) -> Result<ListResponse, MapError> {
+        let known_services = &self.datapath.maps().services;
+        let mut listing = Limited::new(limit);
+        for (key, spec) in known_services
             .iter()
             .filter(|(key, _)| key.scope != ServiceKey::NODE_ADDRESS)
         {
-            if wanted.has(key.address)
+            if filter.has(key.address)
                 || spec
                     .backends
                     .iter()
-                    .any(|backend| wanted.has(backend.address))
+                    .any(|backend| filter.has(backend.address))
             {
-                found.add(|| *key);
+                listing.add(|| *key);
             }
         }
+
         // A NodePort has no address of its own, but the ID of its service.
-        let names = Names::of(self.mesh, known.keys().map(|key| key.address));
-        let names = known
+        let names = Names::of(self.mesh, known_services.keys().map(|key| key.address));
+        let names = known_services
             .iter()
             .filter_map(|(key, spec)| Some((spec.settings.service, names.get(key.address)?)));
         let names: BTreeMap<u32, String> = names.collect();
+
         let mut services = Vec::new();
-        for key in found.entries {
-            // It may be gone by now.
+        for key in listing.entries {
+            // The service may have been deleted in the meantime.
             let Some((settings, backends)) = self.datapath.live_maps().find_service(&key)? else {
                 continue;
             };
@@ -150,7 +165,7 @@ impl NodeState<'_> {
         }
         Ok(ListResponse {
             services,
-            omitted: found.omitted,
+            omitted: listing.omitted,
             ..ListResponse::default()
         })
     }
@@ -171,6 +186,7 @@ impl NodeState<'_> {
             name: names.get(backend.address).unwrap_or_default(),
             weight: backend.weight.into(),
         });
+
         let algorithm = match settings.algorithm {
             Algorithm::Random => "random",
             Algorithm::RoundRobin => "round robin",
@@ -193,10 +209,18 @@ impl NodeState<'_> {
         }
     }
 
-    fn policy_entries(self, wanted: &Wanted, limit: usize) -> Result<ListResponse, MapError> {
-        let (maps, live) = (self.datapath.maps(), self.datapath.live_maps());
+    fn policy_entries(
+        self,
+        filter: &AddressFilter,
+        limit: usize,
+    ) -> Result<ListResponse, MapError> {
+        let maps = self.datapath.maps();
+        let live = self.datapath.live_maps();
         let ranges = CidrNames::of(maps);
-        let (mut policies, mut left, mut omitted) = (Vec::new(), limit, 0);
+        let mut policies = Vec::new();
+        let mut remaining_limit = limit;
+        let mut omitted = 0;
+
         let pods = self
             .endpoints
             .iter()
@@ -204,12 +228,13 @@ impl NodeState<'_> {
         let subjects = [(Endpoint::HOST_KEY, "(node)".to_owned())]
             .into_iter()
             .chain(pods);
-        for (address, name) in subjects.filter(|(address, _)| wanted.has(*address)) {
+
+        for (address, name) in subjects.filter(|(address, _)| filter.has(*address)) {
             let Some(endpoint) = live.find_endpoint(&address)? else {
                 continue;
             };
             for (direction, set) in [("ingress", endpoint.ingress), ("egress", endpoint.egress)] {
-                let mut rules = Limited::new(left);
+                let mut rules = Limited::new(remaining_limit);
                 let first = PolicyKey {
                     set,
                     ..PolicyKey::default()
@@ -236,7 +261,8 @@ impl NodeState<'_> {
                         });
                     }
                 }
-                left -= rules.entries.len();
+
+                remaining_limit -= rules.entries.len();
                 omitted += rules.omitted;
                 policies.push(PodPolicy {
                     pod: name.clone(),
@@ -247,6 +273,7 @@ impl NodeState<'_> {
                 });
             }
         }
+
         Ok(ListResponse {
             policies,
             omitted,
@@ -254,25 +281,33 @@ impl NodeState<'_> {
         })
     }
 
-    fn address_entries(self, wanted: &Wanted, limit: usize) -> Result<ListResponse, MapError> {
-        let (maps, live) = (self.datapath.maps(), self.datapath.live_maps());
-        let mut found = Limited::new(limit);
+    fn address_entries(
+        self,
+        filter: &AddressFilter,
+        limit: usize,
+    ) -> Result<ListResponse, MapError> {
+        let maps = self.datapath.maps();
+        let live = self.datapath.live_maps();
+
+        let mut listing = Limited::new(limit);
         maps.ipcache
             .keys()
-            .filter(|address| wanted.has(**address))
-            .for_each(|address| found.add(|| *address));
-        let names = Names::of(self.mesh, found.entries.iter().copied());
-        let mut ranges = Limited::new(limit - found.entries.len());
-        // Those of policies belong to their rules.
-        let of_mesh = maps
+            .filter(|address| filter.has(**address))
+            .for_each(|address| listing.add(|| *address));
+        let names = Names::of(self.mesh, listing.entries.iter().copied());
+
+        let mut ranges = Limited::new(limit - listing.entries.len());
+        // CIDRs that come from policies are listed with the policy rules instead.
+        let mesh_cidrs = maps
             .cidrs
             .iter()
             .filter(|(_, entry)| entry.identity < identity::FIRST_LOCAL);
-        for (range, entry) in of_mesh.filter(|(range, _)| wanted.has(range.address)) {
+        for (range, entry) in mesh_cidrs.filter(|(range, _)| filter.has(range.address)) {
             ranges.add(|| (*range, *entry));
         }
+
         let mut addresses = Vec::new();
-        for address in found.entries {
+        for address in listing.entries {
             let Some(entry) = live.find_address(&address)? else {
                 continue;
             };
@@ -282,9 +317,10 @@ impl NodeState<'_> {
         for (range, entry) in ranges.entries {
             addresses.push(self.address_entry(names::range(&range), String::new(), entry)?);
         }
+
         Ok(ListResponse {
             addresses,
-            omitted: found.omitted + ranges.omitted,
+            omitted: listing.omitted + ranges.omitted,
             ..ListResponse::default()
         })
     }
@@ -310,31 +346,38 @@ impl NodeState<'_> {
         })
     }
 
-    /// The latest ones first.
+    /// Lists the addresses that pods have learned from DNS, newest first.
     fn name_entries(
         self,
-        wanted: &Wanted,
+        filter: &AddressFilter,
         learned: &[LearnedAddress],
         limit: usize,
     ) -> ListResponse {
-        let (mut found, now) = (Limited::new(limit), ProxyMaps::now());
+        let mut listing = Limited::new(limit);
+        let now = ProxyMaps::now();
         let endpoints = &self.datapath.maps().endpoints;
         let names = Names::of(self.mesh, endpoints.keys().copied());
+
         // A pod has an entry for each of its addresses.
         let mut pods = BTreeMap::new();
         for (address, endpoint) in endpoints {
-            pods.entry(endpoint.tag())
-                .or_insert((false, *address, endpoint.egress))
-                .0 |= wanted.has(*address);
+            let pod = pods.entry(endpoint.tag()).or_insert(DnsClient {
+                address: *address,
+                egress_rules: endpoint.egress,
+                is_selected: false,
+            });
+            pod.is_selected |= filter.has(*address);
         }
+
         for learned in learned.iter().rev() {
-            let Some(&(is_wanted, pod, rules)) = pods.get(&learned.tag) else {
+            let Some(pod) = pods.get(&learned.tag) else {
                 continue;
             };
-            if !is_wanted && !wanted.has(learned.address.into()) {
+            if !pod.is_selected && !filter.has(learned.address.into()) {
                 continue;
             }
-            found.add(|| {
+
+            listing.add(|| {
                 let entry = self
                     .proxy
                     .and_then(|proxy| proxy.address(&learned.key()))
@@ -342,28 +385,39 @@ impl NodeState<'_> {
                 let selectors = entry
                     .selectors
                     .iter()
-                    .filter_map(|number| self.mesh.name_selector(rules, *number));
-                let left = entry.expires_at.max(learned.expires_at).saturating_sub(now);
+                    .filter_map(|number| self.mesh.name_selector(pod.egress_rules, *number));
+                let time_left = entry.expires_at.max(learned.expires_at).saturating_sub(now);
                 NamedAddress {
-                    pod: names.get(pod).unwrap_or_default(),
+                    pod: names.get(pod.address).unwrap_or_default(),
                     address: learned.address.to_string(),
                     names: learned.names.clone(),
-                    selectors: selectors.filter(|_| left > 0).map(str::to_owned).collect(),
-                    expires_seconds: Duration::from_nanos(to_nanoseconds(left)).as_secs(),
+                    selectors: if time_left > 0 {
+                        selectors.map(str::to_owned).collect()
+                    } else {
+                        Vec::new()
+                    },
+                    expires_seconds: Duration::from_nanos(to_nanoseconds(time_left)).as_secs(),
                 }
             });
         }
+
         ListResponse {
-            names: found.entries,
-            omitted: found.omitted,
+            names: listing.entries,
+            omitted: listing.omitted,
             ..ListResponse::default()
         }
     }
 
-    /// A connection between two pods of this node has an entry for each. `is_of_pod`: only those of the wanted pod.
-    fn connection_entries(self, mut wanted: Wanted, is_of_pod: bool, limit: usize) -> ListResponse {
-        if let Some(ranges) = wanted.0.as_mut().filter(|_| !is_of_pod) {
-            // Sockets replace the address of a service by that of a backend.
+    /// Lists tracked connections. A connection between two local pods has an entry for each pod.
+    /// If `is_of_pod` is set, only the selected pod's own entries are listed.
+    fn connection_entries(
+        self,
+        mut filter: AddressFilter,
+        is_of_pod: bool,
+        limit: usize,
+    ) -> ListResponse {
+        if !is_of_pod && let Some(ranges) = &mut filter.0 {
+            // Socket load balancing replaces the service IP with a backend IP, so match both.
             let services = self.datapath.maps().services.iter();
             let services =
                 services.filter(|(key, _)| ranges.contains(&IpPrefix::host(key.address.into())));
@@ -375,7 +429,8 @@ impl NodeState<'_> {
                 .collect();
             ranges.extend(backends);
         }
-        let mut found = Limited::new(limit);
+
+        let mut listing = Limited::new(limit);
         self.datapath
             .live_maps()
             .each_connection(|key, entry, seconds_left| {
@@ -385,26 +440,28 @@ impl NodeState<'_> {
                 } else {
                     (key.source, key.destination)
                 };
-                if wanted.has(pod) || (!is_of_pod && wanted.has(peer)) {
-                    found.add(|| (key, entry, seconds_left));
+                if filter.has(pod) || (!is_of_pod && filter.has(peer)) {
+                    listing.add(|| (key, entry, seconds_left));
                 }
             });
-        // Open ones first.
-        found
+
+        // List open connections first.
+        listing
             .entries
             .sort_unstable_by_key(|(key, entry, _)| (entry.flags & ConnectionEntry::CLOSED, *key));
-        let sides = found
+
+        let sides = listing
             .entries
             .iter()
             .flat_map(|(key, ..)| [key.source, key.destination]);
         let names = Names::of(self.mesh, sides);
-        let connections = found
+        let connections = listing
             .entries
             .iter()
             .map(|(key, entry, seconds)| connection(&names, key, entry, *seconds));
         ListResponse {
             connections: connections.collect(),
-            omitted: found.omitted,
+            omitted: listing.omitted,
             ..ListResponse::default()
         }
     }

@@ -19,7 +19,7 @@ pub(crate) struct Reception {
     pub(crate) steps: Vec<Step>,
     /// The receiver, if it is a pod of this node, with its network namespace.
     pub(crate) pod: Option<(NamespacedName, PathBuf)>,
-    /// Number of open connections from before, whose packets policies deny now.
+    /// The number of established connections whose packets the current policies deny.
     pub(crate) blocked_connections: u32,
 }
 
@@ -53,6 +53,7 @@ impl NodeState<'_> {
         let maps = KernelMaps::new(self.datapath.live_maps());
         let steps = self.mesh.arrive(&maps, packet, arrival, request);
         maps.finish()?;
+
         let receiver = self
             .mesh
             .address_names(&[packet.destination.into()].into())
@@ -66,6 +67,7 @@ impl NodeState<'_> {
             }
             _ => None,
         };
+
         let is_denied = |step: &Step| step.kind == StepKind::Ingress && step.obstacle.is_some();
         let blocked_connections = if steps.iter().any(is_denied) {
             self.datapath.live_maps().count_connections(&ConnectionKey {
@@ -79,6 +81,7 @@ impl NodeState<'_> {
         } else {
             0
         };
+
         Ok(Reception {
             steps,
             pod,

@@ -1,4 +1,5 @@
-//! What the interfaces need for external traffic: XDP and pacing.
+//! Manages the queueing disciplines for pacing, and reports the XDP and pacing state of the
+//! uplinks.
 
 use std::collections::BTreeMap;
 
@@ -38,12 +39,13 @@ impl DatapathWriter {
                 .is_some_and(|all| all.values().all(Result::is_ok))
     }
 
-    /// Gives the uplinks and WireGuard `fq` while pacing is on, or pods from that time remain. Otherwise takes it back.
+    /// Installs the `fq` qdisc on the uplinks and the WireGuard interface while pacing is enabled or
+    /// paced pods remain. Otherwise removes the qdisc.
     pub(crate) async fn check_queues(&mut self, has_paced_pods: bool) {
         let is_needed = self.queues.is_enabled || has_paced_pods;
-        let before = self.queues.interfaces.replace(BTreeMap::new());
+        let previous_states = self.queues.interfaces.replace(BTreeMap::new());
         if !is_needed {
-            if before.is_none_or(|before| !before.is_empty())
+            if previous_states.is_none_or(|previous_states| !previous_states.is_empty())
                 && let Err(error) = self.netlink.remove_fair_queues().await
             {
                 warn!(
@@ -53,12 +55,14 @@ impl DatapathWriter {
             }
             return;
         }
-        let before = before.unwrap_or_default();
-        // Each further try would empty the queues.
-        let is_unsupported = before
+
+        let previous_states = previous_states.unwrap_or_default();
+        // Do not retry if the kernel lacks `fq`, because every attempt would flush the queues.
+        let is_unsupported = previous_states
             .values()
             .any(|state| matches!(state, Err(FairQueueError::Unsupported)));
-        // WireGuard clears the departure time of a packet.
+
+        // WireGuard clears the departure time of a packet, so its interface needs its own `fq`.
         let wireguard = self
             .netlink
             .interface(WIREGUARD_INTERFACE)
@@ -69,6 +73,7 @@ impl DatapathWriter {
             .uplinks
             .iter()
             .map(|uplink| (uplink.name.as_str(), uplink.index));
+
         for (interface, index) in
             uplinks.chain(wireguard.map(|link| (WIREGUARD_INTERFACE, link.index)))
         {
@@ -77,7 +82,7 @@ impl DatapathWriter {
             } else {
                 self.netlink.set_fair_queue(index).await
             };
-            match (&state, before.get(interface)) {
+            match (&state, previous_states.get(interface)) {
                 (Ok(()), None | Some(Err(_))) => info!(interface, "interface has fq for pacing"),
                 (Err(error), None | Some(Ok(()))) => {
                     warn!(

@@ -24,32 +24,36 @@ pub(super) fn write(
             actual.faults.insert(*number, *fault);
         }
     }
+
     for (target, numbers) in &desired.targets {
         if actual.targets.get(target) != Some(numbers) {
             datapath.fault_targets().upsert(target, numbers)?;
             actual.targets.insert(*target, *numbers);
         }
     }
-    let stale: Vec<_> = actual
+
+    let stale_targets: Vec<_> = actual
         .targets
         .keys()
         .filter(|key| !desired.targets.contains_key(key))
         .copied()
         .collect();
-    for target in stale {
+    for target in stale_targets {
         datapath.fault_targets().remove(&target)?;
         actual.targets.remove(&target);
     }
-    let stale: Vec<_> = actual
+
+    let stale_numbers: Vec<_> = actual
         .faults
         .keys()
         .filter(|key| !desired.faults.contains_key(key))
         .copied()
         .collect();
-    for number in stale {
+    for number in stale_numbers {
         datapath.faults().remove(&number)?;
         actual.faults.remove(&number);
     }
+
     if !desired.targets.is_empty() {
         datapath.attach_faults()?;
     }

@@ -2,8 +2,9 @@
 //!
 //! The copy is what the next pass compares with, so that it writes differences only.
 //!
-//! Another thread prepares larger maps, so that a failover does not wait for them. Maps grow when they are half full, so most
-//! writes fit meanwhile. If they do not, only the backends of existing frontends change until then.
+//! A separate thread prepares larger maps, so that a failover does not wait for them. Maps grow
+//! when they are half full, so most writes still fit in the meantime. If the writes do not fit,
+//! only the backends of existing frontends are updated until the larger maps are ready.
 
 use std::mem::discriminant;
 use std::thread::{self, JoinHandle};
@@ -19,7 +20,8 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_schema::MapUsage;
 use tracing::{info, warn};
 
-/// Programs fill the map of sockets between two checks, so it has this many times the entries in use.
+/// The socket map is sized to this multiple of the entries in use, because the BPF programs keep
+/// adding entries between two checks.
 const ROOM_FOR_SOCKETS: u32 = 16;
 /// Pause after a growth has failed, for example for lack of memory.
 const GROWTH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,11 +45,11 @@ struct Growth {
     start: Instant,
 }
 
-/// The next setup of the node must not meet the thread at the pins.
+/// Waits for the growth thread, so that it cannot race with the next node setup for the BPF pins.
 impl Drop for Maps {
     fn drop(&mut self) {
         if let Some(growth) = self.growth.take() {
-            // Nobody needs its result.
+            // The larger maps are no longer needed, so the result is discarded.
             let _ = growth.thread.join();
         }
     }
@@ -110,7 +112,8 @@ impl Maps {
         &self.actual
     }
 
-    /// Makes sure that the nodes in `writes` that need encryption get no plain packets, before any other write.
+    /// Blocks plaintext packets to the nodes in `writes` that require encryption. This must happen
+    /// before any other write.
     pub(super) fn guard(&mut self, writes: &[MapWrite]) -> Result<(), DatapathError> {
         for write in writes
             .iter()
@@ -133,94 +136,100 @@ impl Maps {
     /// only once.
     pub(super) fn write(&mut self, writes: &[MapWrite]) -> Outcome {
         if !self.make_room(writes) && self.is_growing() {
-            let is_failover = |write: &&MapWrite| {
-                let MapWrite::SetService(key, new) = write else {
-                    return false;
-                };
-                let owner =
-                    |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
-                self.actual
-                    .services
-                    .get(key)
-                    .is_some_and(|old| owner(old) == owner(new))
-            };
-            let urgent: Vec<_> = writes.iter().filter(is_failover).cloned().collect();
-            let failed = self.write_as_one_change(&urgent).failed + writes.len() - urgent.len();
-            return Outcome {
-                failed,
-                error: Some("waiting for larger maps".to_owned()),
-                ..Outcome::default()
-            };
+            return self.write_failovers_only(writes);
         }
+
         let outcome = self.write_as_one_change(writes);
         if outcome.is_service_without_room {
-            // The free entries between services may be scattered.
+            // The free entries may be fragmented, so the maps must grow even if they are not full.
             let reserved = *self.datapath.reserved();
-            let (backends, tables) = (
-                reserved.backends.saturating_add(1),
-                reserved.tables.saturating_add(1),
-            );
             self.grow(&MapSizes {
-                backends,
-                tables,
+                backends: reserved.backends.saturating_add(1),
+                tables: reserved.tables.saturating_add(1),
                 ..reserved
             });
         }
         outcome
     }
 
-    /// Lets maps grow, so that all writes fit. Returns whether they do so now.
+    /// Executes only the writes that update existing frontends, while the maps are too small.
+    /// All other writes count as failed, so that a later pass repeats them.
+    fn write_failovers_only(&mut self, writes: &[MapWrite]) -> Outcome {
+        let owner = |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
+
+        let mut failovers = Vec::new();
+        for write in writes {
+            if let MapWrite::SetService(key, new_spec) = write
+                && let Some(old_spec) = self.actual.services.get(key)
+                && owner(old_spec) == owner(new_spec)
+            {
+                failovers.push(write.clone());
+            }
+        }
+
+        let postponed_count = writes.len() - failovers.len();
+        Outcome {
+            failed: self.write_as_one_change(&failovers).failed + postponed_count,
+            error: Some("waiting for larger maps".to_owned()),
+            ..Outcome::default()
+        }
+    }
+
+    /// Starts to grow the maps if `writes` need more room. Returns whether all writes fit already.
     fn make_room(&mut self, writes: &[MapWrite]) -> bool {
-        let MapContents {
-            ipcache,
-            policy,
-            services,
-            ..
-        } = &self.actual;
-        let (mut ipcache, mut policy, mut services) = (ipcache.len(), policy.len(), services.len());
-        let (mut backends, mut tables) = (0, 0);
+        let mut ipcache = self.actual.ipcache.len();
+        let mut policy = self.actual.policy.len();
+        let mut services = self.actual.services.len();
+        let mut backends = 0;
+        let mut tables = 0;
         for write in writes {
             match write {
                 MapWrite::UpsertIpcache(..) => ipcache += 1,
                 MapWrite::UpsertPolicy(..) => policy += 1,
                 MapWrite::SetService(_, spec) => {
-                    let room = spec.room();
-                    (services, backends, tables) =
-                        (services + 1, backends + room.0, tables + room.1);
+                    let (backend_entries, table_entries) = spec.room();
+                    services += 1;
+                    backends += backend_entries;
+                    tables += table_entries;
                     self.has_affinity |= spec.settings.affinity_seconds > 0;
                 }
                 _ => {}
             }
         }
-        let used = self.datapath.used_by_services();
-        // Hashes are faster while they are half empty, and arrays have gaps between services.
-        let twice = |used: u32, more| len(more).saturating_add(used).saturating_mul(2);
+
+        let (used_backends, used_tables) = self.datapath.used_by_services();
+        let needed_backends = len(backends).saturating_add(used_backends);
+        let needed_tables = len(tables).saturating_add(used_tables);
+
+        // Reserve twice the need: hash maps are faster while they are half empty, and the arrays
+        // have gaps between services.
         self.grow(&MapSizes {
-            ipcache: twice(0, ipcache),
-            policy: twice(0, policy),
-            services: twice(0, services),
-            backends: twice(used.0, backends),
-            tables: twice(used.1, tables),
+            ipcache: len(ipcache).saturating_mul(2),
+            policy: len(policy).saturating_mul(2),
+            services: len(services).saturating_mul(2),
+            backends: needed_backends.saturating_mul(2),
+            tables: needed_tables.saturating_mul(2),
             affinity: if self.has_affinity { u32::MAX } else { 0 },
             ..*self.datapath.reserved()
         });
+
         if self.actual.services.is_empty() {
-            // Nothing can fail over yet.
+            // Without services, waiting for the larger maps cannot delay a failover.
             self.complete_growth();
         }
+
         let reserved = self.datapath.reserved();
-        let fits = |used: u32, more, size| len(more).saturating_add(used) <= size;
-        fits(0, ipcache, reserved.ipcache)
-            && fits(0, policy, reserved.policy)
-            && fits(0, services, reserved.services)
-            && fits(used.0, backends, reserved.backends)
-            && fits(used.1, tables, reserved.tables)
+        len(ipcache) <= reserved.ipcache
+            && len(policy) <= reserved.policy
+            && len(services) <= reserved.services
+            && needed_backends <= reserved.backends
+            && needed_tables <= reserved.tables
     }
 
     pub(super) fn make_room_for_sockets(&mut self) {
         let reserved = *self.datapath.reserved();
         if reserved.sockets < self.datapath.sizes().sockets {
-            // If they cannot be counted, the map gets its full size.
+            // If the sockets cannot be counted, the map grows to its maximum size.
             let used = self.datapath.used_by_sockets().unwrap_or(u32::MAX);
             self.grow(&MapSizes {
                 sockets: used.saturating_mul(ROOM_FOR_SOCKETS),
@@ -238,6 +247,7 @@ impl Maps {
         {
             return;
         }
+
         match self.datapath.plan_growth(needed) {
             Ok(None) => self.failed_growth = None,
             Ok(Some(planned)) => {
@@ -262,7 +272,7 @@ impl Maps {
         self.growth.is_some()
     }
 
-    /// Whether [`Maps::complete_growth`] has work, and would not wait.
+    /// Returns whether larger maps are ready, so that [`Maps::complete_growth`] would not block.
     pub(super) fn has_larger_maps(&self) -> bool {
         self.growth
             .as_ref()
@@ -277,12 +287,13 @@ impl Maps {
         let prepared = thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let copying = Instant::now();
+
+        let copy_start = Instant::now();
         match prepared.and_then(|larger| self.datapath.complete_growth(larger)) {
             Ok(()) => {
                 let now_mib = self.datapath.reserved().memory().empty >> 20;
-                let [took_ms, writes_waited_ms] =
-                    [start, copying].map(|since| since.elapsed().as_millis());
+                let took_ms = start.elapsed().as_millis();
+                let writes_waited_ms = copy_start.elapsed().as_millis();
                 info!(now_mib, took_ms, writes_waited_ms, "BPF maps have grown");
                 self.failed_growth = None;
             }
@@ -300,7 +311,9 @@ impl Maps {
         let Self {
             datapath, actual, ..
         } = self;
-        // Services are not in the flow cache, but the packets of a UDP socket to a backend that it loses now are.
+
+        // Service writes do not affect the flow cache, unless they take a backend away from a UDP
+        // socket, whose packets to that backend are cached.
         let moves_sockets = |write: &MapWrite| {
             matches!(write, MapWrite::SetService(key, _) | MapWrite::RemoveService(key) if key.protocol == UDP)
                 && actual.can_make_stale(write)
@@ -311,6 +324,7 @@ impl Maps {
         {
             return write_all(datapath, actual, writes);
         }
+
         let written = datapath.change(|tables| write_all(tables, actual, writes));
         written.unwrap_or_else(|error| Outcome::of_error(writes.len(), &error))
     }
@@ -333,6 +347,7 @@ impl Maps {
             ..
         } = &self.actual;
         let (backends, tables) = self.datapath.used_by_services();
+
         let usage = [
             ("ipcache", len(ipcache.len()), sizes.ipcache),
             ("cidrs", len(cidrs.len().max(ip_blocks.len())), sizes.cidrs),
@@ -378,6 +393,7 @@ const fn is_service_write(write: &MapWrite) -> bool {
 fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapWrite]) -> Outcome {
     let mut outcome = Outcome::default();
     let mut is_policy_complete = true;
+
     for writes in writes.chunk_by(|a, b| discriminant(a) == discriminant(b)) {
         let needs_policy = matches!(
             writes[0],
@@ -387,6 +403,7 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
             outcome.failed += writes.len();
             continue;
         }
+
         // If a batch fails, its remaining writes are tried one by one.
         let batched = if writes.len() > 1 {
             write_batch(tables, writes)
@@ -396,6 +413,7 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
         writes[..batched]
             .iter()
             .for_each(|write| actual.apply(write));
+
         for write in &writes[batched..] {
             match execute(tables, write) {
                 Ok(()) => actual.apply(write),
@@ -422,6 +440,7 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         RemoveService, SetNode, SetService, UpsertCidr, UpsertEndpoint, UpsertIpBlock,
         UpsertIpcache, UpsertNodeAddress, UpsertPolicy, UpsertRouter,
     };
+
     /// The fields of all writes of one kind.
     macro_rules! all {
         ($kind:ident($($field:ident),+)) => {
@@ -431,6 +450,7 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
             })
         };
     }
+
     let outcome = match writes[0] {
         UpsertCidr(..) => tables
             .cidrs()
@@ -477,13 +497,13 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
             let services = services
                 .iter()
                 .map(|(key, settings, backends)| (*key, (*settings, &**backends)));
-            // An error does not say how many were written. Each can be written again.
+            // An error does not say how many services were written, but rewriting them is harmless.
             tables
                 .services()
                 .load(&services.collect())
                 .map_err(|error| (0, error))
         }
-        // Passes have only a few of these.
+        // A pass has only a few writes of these kinds, so they are not batched.
         InsertExemption(_)
         | MapWrite::UpsertEncrypted(..)
         | MapWrite::DeleteEncrypted(_)
@@ -496,6 +516,7 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         | DeleteSource(_)
         | RemoveService(_) => return 0,
     };
+
     // The caller repeats the failed write by itself and gets its error.
     outcome.map_or_else(|(written, _)| written, |()| writes.len())
 }

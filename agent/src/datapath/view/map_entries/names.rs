@@ -76,10 +76,10 @@ pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
         .join(",")
 }
 
-/// Describes the other sides of a rule. CIDRs with the same rules share an entry of the map.
+/// Describes the peers of a rule. CIDRs with the same rules share one map entry.
 pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<String> {
     match key.peer {
-        // It comes with a rule for the world.
+        // This entry accompanies a rule for the world identity, which is listed already.
         identity::FIRST_LOCAL => Vec::new(),
         identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => ranges
             .0
@@ -132,20 +132,21 @@ fn pods(mesh: &Mesh, number: u32) -> String {
             .map(|label| label.value().to_owned())
             .unwrap_or_default()
     };
-    // The others describe the namespace and the service account.
-    let own = labels.iter().filter(|label| {
+
+    // Skip the labels that describe the namespace and the service account.
+    let pod_labels = labels.iter().filter(|label| {
         !label.key().starts_with("io.cilium.k8s.") && label.key() != NAMESPACE_LABEL
     });
-    let own: Vec<_> = own
+    let pod_labels: Vec<_> = pod_labels
         .map(|label| format!("{}={}", label.key(), label.value()))
         .collect();
-    let own = if own.is_empty() {
+    let pod_labels = if pod_labels.is_empty() {
         "pods without labels".to_owned()
     } else {
-        own.join(",")
+        pod_labels.join(",")
     };
     format!(
-        "{own} in {} of cluster {}",
+        "{pod_labels} in {} of cluster {}",
         value(NAMESPACE_LABEL),
         value(CLUSTER_LABEL)
     )
