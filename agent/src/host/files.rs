@@ -18,11 +18,13 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
         .truncate(true)
         .mode(mode)
         .open(&unfinished)?;
-    // The process may have a umask.
+
+    // Set the mode explicitly, because the umask may have cleared some of its bits.
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.write_all(content)?;
     file.sync_all()?;
     drop(file);
+
     fs::rename(&unfinished, path)?;
     sync_directory(path.parent().unwrap_or(Path::new(".")))
 }

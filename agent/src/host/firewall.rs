@@ -1,7 +1,7 @@
-//! Names firewall rules of other programs that may drop traffic of the mesh.
+//! Reports firewall rules of other programs that may drop mesh traffic.
 //!
-//! It reads the chains of nftables, also those of `iptables-nft`: their policies, and their rules without a condition.
-//! Whether another rule accepts the packets before is left to the user.
+//! The check reads the default policies and the unconditional rules of all nftables chains,
+//! including `iptables-nft` chains. The user must check whether an earlier rule accepts the packets.
 
 use std::time::Duration;
 use std::{fs, io};
@@ -12,9 +12,9 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
 use tracing::{debug, info, warn};
 
-/// The kernel replies at once, or not at all.
+/// The receive timeout. The kernel normally replies immediately, or not at all.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// More than the kernel writes into one packet of a dump.
+/// The receive buffer size in bytes. It exceeds the largest packet of a netlink dump.
 const BUFFER_LEN: usize = 1 << 16;
 
 /// Lists the tables that `iptables-legacy` has created.
@@ -54,7 +54,7 @@ const FAMILY_HEADER: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct BaseChain {
     family: u8,
-    /// The names, each with its final NUL.
+    /// The table name. Like the chain name, it includes the terminating NUL.
     table: Vec<u8>,
     name: Vec<u8>,
     hook: u32,
@@ -70,11 +70,13 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
             "the agent cannot read the rules of iptables-legacy: check that INPUT accepts UDP port {tunnel_port} and packets of pods (interfaces lb+)"
         );
     }
+
     let chains = match dropping_chains() {
         Ok(chains) => chains,
         // The kernel may have no nftables.
         Err(error) => return debug!(%error, "firewall not checked"),
     };
+
     for BaseChain {
         table, name, hook, ..
     } in chains
@@ -108,7 +110,8 @@ fn dropping_chains() -> io::Result<Vec<BaseChain>> {
     dump(NFT_MSG_GETCHAIN, ALL_FAMILIES, &[], |family, chain| {
         chains.extend(base_chain(family, chain));
     })?;
-    let mut found = Vec::new();
+
+    let mut dropping_chains = Vec::new();
     for chain in chains
         .into_iter()
         .filter(|chain| [INPUT, FORWARD].contains(&chain.hook))
@@ -123,9 +126,11 @@ fn dropping_chains() -> io::Result<Vec<BaseChain>> {
                 drops |= drops_everything(rule);
             })?;
         }
-        found.extend(drops.then_some(chain));
+        if drops {
+            dropping_chains.push(chain);
+        }
     }
-    Ok(found)
+    Ok(dropping_chains)
 }
 
 /// Lists the objects that match the attributes in `filter`. `visit` gets the address family and the attributes of each.
@@ -143,6 +148,7 @@ fn dump(
         SendFlags::empty(),
         &SocketAddrNetlink::new(0, 0),
     )?;
+
     let mut buffer = vec![0; BUFFER_LEN];
     loop {
         let (_, len) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
@@ -157,6 +163,7 @@ fn dump(
                 (_, Some(([family, ..], attributes))) => visit(*family, attributes),
                 (_, None) => {}
             }
+
             let next = usize::try_from(message.length())
                 .unwrap_or(usize::MAX)
                 .next_multiple_of(4);
@@ -198,8 +205,9 @@ fn drops_everything(rule: &[u8]) -> bool {
     let expressions = value(rule, &[NFTA_RULE_EXPRESSIONS]).unwrap_or_default();
     for expression in NlasIterator::new(&expressions[..]).map_while(Result::ok) {
         let expression = expression.value();
-        let is_extension =
-            |name: &[u8]| value(expression, &EXTENSION_NAME).is_some_and(|found| found == name);
+        let is_extension = |name: &[u8]| {
+            value(expression, &EXTENSION_NAME).is_some_and(|extension| extension == name)
+        };
         match &value(expression, &[NFTA_EXPR_NAME]).unwrap_or_default()[..] {
             b"counter\0" | b"log\0" => {}
             b"match\0" if is_extension(b"comment\0") => {}
@@ -212,15 +220,15 @@ fn drops_everything(rule: &[u8]) -> bool {
     false
 }
 
-/// Returns the value of an attribute. Each kind in `path` is nested in the one before.
+/// Returns the value of a nested attribute. `path` lists the attribute kinds, outermost first.
 fn value(attributes: &[u8], path: &[u16]) -> Option<Vec<u8>> {
     let Some((kind, path)) = path.split_first() else {
         return Some(attributes.to_vec());
     };
-    let found = NlasIterator::new(attributes)
+    let attribute = NlasIterator::new(attributes)
         .map_while(Result::ok)
-        .find(|found| found.kind() == *kind)?;
-    value(found.value(), path)
+        .find(|attribute| attribute.kind() == *kind)?;
+    value(attribute.value(), path)
 }
 
 fn number(attributes: &[u8], path: &[u16]) -> Option<u32> {

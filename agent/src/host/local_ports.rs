@@ -14,12 +14,13 @@ type Ports = RangeInclusive<u16>;
 /// Logs a warning with the conflicting ports and the `sysctl` command that reserves them.
 pub(crate) fn warn_about_conflicts(masquerade: &Ports, node_ports: &Ports) {
     let setting = |name: &str| fs::read_to_string(Path::new("/proc/sys/net/ipv4").join(name));
-    let (Ok(local), Ok(reserved)) = (
-        setting("ip_local_port_range"),
-        setting("ip_local_reserved_ports"),
-    ) else {
+    let Ok(local) = setting("ip_local_port_range") else {
         return;
     };
+    let Ok(reserved) = setting("ip_local_reserved_ports") else {
+        return;
+    };
+
     let ranges = [masquerade, node_ports].into_iter();
     let conflicts = ranges.filter(|ports| has_conflict(&local, &reserved, ports));
     let conflicts: Vec<String> = conflicts
@@ -28,14 +29,15 @@ pub(crate) fn warn_about_conflicts(masquerade: &Ports, node_ports: &Ports) {
     if conflicts.is_empty() {
         return;
     }
+
     let conflicts = conflicts.join(",");
-    let all = match reserved.trim() {
+    let ports_to_reserve = match reserved.trim() {
         "" => conflicts.clone(),
         reserved => format!("{reserved},{conflicts}"),
     };
     warn!(
         ports = conflicts,
-        remedy = format!("sysctl -w net.ipv4.ip_local_reserved_ports={all}"),
+        remedy = format!("sysctl -w net.ipv4.ip_local_reserved_ports={ports_to_reserve}"),
         "the kernel may assign ports of pods and services to sockets of this node, which then get no replies"
     );
 }
@@ -49,6 +51,7 @@ fn has_conflict(local: &str, reserved: &str, ports: &Ports) -> bool {
     let [first, last] = local[..] else {
         return false;
     };
+
     let reserved: Vec<Ports> = reserved.trim().split(',').filter_map(parse).collect();
     let mut local = ports.clone().filter(|port| (first..=last).contains(port));
     local.any(|port| !reserved.iter().any(|reserved| reserved.contains(&port)))

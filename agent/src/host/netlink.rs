@@ -71,13 +71,13 @@ impl NetlinkError {
 pub(crate) struct Interface {
     pub(crate) index: u32,
     pub(crate) mtu: u32,
-    /// All zeros if the interface has none.
+    /// The MAC address, or all zeros if the interface has no MAC address.
     pub(crate) mac: Mac,
     pub(crate) up: bool,
     pub(crate) kind: InterfaceKind,
     /// For a veth pair, the index of its other end, which may be in another namespace.
     pub(crate) link: Option<u32>,
-    /// Whether it is a port of a bridge or of a bond.
+    /// Whether the interface is a port of a bridge or a bond.
     pub(crate) has_controller: bool,
 }
 
@@ -102,8 +102,16 @@ pub(crate) struct HostAddress {
     pub(crate) interface: u32,
     pub(crate) address: IpAddr,
     pub(crate) prefix_len: u8,
-    /// For IPv6, a temporary (RFC 8981) or deprecated address. For IPv4, not the first one of its network.
+    /// True for a temporary (RFC 8981) or deprecated IPv6 address, and for an IPv4 address that is
+    /// not the first address of its subnet.
     pub(crate) is_secondary: bool,
+}
+
+/// Matches the packets whose firewall mark equals `mark` in the bits of `mask`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MarkMatch {
+    pub(crate) mark: u32,
+    pub(crate) mask: u32,
 }
 
 /// A netlink connection. Dropping it ends its task.
@@ -150,7 +158,7 @@ impl Netlink {
         index: u32,
     ) -> Result<(String, Interface), NetlinkError> {
         let action = format!("find interface {index}");
-        let found = self
+        let reply = self
             .handle
             .link()
             .get()
@@ -159,6 +167,7 @@ impl Netlink {
             .try_next()
             .await
             .map_err(failed(&action))?;
+
         let name = |attribute: &LinkAttribute| {
             if let LinkAttribute::IfName(name) = attribute {
                 Some(name.clone())
@@ -166,16 +175,17 @@ impl Netlink {
                 None
             }
         };
-        let found = found.and_then(|message| {
+        let reply = reply.and_then(|message| {
             Some((
                 message.attributes.iter().find_map(name)?,
                 interface(&message),
             ))
         });
-        found.ok_or_else(|| NetlinkError::new(action, Errno::NODEV.into()))
+        reply.ok_or_else(|| NetlinkError::new(action, Errno::NODEV.into()))
     }
 
-    /// Whether the kernel lacks such interfaces. Changes nothing, because it asks for one with an invalid MTU.
+    /// Returns whether the kernel lacks support for a tunnel protocol. The probe changes nothing,
+    /// because it requests an interface with an invalid MTU.
     pub(crate) async fn lacks_tunnels(&self, protocol: TunnelProtocol) -> bool {
         let refused = self.add_overlay("lb_probe", protocol, 1, 1).await;
         refused.is_err_and(|error| {
@@ -258,8 +268,11 @@ impl Netlink {
 
     /// Sets an interface up, and its MTU if given.
     pub(crate) async fn set_up(&self, index: u32, mtu: Option<u32>) -> Result<(), NetlinkError> {
-        let message = LinkUnspec::new_with_index(index).up();
-        let message = mtu.into_iter().fold(message, LinkMessageBuilder::mtu);
+        let mut message = LinkUnspec::new_with_index(index).up();
+        if let Some(mtu) = mtu {
+            message = message.mtu(mtu);
+        }
+
         let outcome = self.handle.link().set(message.build()).execute().await;
         outcome.map_err(failed(format!("set interface {index} up")))
     }
@@ -292,13 +305,11 @@ impl Netlink {
 
     /// Returns the addresses of an interface with their prefix lengths, without link-local ones.
     pub(crate) async fn addresses(&self, index: u32) -> Result<Vec<(IpAddr, u8)>, NetlinkError> {
-        let found = self
-            .host_addresses()
-            .await?
+        let host_addresses = self.host_addresses().await?;
+        Ok(host_addresses
             .into_iter()
-            .filter(|found| found.interface == index);
-        Ok(found
-            .map(|found| (found.address, found.prefix_len))
+            .filter(|entry| entry.interface == index)
+            .map(|entry| (entry.address, entry.prefix_len))
             .collect())
     }
 
@@ -309,7 +320,8 @@ impl Netlink {
             .try_collect()
             .await
             .map_err(failed("list addresses"))?;
-        // On a point-to-point link, `Address` is the IPv4 address of the peer and `Local` the own one.
+
+        // On a point-to-point link, `Address` is the peer's IPv4 address, so `Local` is used.
         let address = |attributes: &[AddressAttribute]| {
             attributes.iter().find_map(|attribute| match attribute {
                 AddressAttribute::Local(address @ IpAddr::V4(_))
@@ -317,23 +329,23 @@ impl Netlink {
                 _ => None,
             })
         };
-        let found = messages
+
+        let entries = messages
             .iter()
             .filter(|message| message.header.scope != AddressScope::Link);
-        let found = found.filter_map(|message| {
-            let (interface, prefix_len) = (message.header.index, message.header.prefix_len);
+        let entries = entries.filter_map(|message| {
             let is_secondary = message
                 .header
                 .flags
                 .intersects(AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated);
             Some(HostAddress {
-                interface,
+                interface: message.header.index,
                 address: address(&message.attributes)?,
-                prefix_len,
+                prefix_len: message.header.prefix_len,
                 is_secondary,
             })
         });
-        Ok(found.collect())
+        Ok(entries.collect())
     }
 
     /// Adds an address to an interface, if it is missing. Skips duplicate address detection.
@@ -418,20 +430,20 @@ impl Netlink {
     /// Returns all routes of both address families.
     pub(crate) async fn routes(&self) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut routes: Vec<RouteMessage> = Vec::new();
-        let (v4, v6) = (
-            RouteMessageBuilder::<Ipv4Addr>::new(),
-            RouteMessageBuilder::<Ipv6Addr>::new(),
-        );
-        for all in [v4.build(), v6.build()] {
-            let found: Vec<_> = self
+        let requests = [
+            RouteMessageBuilder::<Ipv4Addr>::new().build(),
+            RouteMessageBuilder::<Ipv6Addr>::new().build(),
+        ];
+        for request in requests {
+            let family_routes: Vec<_> = self
                 .handle
                 .route()
-                .get(all)
+                .get(request)
                 .execute()
                 .try_collect()
                 .await
                 .map_err(failed("list routes"))?;
-            routes.extend(found);
+            routes.extend(family_routes);
         }
         Ok(routes)
     }
@@ -440,15 +452,15 @@ impl Netlink {
     pub(crate) async fn add_route(
         &self,
         route: RouteMessage,
-        what: &str,
+        destination: &str,
     ) -> Result<(), NetlinkError> {
         self.handle.route().add(route).execute().await.map_err(|error| {
             let taken = if errno(&error) == Some(Errno::EXIST) {
-                format!(" because another program has one: check `ip route show {what}` and remove it")
+                format!(" because another program has one: check `ip route show {destination}` and remove it")
             } else {
                 String::new()
             };
-            failed(format!("add route {what}{taken}"))(error)
+            failed(format!("add route {destination}{taken}"))(error)
         })
     }
 
@@ -456,10 +468,10 @@ impl Netlink {
     pub(crate) async fn replace_route(
         &self,
         route: RouteMessage,
-        what: &str,
+        destination: &str,
     ) -> Result<(), NetlinkError> {
         let outcome = self.handle.route().add(route).replace().execute().await;
-        outcome.map_err(failed(format!("replace route {what}")))
+        outcome.map_err(failed(format!("replace route {destination}")))
     }
 
     /// Adds a default route through `gateway`, which is reachable on the link of the interface.
@@ -491,7 +503,7 @@ impl Netlink {
         outcome.map_err(failed(format!("add the default route through {gateway}")))
     }
 
-    /// Lets packets from an address use another routing table.
+    /// Adds a rule that routes packets from `address` with the routing table `table`.
     pub(crate) async fn add_rule_from(
         &self,
         address: IpAddr,
@@ -510,7 +522,8 @@ impl Netlink {
         outcome.map_err(failed(format!("add the rule for packets from {address}")))
     }
 
-    /// Lets packets of a family use another routing table if their mark has these bits. Rules that are added later come first.
+    /// Adds a rule that routes packets of one IP family with `table` if their mark has all `bits`
+    /// set. Rules that are added later take precedence.
     pub(crate) async fn add_rule_for_mark(
         &self,
         bits: u32,
@@ -535,13 +548,14 @@ impl Netlink {
         outcome.map_err(failed(format!("add the rule for the mark {bits:#x}")))
     }
 
-    /// Lets local sockets with an address use another routing table if the bits `mask` of their mark are `mark`.
+    /// Adds a rule that routes packets of local sockets with `table` if their source is `address`
+    /// and their mark matches.
     ///
     /// Packets that arrive from this address do not match.
     pub(crate) async fn add_rule_from_with_mark(
         &self,
         address: IpAddr,
-        (mark, mask): (u32, u32),
+        MarkMatch { mark, mask }: MarkMatch,
         table: u32,
     ) -> Result<(), NetlinkError> {
         let rule = self.handle.rule().add().input_interface("lo".to_owned());
@@ -552,6 +566,7 @@ impl Netlink {
         rule.message_mut()
             .attributes
             .push(RuleAttribute::FwMask(mask));
+
         let outcome = match address {
             IpAddr::V4(address) => rule.v4().source_prefix(address, 32).execute().await,
             IpAddr::V6(address) => rule.v6().source_prefix(address, 128).execute().await,
@@ -559,7 +574,7 @@ impl Netlink {
         outcome.map_err(failed(format!("add the rule for packets from {address}")))
     }
 
-    /// Removes the rules of a family for a routing table, and those for packets from an interface.
+    /// Removes the routing rules of one IP family that point to `table` or match `interface`.
     pub(crate) async fn remove_rules(
         &self,
         is_ipv4: bool,
@@ -576,6 +591,7 @@ impl Netlink {
             .try_collect()
             .await
             .map_err(failed("list the rules".to_owned()))?;
+
         let marks = [
             RuleAttribute::Table(table),
             RuleAttribute::Iifname(interface.to_owned()),
@@ -594,10 +610,12 @@ impl Netlink {
         Ok(())
     }
 
-    /// Delivers all packets of a family that arrive at an interface to local sockets, by a routing table for that.
+    /// Delivers all packets of one IP family that arrive at `interface` to local sockets, whatever
+    /// their destination. This adds a rule for `table`, and a local default route in that table.
     pub(crate) async fn accept_all_addresses(
         &self,
-        (interface, loopback): (&str, u32),
+        interface: &str,
+        loopback: u32,
         is_ipv4: bool,
         table: u32,
     ) -> Result<(), NetlinkError> {
@@ -608,6 +626,7 @@ impl Netlink {
             .input_interface(interface.to_owned())
             .table_id(table)
             .action(RuleAction::ToTable);
+
         let (added, mut route) = if is_ipv4 {
             let route = RouteMessageBuilder::<Ipv4Addr>::new().scope(RouteScope::Host);
             (
@@ -624,6 +643,7 @@ impl Netlink {
         added.map_err(failed(format!(
             "add the rule for packets from interface {interface}"
         )))?;
+
         route.header.kind = RouteType::Local;
         self.replace_route(route, "local default").await
     }
@@ -632,11 +652,11 @@ impl Netlink {
     pub(crate) async fn remove_route(
         &self,
         route: RouteMessage,
-        what: &str,
+        destination: &str,
     ) -> Result<(), NetlinkError> {
         match self.handle.route().del(route).execute().await {
             Err(error) if !matches!(errno(&error), Some(Errno::SRCH | Errno::NODEV)) => {
-                Err(failed(format!("remove route {what}"))(error))
+                Err(failed(format!("remove route {destination}"))(error))
             }
             _ => Ok(()),
         }
@@ -653,6 +673,7 @@ fn interface(message: &LinkMessage) -> Interface {
         link: None,
         has_controller: false,
     };
+
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Mtu(mtu) => interface.mtu = *mtu,

@@ -24,7 +24,7 @@ use crate::host::netlink::{Interface, InterfaceKind, Netlink, NetlinkError};
 use crate::host::pod_network::PodNetwork;
 use crate::host::sysctl::{self, SysctlError};
 
-/// It also has this name with Geneve, so that rules of firewalls stay valid.
+/// The name of the overlay interface. Geneve uses the same name, so that firewall rules stay valid.
 pub(crate) const OVERLAY_INTERFACE: &str = "lb_vxlan";
 pub(crate) const WIREGUARD_INTERFACE: &str = "lb_wg";
 /// Bytes that a tunnel over IPv4 adds to a packet: Ethernet 14, VXLAN or Geneve 8, UDP 8, IPv4 20.
@@ -56,7 +56,7 @@ pub(crate) enum NodeNetworkError {
 
 /// How packets of pods reach other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Routing {
+pub(crate) enum Routing {
     /// Tunnels, over any network
     Overlay,
     /// No tunnels: the network must have a route to the pods of every node
@@ -85,10 +85,10 @@ impl NodeNetwork {
 
     /// Creates the overlay interface if necessary, and sets addresses and kernel parameters.
     ///
-    /// `mtu` replaces the smallest one of the uplinks, if it is smaller.
+    /// The link MTU is the smallest of `mtu` and the MTUs of all uplinks.
     ///
     /// # Errors
-    /// [`NodeNetworkError`]. The next start continues with what exists by then.
+    /// [`NodeNetworkError`]. The next start reuses whatever was already set up.
     pub(crate) async fn set_up(
         netlink: &Netlink,
         uplinks: &Uplinks,
@@ -103,6 +103,7 @@ impl NodeNetwork {
             .chain(mtu)
             .min()
             .unwrap_or_default();
+
         let has_ipv4_tunnels =
             pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some());
         let overhead = if has_ipv4_tunnels {
@@ -110,15 +111,16 @@ impl NodeNetwork {
         } else {
             OVERLAY_OVERHEAD + LONGER_HEADER
         };
+
         let tunnels_set_pod_mtu = pods.cidr().is_some() && routing != Routing::Direct;
         let needs_ipv6 = !has_ipv4_tunnels || (pods.has_ipv6() && tunnels_set_pod_mtu);
-        let smallest = if needs_ipv6 {
+        let min_payload_mtu = if needs_ipv6 {
             SMALLEST_MTU6
         } else {
             SMALLEST_MTU
         };
 
-        let needed = overhead + smallest;
+        let needed = overhead + min_payload_mtu;
         if mtu < needed {
             return Err(NodeNetworkError::Mtu {
                 uplinks: uplinks.clone(),
@@ -126,6 +128,7 @@ impl NodeNetwork {
                 needed,
             });
         }
+
         let overlay_mtu = mtu - overhead;
         let has_ipv6 = pods.has_ipv6();
         let overlay = set_up_overlay(netlink, ports, mtu, has_ipv6).await?;
@@ -134,6 +137,7 @@ impl NodeNetwork {
         if pods.cidr().is_some() {
             warn_about_other_interfaces(netlink, uplinks, pods).await?;
         }
+
         let pod_mtu = if routing == Routing::Direct {
             mtu
         } else {
@@ -151,7 +155,7 @@ impl NodeNetwork {
     /// Restores the kernel parameters, and the state and addresses of the overlay interface.
     ///
     /// # Errors
-    /// A step that the kernel has refused.
+    /// If the kernel rejects one of the configuration steps.
     pub(crate) async fn repair(
         self,
         netlink: &Netlink,
@@ -191,7 +195,8 @@ fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), Sysctl
         sysctl::allow_forwarding6()?;
     }
 
-    // This comes last. Enabling IPv6 forwarding anywhere removes the default routes of all interfaces that would ignore routers then.
+    // Per-interface forwarding comes last. Enabling IPv6 forwarding anywhere removes the default
+    // routes of all interfaces that then ignore router advertisements.
     let names = uplinks.iter().map(|uplink| uplink.name.as_str());
     names
         .chain([OVERLAY_INTERFACE])
@@ -208,10 +213,11 @@ async fn warn_about_other_interfaces(
     uplinks: &Uplinks,
     pods: PodNetwork,
 ) -> Result<(), NetlinkError> {
-    let mut others = egress_interfaces(&netlink.links().await?, &netlink.routes().await?);
+    let mut other_interfaces = egress_interfaces(&netlink.links().await?, &netlink.routes().await?);
     let is_uplink = |interface: &String| uplinks.iter().any(|uplink| uplink.name == *interface);
-    others.retain(|interface, _| !is_uplink(interface) && interface != OVERLAY_INTERFACE);
-    for (interface, destinations) in others {
+    other_interfaces.retain(|interface, _| !is_uplink(interface) && interface != OVERLAY_INTERFACE);
+
+    for (interface, destinations) in other_interfaces {
         let rule = |range: IpPrefix| {
             let tool = if range.network().is_ipv4() {
                 "iptables"
@@ -234,13 +240,17 @@ async fn warn_about_other_interfaces(
 
 /// Lists a few destinations and the number of the others. A node with BGP has thousands.
 fn abbreviated(destinations: &BTreeSet<IpPrefix>) -> String {
-    const FEW: usize = 8;
+    const MAX_LISTED: usize = 8;
     let mut words: Vec<String> = destinations
         .iter()
-        .take(FEW)
+        .take(MAX_LISTED)
         .map(ToString::to_string)
         .collect();
-    if let Some(more) = destinations.len().checked_sub(FEW).filter(|more| *more > 0) {
+    if let Some(more) = destinations
+        .len()
+        .checked_sub(MAX_LISTED)
+        .filter(|more| *more > 0)
+    {
         words.push(format!("and {more} more"));
     }
     words.join(" ")
@@ -256,18 +266,25 @@ async fn set_addresses(
     overlay: u32,
     pods: PodNetwork,
 ) -> Result<(), NetlinkError> {
-    // Behind another CNI, the uplink has them.
-    let own = pods
-        .routers()
-        .into_iter()
-        .chain(pods.health())
-        .filter(|_| pods.cidr().is_some());
-    let wanted: Vec<_> = own.map(|ip| (ip, host_prefix_len(ip))).collect();
-    let present = netlink.addresses(overlay).await?;
-    for (address, len) in wanted.iter().filter(|address| !present.contains(address)) {
+    // With CNI chaining, the router and health addresses belong to the uplink instead.
+    let mut desired_addresses = Vec::new();
+    if pods.cidr().is_some() {
+        for address in pods.routers().into_iter().chain(pods.health()) {
+            desired_addresses.push((address, host_prefix_len(address)));
+        }
+    }
+
+    let current_addresses = netlink.addresses(overlay).await?;
+    for (address, len) in desired_addresses
+        .iter()
+        .filter(|address| !current_addresses.contains(address))
+    {
         netlink.add_address(overlay, *address, *len).await?;
     }
-    for (address, len) in present.iter().filter(|address| !wanted.contains(address)) {
+    for (address, len) in current_addresses
+        .iter()
+        .filter(|address| !desired_addresses.contains(address))
+    {
         warn!(interface = OVERLAY_INTERFACE, %address, "removing an address that is not in the node's PodCIDR");
         netlink.remove_address(overlay, *address, *len).await?;
     }
@@ -296,6 +313,7 @@ async fn set_up_overlay(
             error.into()
         }
     };
+
     match netlink.interface(OVERLAY_INTERFACE).await? {
         Some(Interface { kind, .. }) if kind == (InterfaceKind::Overlay { protocol, port }) => {}
         Some(other) => {
@@ -317,6 +335,7 @@ async fn set_up_overlay(
             );
         }
     }
+
     let overlay = netlink.existing(OVERLAY_INTERFACE).await?;
     if has_ipv6 {
         sysctl::disable_link_local_address(OVERLAY_INTERFACE)?;

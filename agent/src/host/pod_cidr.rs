@@ -55,7 +55,8 @@ impl PodCidr {
         if first.len() > longest(&first) {
             return Err(TooSmall::Alone(first));
         }
-        let second = v6.filter(|_| v4.is_some());
+
+        let second = if v4.is_some() { v6 } else { None };
         if let (Some(v4), Some(v6)) = (v4, second) {
             let longest = 128 - (32 - v4.len());
             if v6.len() > longest {
@@ -77,17 +78,18 @@ impl PodCidr {
             .flatten()
     }
 
-    /// Returns the range that replaces one of these, if the node has the ranges `published` now, IPv4 first.
+    /// Returns the first `published` range that replaces a range in use. `published` lists the
+    /// node's current ranges, IPv4 first.
     ///
-    /// An additional or a missing IPv6 range replaces none: pods keep their addresses.
+    /// Adding or removing an IPv6 range is not a replacement, because pods keep their addresses.
     pub(crate) fn replacement(self, published: &[IpPrefix]) -> Option<IpPrefix> {
         let second = published.iter().find(|range| range.network().is_ipv6());
         let pairs = self
             .prefixes()
             .zip(published.first().into_iter().chain(second));
         pairs
-            .filter(|(own, new)| own != *new)
-            .map(|(_, new)| *new)
+            .filter(|(current_range, new_range)| current_range != *new_range)
+            .map(|(_, new_range)| *new_range)
             .next()
     }
 
@@ -97,7 +99,8 @@ impl PodCidr {
             .any(|range| range.network().is_ipv4() == address.is_ipv4())
     }
 
-    /// Returns all addresses of the pod or purpose that `address` of the first range belongs to. It comes first.
+    /// Returns `address`, which is in the first range, followed by the IPv6 address at the same
+    /// offset if the node is dual-stack.
     pub(crate) fn of_each_family(self, address: IpAddr) -> impl Iterator<Item = IpAddr> {
         let second = self.second.zip(self.offset(address));
         [
@@ -131,7 +134,11 @@ impl PodCidr {
 
     /// Returns the position of an address in the first range.
     fn offset(self, address: IpAddr) -> Option<u32> {
-        let offset = match (self.first.network(), address) {
+        if !self.first.contains(address) {
+            return None;
+        }
+
+        match (self.first.network(), address) {
             (IpAddr::V4(first), IpAddr::V4(address)) => {
                 address.to_bits().checked_sub(first.to_bits())
             }
@@ -140,8 +147,7 @@ impl PodCidr {
                 .checked_sub(first.to_bits())
                 .and_then(|offset| offset.try_into().ok()),
             _ => None,
-        };
-        offset.filter(|_| self.first.contains(address))
+        }
     }
 
     /// Returns the offset of the last address, which is for broadcasts in an IPv4 range. No node has more pods than the

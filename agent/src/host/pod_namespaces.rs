@@ -46,13 +46,13 @@ pub(crate) struct PodNamespace {
     pub(crate) redirects_connections: bool,
 }
 
-/// Inspects the namespaces at `paths`, and publishes the results in `found`, until the future is dropped.
+/// Inspects the namespaces at `paths`, and publishes the results in `results`, until the future is dropped.
 ///
 /// # Errors
 /// If the runtime shuts down.
 pub(crate) async fn follow(
     mut paths: watch::Receiver<NamespacePaths>,
-    found: watch::Sender<Option<PodNamespaces>>,
+    results: watch::Sender<Option<PodNamespaces>>,
 ) -> anyhow::Result<()> {
     let mut namespaces = PodNamespaces::new();
     let mut next_full_check = Instant::now();
@@ -83,15 +83,15 @@ pub(crate) async fn follow(
         });
 
         for (interface, namespace) in spawn_blocking(move || inspect_all(&due)).await? {
-            let before = namespaces.insert(interface, namespace);
-            if namespace.redirects_connections && before != Some(namespace) {
+            let previous_state = namespaces.insert(interface, namespace);
+            if namespace.redirects_connections && previous_state != Some(namespace) {
                 info!(
                     interface,
                     "pod redirects its connections, so its sockets keep the addresses of services"
                 );
             }
         }
-        found.send_if_modified(|published| {
+        results.send_if_modified(|published| {
             published.replace(namespaces.clone()).as_ref() != Some(&namespaces)
         });
 
@@ -102,20 +102,20 @@ pub(crate) async fn follow(
     }
 }
 
-/// Leaves out the namespaces that cannot be entered.
+/// Inspects the network namespaces at `paths`, and skips namespaces that cannot be entered.
 fn inspect_all(paths: &NamespacePaths) -> PodNamespaces {
     let inspect_each = || {
-        let mut found = PodNamespaces::new();
+        let mut namespaces = PodNamespaces::new();
         for (interface, path) in paths {
             match inspect(path) {
-                Ok(namespace) => drop(found.insert(*interface, namespace)),
+                Ok(namespace) => drop(namespaces.insert(*interface, namespace)),
                 Err(error) => debug!(?path, %error, "network namespace not inspected"),
             }
         }
-        found
+        namespaces
     };
 
-    // A separate thread, because it cannot return to the node's namespace.
+    // Use a separate thread, because the thread does not return to the node's namespace.
     thread::scope(|scope| scope.spawn(inspect_each).join()).unwrap_or_default()
 }
 

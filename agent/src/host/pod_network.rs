@@ -1,4 +1,4 @@
-//! The addresses of a node among the pods.
+//! The node's own addresses in the pod network.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use super::sysctl;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PodNetwork {
     Cidr(PodCidr),
-    /// From another CNI. The node's own addresses are its router and its health addresses.
+    /// Another CNI assigns the pod IPs. The node IPs serve as router and health addresses.
     Chained {
         first: IpAddr,
         /// The IPv6 address of a dual-stack node.
@@ -77,21 +77,21 @@ impl PodNetwork {
 /// Sets the node's end of a pod's veth pair up.
 ///
 /// # Errors
-/// The step that the kernel has refused.
+/// If the kernel rejects one of the configuration steps.
 pub(crate) async fn set_up_host_side(
     netlink: &Netlink,
     name: &str,
     addresses: &[IpAddr],
     pod_mac: Mac,
 ) -> Result<(), NodeNetworkError> {
-    let (index, has_ipv6) = (
-        netlink.existing(name).await?.index,
-        addresses.iter().any(IpAddr::is_ipv6),
-    );
+    let index = netlink.existing(name).await?.index;
+    let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
+
     if has_ipv6 {
         sysctl::disable_link_local_address(name)?;
     }
     sysctl::set_ipv6(name, has_ipv6)?;
+
     netlink.set_up(index, None).await?;
     for address in addresses {
         netlink.set_neighbour(index, *address, pod_mac).await?;

@@ -1,6 +1,7 @@
-//! The network namespace of the proxy. It accepts packets for any address, and sends all its own ones to the node.
+//! The proxy's network namespace. It accepts packets for any address, and routes all outgoing
+//! packets to the node.
 //!
-//! Each Gateway has a further interface there, which the node treats as that of a pod.
+//! Each Gateway has an additional interface there, which the node treats like a pod interface.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,7 +16,7 @@ use rtnetlink::packet_route::route::RouteHeader;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use tokio::task::block_in_place;
 
-use super::netlink::{Mac, Netlink};
+use super::netlink::{Mac, MarkMatch, Netlink};
 use super::pod_network::set_up_host_side;
 use super::sysctl;
 
@@ -25,11 +26,21 @@ pub(crate) const PROXY_INTERFACE: &str = "lb_proxy";
 const LOCAL_TABLE: u32 = 9;
 /// The routing table of the sockets that enforce ingress rules.
 const INGRESS_TABLE: u32 = 10;
-/// The routing table of a Gateway, without the ID of its endpoint.
+/// A Gateway's routing table has this number plus the ID of the Gateway's endpoint.
 const FIRST_GATEWAY_TABLE: u32 = 1_000;
-/// The marks of a Gateway's sockets, each with its mask: without the bits of the proxy, or one of the datapath's own marks, which
-/// an accepted connection may have got from its SYN.
-const GATEWAY_MARKS: [(u32, u32); 2] = [(0, Proxy::EGRESS | Proxy::INGRESS), (1 << 30, 1 << 30)];
+/// The marks that identify a Gateway's sockets.
+const GATEWAY_MARKS: [MarkMatch; 2] = [
+    // The socket has neither of the proxy's bits.
+    MarkMatch {
+        mark: 0,
+        mask: Proxy::EGRESS | Proxy::INGRESS,
+    },
+    // An accepted connection may have inherited one of the datapath's own marks from its SYN.
+    MarkMatch {
+        mark: 1 << 30,
+        mask: 1 << 30,
+    },
+];
 
 /// The interface of a Gateway.
 pub(crate) struct GatewayInterface<'a> {
@@ -39,7 +50,8 @@ pub(crate) struct GatewayInterface<'a> {
     pub(crate) host_mac: Mac,
 }
 
-/// Returns a gateway of each IP family. No packet has these addresses: they stand for a MAC address.
+/// Returns an IPv4 and an IPv6 next hop. These addresses never appear in packets, and only select a
+/// MAC address through their neighbour entries.
 fn gateways(number: u8) -> [IpAddr; 2] {
     [
         Ipv4Addr::new(169, 254, 1, number).into(),
@@ -51,7 +63,7 @@ fn gateways(number: u8) -> [IpAddr; 2] {
 /// afterwards. It blocks.
 ///
 /// # Errors
-/// The step that the kernel has refused.
+/// If the kernel rejects one of the configuration steps.
 pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<OwnedFd>)> {
     on_own_thread(async || {
         let node = Netlink::connect()?;
@@ -60,6 +72,7 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
         unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
             .context("cannot create a network namespace")?;
         let namespace = File::open("/proc/thread-self/ns/net")?;
+
         node.add_veth(
             (PROXY_INTERFACE, INTERFACE),
             Proxy::HOST_MAC,
@@ -68,6 +81,7 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
         )
         .await?;
         configure(&Netlink::connect()?, has_ipv6).await?;
+
         let mut listeners =
             vec![listeners::listen_for_connections().context("cannot listen for connections")?];
         listeners
@@ -79,7 +93,7 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
     })
 }
 
-/// Runs steps that leave the network namespace of the node.
+/// Runs `steps` on a temporary thread, so that they can switch to another network namespace.
 fn on_own_thread<T: Send>(
     steps: impl AsyncFnOnce() -> anyhow::Result<T> + Send,
 ) -> anyhow::Result<T> {
@@ -104,22 +118,22 @@ fn enter(namespace: &OwnedFd) -> anyhow::Result<Netlink> {
 }
 
 impl GatewayInterface<'_> {
-    /// Creates the veth pair, in place of an earlier one. Returns the MAC address of the proxy's end. It blocks.
+    /// Creates or replaces the veth pair, and returns the MAC address of the proxy's end. This call
+    /// blocks.
     ///
-    /// The namespace does not get the addresses, or it would drop the Gateway's own packets when rules for layer 7 bring them back.
+    /// The Gateway's addresses are not assigned in the namespace. Otherwise the kernel would drop
+    /// the Gateway's own packets when L7 policies redirect them back to the proxy.
     ///
     /// # Errors
-    /// The step that the kernel has refused.
+    /// If the kernel rejects one of the configuration steps.
     pub(crate) async fn create(
         &self,
         node: &Netlink,
         namespace: &OwnedFd,
         mtu: u32,
     ) -> anyhow::Result<Mac> {
-        let (name, table) = (
-            gateway_interface(self.endpoint),
-            FIRST_GATEWAY_TABLE + u32::from(self.endpoint),
-        );
+        let name = gateway_interface(self.endpoint);
+
         node.remove_link(self.host_interface).await?;
         block_in_place(|| self.remove_from(namespace))?;
         node.add_veth(
@@ -129,59 +143,66 @@ impl GatewayInterface<'_> {
             mtu,
         )
         .await?;
-        let configure = async || {
-            let (netlink, has_ipv6) = (
-                enter(namespace)?,
-                self.addresses.iter().any(IpAddr::is_ipv6),
-            );
-            let (loopback, own) = (
-                netlink.existing("lo").await?.index,
-                netlink.existing(&name).await?,
-            );
-            sysctl::disable_reverse_path_filter(&name)?;
-            if has_ipv6 {
-                sysctl::disable_link_local_address(&name)?;
-            }
-            sysctl::set_ipv6(&name, has_ipv6)?;
-            netlink.set_up(own.index, None).await?;
-            for &address in self.addresses {
-                let next_hop = gateways(1)[usize::from(address.is_ipv6())];
-                netlink
-                    .set_neighbour(own.index, next_hop, self.host_mac)
-                    .await?;
-                netlink
-                    .add_default_route(own.index, next_hop, table)
-                    .await?;
-                for mark in GATEWAY_MARKS {
-                    netlink
-                        .add_rule_from_with_mark(address, mark, table)
-                        .await?;
-                }
-                netlink
-                    .accept_all_addresses((&name, loopback), address.is_ipv4(), LOCAL_TABLE)
-                    .await?;
-            }
-            Ok(own.mac)
-        };
+
+        let configure = async || self.configure_proxy_side(namespace, &name).await;
         let mac = block_in_place(|| on_own_thread(configure))?;
         set_up_host_side(node, self.host_interface, self.addresses, mac).await?;
         Ok(mac)
     }
 
-    /// Removes the proxy's end and its rules, if they exist. It blocks.
+    fn routing_table(&self) -> u32 {
+        FIRST_GATEWAY_TABLE + u32::from(self.endpoint)
+    }
+
+    /// Configures the proxy's end of the veth pair, and returns its MAC address. The calling thread
+    /// enters `namespace` and stays there.
+    async fn configure_proxy_side(&self, namespace: &OwnedFd, name: &str) -> anyhow::Result<Mac> {
+        let netlink = enter(namespace)?;
+        let has_ipv6 = self.addresses.iter().any(IpAddr::is_ipv6);
+        let loopback = netlink.existing("lo").await?.index;
+        let veth = netlink.existing(name).await?;
+
+        sysctl::disable_reverse_path_filter(name)?;
+        if has_ipv6 {
+            sysctl::disable_link_local_address(name)?;
+        }
+        sysctl::set_ipv6(name, has_ipv6)?;
+        netlink.set_up(veth.index, None).await?;
+
+        let table = self.routing_table();
+        for &address in self.addresses {
+            let next_hop = gateways(1)[usize::from(address.is_ipv6())];
+            netlink
+                .set_neighbour(veth.index, next_hop, self.host_mac)
+                .await?;
+            netlink
+                .add_default_route(veth.index, next_hop, table)
+                .await?;
+            for mark in GATEWAY_MARKS {
+                netlink
+                    .add_rule_from_with_mark(address, mark, table)
+                    .await?;
+            }
+            netlink
+                .accept_all_addresses(name, loopback, address.is_ipv4(), LOCAL_TABLE)
+                .await?;
+        }
+        Ok(veth.mac)
+    }
+
+    /// Removes the proxy's end of the veth pair and its routing rules, if they exist. This call
+    /// blocks.
     ///
     /// # Errors
-    /// The step that the kernel has refused.
+    /// If the kernel rejects one of the configuration steps.
     pub(crate) fn remove_from(&self, namespace: &OwnedFd) -> anyhow::Result<()> {
         on_own_thread(async || {
-            let (netlink, name) = (enter(namespace)?, gateway_interface(self.endpoint));
+            let netlink = enter(namespace)?;
+            let name = gateway_interface(self.endpoint);
+
             for address in self.addresses {
                 netlink
-                    .remove_rules(
-                        address.is_ipv4(),
-                        FIRST_GATEWAY_TABLE + u32::from(self.endpoint),
-                        &name,
-                    )
+                    .remove_rules(address.is_ipv4(), self.routing_table(), &name)
                     .await?;
             }
             Ok(netlink.remove_link(&name).await.map(drop)?)
@@ -196,34 +217,38 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
     }
     sysctl::set_ipv6("lo", has_ipv6)?;
     sysctl::set_ipv6(INTERFACE, has_ipv6)?;
-    let (loopback, own) = (
-        netlink.existing("lo").await?.index,
-        netlink.existing(INTERFACE).await?.index,
-    );
-    netlink.set_mac(own, Proxy::MAC).await?;
-    for interface in [loopback, own] {
+
+    let loopback = netlink.existing("lo").await?.index;
+    let veth = netlink.existing(INTERFACE).await?.index;
+    netlink.set_mac(veth, Proxy::MAC).await?;
+    for interface in [loopback, veth] {
         netlink.set_up(interface, None).await?;
     }
-    for (gateway, of_ingress) in gateways(1)
+
+    for (gateway, ingress_gateway) in gateways(1)
         .into_iter()
         .zip(gateways(2))
-        .filter(|(one, _)| one.is_ipv4() || has_ipv6)
+        .filter(|(gateway, _)| gateway.is_ipv4() || has_ipv6)
     {
-        netlink.set_neighbour(own, gateway, Proxy::HOST_MAC).await?;
         netlink
-            .add_default_route(own, gateway, RouteHeader::RT_TABLE_MAIN.into())
+            .set_neighbour(veth, gateway, Proxy::HOST_MAC)
             .await?;
         netlink
-            .set_neighbour(own, of_ingress, Proxy::INGRESS_MAC)
+            .add_default_route(veth, gateway, RouteHeader::RT_TABLE_MAIN.into())
+            .await?;
+
+        netlink
+            .set_neighbour(veth, ingress_gateway, Proxy::INGRESS_MAC)
             .await?;
         netlink
-            .add_default_route(own, of_ingress, INGRESS_TABLE)
+            .add_default_route(veth, ingress_gateway, INGRESS_TABLE)
             .await?;
         netlink
             .add_rule_for_mark(Proxy::INGRESS, gateway.is_ipv4(), INGRESS_TABLE)
             .await?;
+
         netlink
-            .accept_all_addresses((INTERFACE, loopback), gateway.is_ipv4(), LOCAL_TABLE)
+            .accept_all_addresses(INTERFACE, loopback, gateway.is_ipv4(), LOCAL_TABLE)
             .await?;
     }
     Ok(())

@@ -30,12 +30,12 @@ pub(crate) struct Route {
     pub(crate) interface: Option<u32>,
     /// Source address of packets that the node itself sends.
     pub(crate) source: Option<IpAddr>,
-    /// Set if it is smaller than the MTU of the interface.
+    /// The route's MTU in bytes, if it is smaller than the interface MTU.
     pub(crate) mtu: Option<u32>,
 }
 
 impl Route {
-    /// Whether it leads to the pods of another node. Only those routes have a source.
+    /// Returns whether the route leads to the pods of another node. Only such routes have a source.
     pub(crate) const fn is_to_node(&self) -> bool {
         self.source.is_some()
     }
@@ -65,7 +65,9 @@ pub(crate) fn plan(
         .iter()
         .filter_map(|(prefix, route)| match actual.get(prefix) {
             None => Some(RouteChange::Add(*prefix, *route)),
-            Some(now) => (now != route).then_some(RouteChange::Replace(*prefix, *route)),
+            Some(current_route) => {
+                (current_route != route).then_some(RouteChange::Replace(*prefix, *route))
+            }
         });
     let gone = actual
         .iter()
@@ -147,8 +149,9 @@ fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
             .destination_prefix(prefix.network(), prefix.len())
             .build(),
     };
+
     message.header.protocol = PROTOCOL;
-    // It replaces the number in the header, which has only 8 bits.
+    // This attribute overrides the table number in the header, which has only 8 bits.
     message.attributes.push(RouteAttribute::Table(table));
     match route.interface {
         Some(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
@@ -169,7 +172,10 @@ fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
 
 /// Returns the destination of a route, unless it is a route of this agent.
 pub(crate) fn foreign_destination(message: &RouteMessage) -> Option<IpPrefix> {
-    destination(message).filter(|_| message.header.protocol != PROTOCOL)
+    if message.header.protocol == PROTOCOL {
+        return None;
+    }
+    destination(message)
 }
 
 fn destination(message: &RouteMessage) -> Option<IpPrefix> {
@@ -199,8 +205,10 @@ fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)>
     {
         return None;
     }
+
     let mut interface = None;
-    let (mut source, mut mtu) = (None, None);
+    let mut source = None;
+    let mut mtu = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::PrefSource(address) => source = ip(address),
@@ -214,12 +222,14 @@ fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)>
             _ => {}
         }
     }
+
     if message.header.kind == RouteType::Unreachable {
         // For IPv6, the kernel adds the loopback interface.
         interface = None;
     } else {
         interface?;
     }
+
     Some((
         destination(message)?,
         Route {

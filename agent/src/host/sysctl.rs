@@ -25,8 +25,8 @@ const LOOSE: u8 = 2;
 
 /// Enables forwarding of IPv4 packets.
 pub(crate) fn allow_forwarding() -> Result<(), SysctlError> {
-    // Only if necessary, because this write resets other parameters of all interfaces.
-    set(&setting("ip_forward"), 1, |now| now == 1)
+    // Write only if forwarding is off, because the write resets other parameters of all interfaces.
+    set(&setting("ip_forward"), 1, |current| current == 1)
 }
 
 /// Enables forwarding for the packets that arrive at one interface. Network managers set that for each interface.
@@ -34,13 +34,13 @@ pub(crate) fn allow_forwarding_at(interface: &str, has_ipv6: bool) -> Result<(),
     set(
         &setting("conf").join(interface).join("forwarding"),
         1,
-        |now| now == 1,
+        |current| current == 1,
     )?;
 
     // An interface with a small MTU has no IPv6.
     let forwarding6 = setting6(interface, "forwarding");
     if has_ipv6 && forwarding6.exists() {
-        set(&forwarding6, 1, |now| now != 0)?;
+        set(&forwarding6, 1, |current| current != 0)?;
     }
     Ok(())
 }
@@ -56,15 +56,17 @@ pub(crate) fn has_interface(interface: &str) -> bool {
 /// through the overlay. Clients behind one of several uplinks may call the address of another one.
 pub(crate) fn accept_asymmetric_routes(interface: &str) -> Result<(), SysctlError> {
     let all = read(&reverse_path("all"), LOOSE)?;
-    set(&reverse_path(interface), LOOSE, |now| !is_strict(all, now))
+    set(&reverse_path(interface), LOOSE, |current| {
+        !is_strict(all, current)
+    })
 }
 
-/// Enables forwarding of IPv6 packets. Before, call [`accept_router_advertisements`].
+/// Enables forwarding of IPv6 packets. Call [`accept_router_advertisements`] first.
 pub(crate) fn allow_forwarding6() -> Result<(), SysctlError> {
-    set(&setting6("all", "forwarding"), 1, |now| now == 1)
+    set(&setting6("all", "forwarding"), 1, |current| current == 1)
 }
 
-/// Lets an interface accept router advertisements further if it did before. A forwarding node ignores them by default.
+/// Keeps an interface accepting router advertisements, which a forwarding node ignores by default.
 pub(crate) fn accept_router_advertisements(interface: &str) -> Result<(), SysctlError> {
     let accept = setting6(interface, "accept_ra");
     // An interface with a small MTU has no IPv6.
@@ -81,7 +83,7 @@ const ACCEPT_ALWAYS: u8 = 2;
 
 /// Enables or disables IPv6 on an interface.
 ///
-/// Disabled, the kernel does not send its own IPv6 packets, which the datapath would drop.
+/// With IPv6 disabled, the kernel sends no IPv6 packets of its own, which the datapath would drop.
 ///
 /// # Errors
 /// [`SysctlError`], also if `on` is true and the kernel has no IPv6.
@@ -89,7 +91,7 @@ pub(crate) fn set_ipv6(interface: &str, on: bool) -> Result<(), SysctlError> {
     let path = setting6(interface, "disable_ipv6");
     let value = u8::from(!on);
     if on || path.exists() {
-        set(&path, value, |now| now == value)
+        set(&path, value, |current| current == value)
     } else {
         Ok(())
     }
@@ -98,50 +100,55 @@ pub(crate) fn set_ipv6(interface: &str, on: bool) -> Result<(), SysctlError> {
 /// Disables the automatic link-local address of an interface. Nothing on its link would reply to it.
 pub(crate) fn disable_link_local_address(interface: &str) -> Result<(), SysctlError> {
     const NONE: u8 = 1;
-    set(&setting6(interface, "addr_gen_mode"), NONE, |now| {
-        now == NONE
+    set(&setting6(interface, "addr_gen_mode"), NONE, |current| {
+        current == NONE
     })
 }
 
-/// Lets an interface answer for its proxy neighbours, and at once. By default, it waits for up to 800 ms.
+/// Makes an interface answer for its proxy neighbours without the default delay of up to 800 ms.
 pub(crate) fn answer_for_proxy_neighbours(interface: &str) -> Result<(), SysctlError> {
     set(
         &setting("neigh").join(interface).join("proxy_delay"),
         0,
-        |now| now == 0,
+        |current| current == 0,
     )?;
+
     let delay = Path::new("/proc/sys/net/ipv6/neigh")
         .join(interface)
         .join("proxy_delay");
     if delay.exists() {
-        set(&delay, 0, |now| now == 0)?;
-        set(&setting6(interface, "proxy_ndp"), 1, |now| now == 1)?;
+        set(&delay, 0, |current| current == 0)?;
+        set(&setting6(interface, "proxy_ndp"), 1, |current| current == 1)?;
     }
     Ok(())
 }
 
-/// Sets up the network namespace of the proxy, which sends from `first_port` and higher ones.
+/// Sets the kernel parameters of the proxy's network namespace. Its ephemeral ports start at
+/// `first_port`.
 pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), SysctlError> {
     write(&setting("ip_unprivileged_port_start"), "0")?;
     write(
         &setting("ip_local_port_range"),
         &format!("{first_port} {}", u16::MAX),
     )?;
+
     // A connection gets the mark of its SYN.
     write(&setting("tcp_fwmark_accept"), "1")?;
-    // A reset gets the mark of its cause, which selects the route.
+    // A TCP reset inherits the mark of the packet that caused it, and the mark selects the route.
     write(&setting("fwmark_reflect"), "1")?;
     if has_ipv6 {
         write(Path::new("/proc/sys/net/ipv6/fwmark_reflect"), "1")?;
     }
-    // A client has only a few thousand ports here for each server.
+
+    // Disable `TIME_WAIT`, because a client has only a few thousand source ports per server here.
     write(&setting("tcp_max_tw_buckets"), "0")?;
     ["all", landbridge_proxy_contract::control::INTERFACE]
         .into_iter()
         .try_for_each(disable_reverse_path_filter)
 }
 
-/// New namespaces inherit the filter. It would drop all packets on an interface without addresses.
+/// Disables the reverse path filter, which new namespaces inherit. The filter would drop all
+/// packets on an interface without addresses.
 pub(crate) fn disable_reverse_path_filter(interface: &str) -> Result<(), SysctlError> {
     write(&reverse_path(interface), "0")
 }
@@ -185,7 +192,7 @@ fn set(path: &Path, value: u8, is_accepted: impl FnOnce(u8) -> bool) -> Result<(
 fn write(path: &Path, value: &str) -> Result<(), SysctlError> {
     let write = || fs::write(path, value);
     let written = match write() {
-        // In a container, the runtime mounts it read-only. The agent may change that for itself.
+        // Container runtimes mount `/proc/sys` read-only, but the agent may remount it for itself.
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
             make_writable().and_then(|()| write())
         }

@@ -1,4 +1,4 @@
-//! Interfaces whose packets a process reads and writes. One ends when its last file is closed.
+//! TUN and TAP interfaces. The kernel removes such an interface when its last file is closed.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,7 +22,7 @@ pub(crate) enum Kind {
     Ethernet = 2,
 }
 
-/// Frames have no header in front.
+/// Tells the kernel not to prefix frames with a packet information header.
 const IFF_NO_PI: u16 = 0x1000;
 
 /// Creates an interface, whose name has less than 16 bytes. The file does not block.
@@ -35,12 +35,14 @@ pub(crate) fn open(name: &str, kind: Kind) -> io::Result<File> {
         .write(true)
         .custom_flags(flags)
         .open("/dev/net/tun")?;
+
     let mut request = InterfaceRequest {
         name: [0; 16],
         flags: kind as u16 | IFF_NO_PI,
         reserved: [0; 22],
     };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
+
     // SAFETY: this is the number of `TUNSETIFF`, which reads and writes an `ifreq`, and the struct has its layout.
     unsafe {
         ioctl(

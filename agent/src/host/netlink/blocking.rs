@@ -15,9 +15,9 @@ use rustix::net::{
     socket_with,
 };
 
-/// The kernel replies at once, or not at all.
+/// The receive timeout. The kernel normally replies immediately, or not at all.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// More than the kernel writes into one packet of a dump.
+/// The receive buffer size in bytes. It exceeds the largest packet of a netlink dump.
 const BUFFER_LEN: usize = 1 << 16;
 
 /// A socket in the network namespace of the thread that has opened it.
@@ -35,7 +35,8 @@ impl BlockingSocket {
         Ok(Self(socket))
     }
 
-    /// Sends a request, and passes each reply to `visit` until that returns false. After that, the socket has unread replies.
+    /// Sends a request, and passes each reply to `visit`. If `visit` returns false, the remaining
+    /// replies stay unread in the socket.
     pub(crate) fn request<Reply: NetlinkDeserializable>(
         &self,
         request: impl NetlinkSerializable,
@@ -68,7 +69,7 @@ impl BlockingSocket {
                 let reply_len = (reply.header.length as usize).next_multiple_of(4);
                 rest = rest.get(reply_len..).unwrap_or_default();
 
-                let goes_on = match reply.payload {
+                let expects_more = match reply.payload {
                     NetlinkPayload::InnerMessage(message) => visit(message),
                     NetlinkPayload::Error(error) if error.code.is_some() => {
                         return Err(error.to_io());
@@ -77,7 +78,7 @@ impl BlockingSocket {
                     NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => false,
                     _ => true,
                 };
-                if !goes_on {
+                if !expects_more {
                     return Ok(());
                 }
             }

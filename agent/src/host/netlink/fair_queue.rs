@@ -9,7 +9,7 @@ use rtnetlink::packet_route::tc::TcHandle;
 use super::qdiscs::Qdisc;
 use super::{Netlink, NetlinkError};
 
-/// Marks the root as that of this program: "LB".
+/// The handle that marks a root qdisc as installed by Landbridge. It is "LB" in ASCII.
 const HANDLE: TcHandle = TcHandle {
     major: 0x4c42,
     minor: 0,
@@ -27,36 +27,34 @@ pub(crate) enum FairQueueError {
 }
 
 impl Netlink {
+    /// Installs `fq` on every transmit queue of the interface with this index.
+    ///
     /// # Errors
-    /// [`FairQueueError`]. Unless netlink fails, the interface has what it had before.
+    /// [`FairQueueError`]. Unless a netlink request fails, the interface keeps its previous qdiscs.
     pub(crate) async fn set_fair_queue(&self, index: u32) -> Result<(), FairQueueError> {
-        // The children of the default `mq` have no parent to name, so that takes two rounds.
+        // The default `mq` has no handle that children could name as their parent. The first round
+        // replaces the root, and the second round replaces its children.
         for _ in 0..2 {
-            let changes = missing(
-                &self
-                    .qdiscs()
-                    .await?
-                    .into_iter()
-                    .filter(|(of, _)| *of == index)
-                    .map(|(_, qdisc)| qdisc)
-                    .collect::<Vec<_>>(),
-            )?;
+            let qdiscs: Vec<_> = self
+                .qdiscs()
+                .await?
+                .into_iter()
+                .filter(|(interface, _)| *interface == index)
+                .map(|(_, qdisc)| qdisc)
+                .collect();
+            let changes = missing(&qdiscs)?;
             if changes.is_empty() {
                 break;
             }
+
             for qdisc in changes {
                 let action = format!(
                     "set the queueing discipline {} of interface {index}",
                     qdisc.kind
                 );
-                match self
-                    .change_qdisc(
-                        NewQueueDiscipline(qdisc.into_message(index)),
-                        NLM_F_CREATE | NLM_F_REPLACE,
-                        action,
-                    )
-                    .await
-                {
+                let request = NewQueueDiscipline(qdisc.into_message(index));
+                let flags = NLM_F_CREATE | NLM_F_REPLACE;
+                match self.change_qdisc(request, flags, action).await {
                     Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => {
                         self.remove_fair_queues().await?;
                         return Err(FairQueueError::Unsupported);
@@ -68,10 +66,10 @@ impl Netlink {
         Ok(())
     }
 
-    /// Gives all interfaces their default back.
+    /// Removes Landbridge's root qdiscs from all interfaces, which restores the kernel's default.
     pub(crate) async fn remove_fair_queues(&self) -> Result<(), NetlinkError> {
         for (index, qdisc) in self.qdiscs().await? {
-            if (qdisc.parent, qdisc.handle) == (TcHandle::ROOT, HANDLE) {
+            if qdisc.parent == TcHandle::ROOT && qdisc.handle == HANDLE {
                 self.remove_qdisc(index, qdisc).await?;
             }
         }
@@ -79,7 +77,7 @@ impl Netlink {
     }
 }
 
-/// Returns what an interface with these queueing disciplines needs next.
+/// Returns the qdiscs to install next on an interface that has the qdiscs `present`.
 fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
     let new = |parent, handle, kind: &str| Qdisc {
         parent,
@@ -89,6 +87,7 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
     let Some(root) = present.iter().find(|qdisc| qdisc.parent == TcHandle::ROOT) else {
         return Ok(vec![new(TcHandle::ROOT, HANDLE, "fq")]);
     };
+
     let is_multiqueue = root.kind == "mq";
     let is_leaf = |qdisc: &&Qdisc| {
         if is_multiqueue {
@@ -97,22 +96,26 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
             *qdisc == root
         }
     };
-    let others: Vec<_> = present
+    let leaves_without_fq: Vec<_> = present
         .iter()
         .filter(is_leaf)
         .filter(|qdisc| qdisc.kind != "fq")
         .collect();
-    if let Some(foreign) = others.iter().find(|qdisc| qdisc.handle != TcHandle::UNSPEC) {
+    if let Some(foreign) = leaves_without_fq
+        .iter()
+        .find(|qdisc| qdisc.handle != TcHandle::UNSPEC)
+    {
         return Err(FairQueueError::Taken(foreign.kind.clone()));
     }
+
     Ok(match root.handle {
-        _ if others.is_empty() => Vec::new(),
+        _ if leaves_without_fq.is_empty() => Vec::new(),
         TcHandle::UNSPEC => vec![new(
             TcHandle::ROOT,
             HANDLE,
             if is_multiqueue { "mq" } else { "fq" },
         )],
-        HANDLE => others
+        HANDLE => leaves_without_fq
             .iter()
             .map(|leaf| new(leaf.parent, TcHandle::UNSPEC, "fq"))
             .collect(),

@@ -63,7 +63,7 @@ pub(crate) enum NetworkChange {
     ///
     /// Our own new filters count, because they may have landed in the `ingress` queueing discipline of another program.
     Setting,
-    /// Anything, because notifications were lost.
+    /// Notifications were lost, so anything may have changed.
     Unknown,
 }
 

@@ -12,16 +12,18 @@ use rustix::io::Errno;
 use super::{Netlink, NetlinkError, PROTOCOL, errno, failed};
 
 impl Netlink {
-    /// Returns the interface and the address of each entry of this agent.
+    /// Returns the interface index and the address of each proxy neighbour entry that the agent
+    /// owns.
     pub(crate) async fn proxy_neighbours(&self) -> Result<Vec<(u32, IpAddr)>, NetlinkError> {
         let request = self.handle.neighbours().get().proxies().execute();
         let messages: Vec<_> = request
             .try_collect()
             .await
             .map_err(failed("list proxy neighbours"))?;
-        let own = messages.into_iter().filter(|found| {
-            found.header.flags.contains(NeighbourFlags::Proxy)
-                && found
+
+        let agent_entries = messages.into_iter().filter(|entry| {
+            entry.header.flags.contains(NeighbourFlags::Proxy)
+                && entry
                     .attributes
                     .contains(&NeighbourAttribute::Protocol(PROTOCOL))
         });
@@ -36,12 +38,14 @@ impl Netlink {
                 _ => None,
             })
         };
-        Ok(own
-            .filter_map(|found| Some((found.header.ifindex, address(&found.attributes)?)))
+
+        Ok(agent_entries
+            .filter_map(|entry| Some((entry.header.ifindex, address(&entry.attributes)?)))
             .collect())
     }
 
-    /// Adds an entry, if it is missing. It stays until the interface is set down.
+    /// Adds a proxy neighbour entry if it is missing. The entry stays until the interface goes
+    /// down.
     pub(crate) async fn add_proxy_neighbour(
         &self,
         index: u32,
@@ -61,7 +65,7 @@ impl Netlink {
         outcome.map_err(failed(format!("answer for {address} at interface {index}")))
     }
 
-    /// Removes an entry, if it exists.
+    /// Removes a proxy neighbour entry, if it exists.
     pub(crate) async fn remove_proxy_neighbour(
         &self,
         index: u32,
@@ -79,6 +83,7 @@ impl Netlink {
         message
             .attributes
             .push(NeighbourAttribute::Destination(destination));
+
         match self.handle.neighbours().del(message).execute().await {
             Err(error) if !matches!(errno(&error), Some(Errno::NOENT | Errno::NODEV)) => Err(
                 failed(format!("stop answering for {address} at interface {index}"))(error),

@@ -20,11 +20,11 @@ const TCA_TBF_BURST: u16 = 6;
 /// `TC_LINKLAYER_ETHERNET`
 const ETHERNET: u8 = 1;
 
-/// How much may be sent at once: what the rate allows in this time, but at least [`MIN_BURST`].
+/// The burst size, as a duration at the configured rate. A burst is at least [`MIN_BURST`] bytes.
 const BURST: Duration = Duration::from_millis(50);
 /// The kernel passes TCP segments on in packets of up to 64 KiB.
 const MIN_BURST: u64 = 64 << 10;
-/// Longest time that a packet waits. Others are dropped, so that TCP slows down.
+/// Maximum queueing delay. Packets that would wait longer are dropped, so that TCP slows down.
 const LATENCY: Duration = Duration::from_millis(50);
 
 impl Netlink {
@@ -33,12 +33,14 @@ impl Netlink {
         if rate == 0 {
             return Ok(());
         }
+
         let mut message = TcMessage::with_index(i32::try_from(index).unwrap_or(i32::MAX));
         message.header.parent = TcHandle::ROOT;
         message.attributes = vec![
             TcAttribute::Kind("tbf".to_owned()),
             TcAttribute::Options(token_bucket(rate / 8)),
         ];
+
         let action = format!("limit the rate of interface {index} to {rate} bit/s");
         self.change_qdisc(
             RouteNetlinkMessage::NewQueueDiscipline(message),
@@ -57,6 +59,7 @@ impl Netlink {
     ) -> Result<(), NetlinkError> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
+
         let failed = || super::failed(action.clone());
         let mut replies = self.handle.clone().request(request).map_err(failed())?;
         while let Some(reply) = replies.next().await {
@@ -70,16 +73,18 @@ impl Netlink {
 
 /// The options of `tbf` for a rate in bytes per second.
 fn token_bucket(rate: u64) -> Vec<TcOption> {
-    let within = |time: Duration| {
+    let bytes_within = |time: Duration| {
         u32::try_from(u128::from(rate) * time.as_millis() / 1000).unwrap_or(u32::MAX)
     };
-    let burst = within(BURST).max(u32::try_from(MIN_BURST).unwrap_or(u32::MAX));
-    let limit = burst.saturating_add(within(LATENCY));
+    let burst = bytes_within(BURST).max(u32::try_from(MIN_BURST).unwrap_or(u32::MAX));
+    let limit = burst.saturating_add(bytes_within(LATENCY));
+
     // `struct tc_tbf_qopt`: rate and peak rate of 12 bytes each, limit, buffer (see `TCA_TBF_BURST`) and MTU.
     let mut parameters = [0; 36];
     parameters[1] = ETHERNET;
     parameters[8..12].copy_from_slice(&u32::try_from(rate).unwrap_or(u32::MAX).to_ne_bytes());
     parameters[24..28].copy_from_slice(&limit.to_ne_bytes());
+
     let option = |kind, value: &[u8]| TcOption::Other(DefaultNla::new(kind, value.to_vec()));
     vec![
         option(TCA_TBF_PARMS, &parameters),

@@ -29,11 +29,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Netlink, NetlinkError, errno, failed};
 
-/// Changes in one message. An attribute has room for 64 KiB.
+/// Maximum number of peer changes per message, because a netlink attribute is limited to 64 KiB.
 const CHANGES_PER_MESSAGE: usize = 128;
 
 impl Netlink {
-    /// Creates a WireGuard interface. Returns false if the kernel has none.
+    /// Creates a WireGuard interface. Returns false if the kernel does not support WireGuard.
     pub(crate) async fn add_wireguard(&self, name: &str) -> Result<bool, NetlinkError> {
         match self
             .add_link(
@@ -65,7 +65,8 @@ impl Netlink {
         }
     }
 
-    /// Adds the rule that lets UDP packets to a port try a routing table first, or removes those of all ports.
+    /// Adds a rule that looks up UDP packets to `port` in `table` first. If `is_wanted` is false,
+    /// removes these rules for all ports instead.
     pub(crate) async fn set_port_rule(
         &self,
         (port, is_ipv4): (u16, bool),
@@ -86,6 +87,7 @@ impl Netlink {
             // systemd-networkd deletes the rules of other protocols when it restarts.
             RuleAttribute::Protocol(RouteProtocol::Kernel),
         ];
+
         let outcome = if is_wanted {
             rule.attributes
                 .push(RuleAttribute::DestinationPortRange(RulePortRange {
@@ -96,16 +98,17 @@ impl Netlink {
             *request.message_mut() = rule;
             request.execute().await
         } else {
-            // There is one for each port that tunnels have had.
+            // There is a rule for every tunnel port that was ever configured, so delete them all.
             loop {
                 if let Err(error) = self.handle.rule().del(rule.clone()).execute().await {
                     break Err(error);
                 }
             }
         };
+
         match outcome {
             Err(error) if is_wanted && errno(&error) == Some(Errno::EXIST) => Ok(()),
-            // Without IPv6 or without rules, a kernel has none to remove.
+            // A kernel without IPv6 or without policy routing has no rules to remove.
             Err(error)
                 if !is_wanted
                     && matches!(
@@ -139,7 +142,7 @@ impl KernelWireGuard {
         })
     }
 
-    /// Sessions go on if it has this key already.
+    /// Sets the private key, listen port and firewall mark. Sessions survive an unchanged key.
     pub(crate) async fn set_key(&mut self, key: &PrivateKey) -> io::Result<()> {
         let settings = [
             Attribute::PrivateKey(key.expose()),
@@ -166,18 +169,18 @@ impl KernelWireGuard {
     }
 
     pub(crate) async fn peers(&mut self) -> io::Result<Vec<DevicePeer>> {
-        let mut all: Vec<DevicePeer> = Vec::new();
+        let mut device_peers: Vec<DevicePeer> = Vec::new();
         for attribute in self.request(WireguardCmd::GetDevice, Vec::new()).await? {
             let Attribute::Peers(peers) = attribute else {
                 continue;
             };
             for attribute in peers.into_iter().flat_map(|peer| peer.0) {
-                match (attribute, all.last_mut()) {
+                match (attribute, device_peers.last_mut()) {
                     // A peer may continue in the next message.
                     (PeerAttribute::PublicKey(key), last)
                         if last.as_ref().is_none_or(|last| last.key.0 != key) =>
                     {
-                        all.push(DevicePeer {
+                        device_peers.push(DevicePeer {
                             key: PublicKey(key),
                             address: None,
                             endpoint: None,
@@ -205,7 +208,7 @@ impl KernelWireGuard {
                 }
             }
         }
-        Ok(all)
+        Ok(device_peers)
     }
 
     /// Returns the attributes of all replies.
@@ -225,25 +228,27 @@ impl KernelWireGuard {
             attributes,
         }));
         message.header.flags = NLM_F_REQUEST | flags;
-        let (mut replies, mut found) = (
-            self.handle
-                .request(message)
-                .await
-                .map_err(io::Error::other)?,
-            Vec::new(),
-        );
+
+        let mut replies = self
+            .handle
+            .request(message)
+            .await
+            .map_err(io::Error::other)?;
+        let mut reply_attributes = Vec::new();
         while let Some(reply) = replies.next().await {
-            // A reply has the private key, which the error of its parser could quote.
+            // The parse error is discarded, because it could quote the private key in the reply.
             match reply
                 .map_err(|_| io::Error::other("the reply of the kernel is unreadable"))?
                 .payload
             {
-                NetlinkPayload::InnerMessage(reply) => found.extend(reply.payload.attributes),
+                NetlinkPayload::InnerMessage(reply) => {
+                    reply_attributes.extend(reply.payload.attributes);
+                }
                 NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
                 _ => {}
             }
         }
-        Ok(found)
+        Ok(reply_attributes)
     }
 }
 
@@ -255,6 +260,7 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
         ]
         .concat()
     };
+
     match change {
         PeerChange::Set {
             key,
@@ -274,6 +280,7 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
                 ];
                 PeerAttribute::AllowedIps(vec![WireguardAllowedIp(allowed)])
             });
+
             let settings = [
                 allowed,
                 endpoint.map(PeerAttribute::Endpoint),
@@ -285,7 +292,7 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
                 settings.into_iter().flatten().collect(),
             )]
         }
-        // The kernel sends a keepalive when they are switched on.
+        // Turning keepalives off and on again makes the kernel send a keepalive immediately.
         PeerChange::Handshake(key) => [0, KEEPALIVE_SECONDS]
             .map(|seconds| {
                 peer(

@@ -17,7 +17,7 @@ pub(super) fn egress_interfaces(
     links: &[LinkMessage],
     routes: &[RouteMessage],
 ) -> BTreeMap<String, BTreeSet<IpPrefix>> {
-    let mut found: BTreeMap<String, BTreeSet<IpPrefix>> = BTreeMap::new();
+    let mut destinations: BTreeMap<String, BTreeSet<IpPrefix>> = BTreeMap::new();
     for route in routes
         .iter()
         .filter(|route| route.header.kind == RouteType::Unicast)
@@ -27,19 +27,23 @@ pub(super) fn egress_interfaces(
         let Some(destination) = destination else {
             continue;
         };
-        let (interfaces, has_gateway) = next_hops(route);
+
+        let NextHops {
+            interfaces,
+            has_gateway,
+        } = next_hops(route);
         let is_egress = |link: &&LinkMessage| {
             interfaces.contains(&link.header.index)
                 && (has_gateway || !has_kind(link, InfoKind::Bridge))
         };
         for name in links.iter().filter(is_egress).map(name) {
-            found
+            destinations
                 .entry(name.to_owned())
                 .or_default()
                 .insert(destination);
         }
     }
-    found
+    destinations
 }
 
 pub(super) fn is_link_local(address: IpAddr) -> bool {
@@ -49,9 +53,16 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Returns the interfaces of a route, and whether it has a gateway.
-pub(super) fn next_hops(route: &RouteMessage) -> (Vec<u32>, bool) {
-    let (mut interfaces, mut has_gateway) = (Vec::new(), false);
+/// Where a route sends packets.
+pub(super) struct NextHops {
+    /// The indices of the output interfaces. A multipath route may have several.
+    pub(super) interfaces: Vec<u32>,
+    has_gateway: bool,
+}
+
+pub(super) fn next_hops(route: &RouteMessage) -> NextHops {
+    let mut interfaces = Vec::new();
+    let mut has_gateway = false;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => interfaces.push(*index),
@@ -63,5 +74,8 @@ pub(super) fn next_hops(route: &RouteMessage) -> (Vec<u32>, bool) {
             _ => {}
         }
     }
-    (interfaces, has_gateway)
+    NextHops {
+        interfaces,
+        has_gateway,
+    }
 }

@@ -2,14 +2,15 @@
 //!
 //! | `--uplink` | interfaces |
 //! |---|---|
-//! | names | those that exist |
-//! | `!name` | never this one, and it is not reported |
-//! | an address of an interface | this one, then others |
-//! | an address of the loopback or of a dummy interface, as with BGP | that of the default route, then others |
-//! | an address that the node no longer has, or nothing | that of the default route, then others |
+//! | names | the named interfaces that exist |
+//! | `!name` | never this interface, which is not reported either |
+//! | an address of an interface | this interface, then additional uplinks |
+//! | an address of the loopback or of a dummy interface, as with BGP | the default route's interface, then additional uplinks |
+//! | an address that the node no longer has, or nothing | the default route's interface, then additional uplinks |
 //!
-//! Others are the Ethernet interfaces that carry external traffic: those with an address or a default route, unless they lead only to
-//! containers. An interface with external traffic that does not become an uplink is an [`UnservedInterface`].
+//! Additional uplinks are the Ethernet interfaces that carry external traffic: they have an address
+//! or a default route, and do not lead only to containers. An interface with external traffic that
+//! does not become an uplink is an [`UnservedInterface`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,7 +29,7 @@ use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
 /// The uplinks of the node, at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Uplinks {
-    /// The names and addresses that they were found with.
+    /// The values of `--uplink` that selected these uplinks.
     wanted: Vec<String>,
     found: Vec<Uplink>,
     unserved: Vec<UnservedInterface>,
@@ -61,9 +62,9 @@ enum Obstacle {
 pub(crate) struct Uplink {
     pub(crate) name: String,
     pub(crate) index: u32,
-    /// In bytes.
+    /// The MTU in bytes.
     pub(crate) mtu: u32,
-    /// Other uplinks have no link-layer addresses, and therefore no ARP or NDP.
+    /// Whether the uplink is an Ethernet interface. Only Ethernet uplinks use ARP and NDP.
     pub(crate) is_ethernet: bool,
     /// The IPv4 and the IPv6 address of masqueraded packets.
     pub(crate) addresses: [Option<IpAddr>; 2],
@@ -86,10 +87,12 @@ pub(crate) enum UplinkError {
 }
 
 impl Uplinks {
-    /// `wanted` has names of interfaces and addresses.
-    pub(crate) async fn find(netlink: &Netlink, wanted: &[String]) -> Result<Self, UplinkError> {
-        let (links, addresses) = (netlink.links().await?, netlink.host_addresses().await?);
-        choose(wanted, &links, &addresses, &netlink.routes().await?)
+    /// Finds the uplinks. `selectors` are the values of `--uplink`: interface names and addresses.
+    pub(crate) async fn find(netlink: &Netlink, selectors: &[String]) -> Result<Self, UplinkError> {
+        let links = netlink.links().await?;
+        let addresses = netlink.host_addresses().await?;
+        let routes = netlink.routes().await?;
+        choose(selectors, &links, &addresses, &routes)
     }
 
     /// Finds the uplinks that the node should use by now.
@@ -134,22 +137,24 @@ impl Uplinks {
 
     /// Returns the names and addresses of `--uplink` that no interface has.
     pub(crate) fn missing(&self) -> impl Iterator<Item = &String> {
-        let is_found = |wanted: &String| {
-            let address: Option<IpAddr> = wanted.parse().ok();
+        let is_found = |selector: &String| {
+            let address: Option<IpAddr> = selector.parse().ok();
             let has_address =
                 |uplink: &Uplink| address.is_some() && uplink.addresses.contains(&address);
             self.iter()
-                .any(|uplink| has_name(&uplink.name, wanted) || has_address(uplink))
+                .any(|uplink| has_name(&uplink.name, selector) || has_address(uplink))
         };
-        included(&self.wanted).filter(move |wanted| !is_found(wanted))
+        included(&self.wanted).filter(move |selector| !is_found(selector))
     }
 
-    /// Whether the node should use these uplinks now, in place of those before. An uplink that is gone may come back,
-    /// so that changes nothing unless another interface takes its place.
-    pub(crate) fn replace(&self, before: &Self, has_ipv6: bool) -> bool {
+    /// Returns whether these uplinks should replace `old_uplinks`. A missing uplink may come back,
+    /// so its absence changes nothing unless another interface takes its place.
+    pub(crate) fn replace(&self, old_uplinks: &Self, has_ipv6: bool) -> bool {
         self.iter().any(|uplink| {
-            let before = before.iter().find(|before| before.name == uplink.name);
-            before.is_none_or(|before| uplink.replaces(before, has_ipv6))
+            let old_uplink = old_uplinks
+                .iter()
+                .find(|candidate| candidate.name == uplink.name);
+            old_uplink.is_none_or(|old_uplink| uplink.replaces(old_uplink, has_ipv6))
         })
     }
 }
@@ -193,8 +198,8 @@ impl UnservedInterface {
 
 impl fmt::Display for Uplinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, uplink) in self.iter().enumerate() {
-            write!(f, "{}{}", if place > 0 { ", " } else { "" }, uplink.name)?;
+        for (position, uplink) in self.iter().enumerate() {
+            write!(f, "{}{}", if position > 0 { ", " } else { "" }, uplink.name)?;
             uplink
                 .addresses
                 .iter()
@@ -207,67 +212,120 @@ impl fmt::Display for Uplinks {
 }
 
 impl Uplink {
-    /// Whether the interface has to be set up again. While it is configured, an address may be missing for a moment.
-    fn replaces(&self, before: &Self, has_ipv6: bool) -> bool {
+    /// Returns whether the interface has changed and must be set up again.
+    fn replaces(&self, old_uplink: &Self, has_ipv6: bool) -> bool {
         let families = if has_ipv6 { 2 } else { 1 };
-        let (now, before_it) = (&self.addresses[..families], &before.addresses[..families]);
-        let has_all = now
+        let new_addresses = &self.addresses[..families];
+        let old_addresses = &old_uplink.addresses[..families];
+
+        // An address may be missing for a moment while the interface is being reconfigured.
+        let has_lost_address = new_addresses
             .iter()
-            .zip(before_it)
-            .all(|(now, before)| now.is_some() || before.is_none());
-        has_all && (self.index, self.mtu, now) != (before.index, before.mtu, before_it)
+            .zip(old_addresses)
+            .any(|(new_address, old_address)| new_address.is_none() && old_address.is_some());
+        let has_changed = self.index != old_uplink.index
+            || self.mtu != old_uplink.mtu
+            || new_addresses != old_addresses;
+        has_changed && !has_lost_address
     }
 }
 
-fn choose(
-    wanted: &[String],
-    links: &[LinkMessage],
+/// An interface that will become an uplink.
+struct ChosenLink<'a> {
+    link: &'a LinkMessage,
+    /// The preferred source addresses for masquerading.
+    preferred_addresses: Vec<IpAddr>,
+}
+
+/// The result of resolving the values of `--uplink`.
+struct Selection<'a> {
+    chosen: Vec<ChosenLink<'a>>,
+    /// Selected addresses on a loopback or dummy interface, which any uplink may use.
+    node_addresses: Vec<IpAddr>,
+}
+
+/// Resolves the values of `--uplink`, falling back to the interface with the default route.
+fn resolve_selectors<'a>(
+    selectors: &[String],
+    links: &'a [LinkMessage],
     addresses: &[HostAddress],
     routes: &[RouteMessage],
-) -> Result<Uplinks, UplinkError> {
-    // Each interface with the addresses that it shall use.
-    let mut chosen: Vec<(&LinkMessage, Vec<IpAddr>)> = Vec::new();
-    let (mut of_node, mut missing) = (Vec::new(), Ok(()));
-    let candidates = included(wanted).flat_map(|pattern| expanded(pattern, links, addresses));
+) -> Result<Selection<'a>, UplinkError> {
+    let mut chosen: Vec<ChosenLink<'a>> = Vec::new();
+    let mut node_addresses = Vec::new();
+    let mut last_error = None;
+
+    let candidates = included(selectors).flat_map(|pattern| expanded(pattern, links, addresses));
     for candidate in candidates {
         match find_wanted(candidate, links, addresses, routes) {
-            Ok((link, _)) if is_excluded(name(link), wanted) => {}
+            Ok((link, _)) if is_excluded(name(link), selectors) => {}
             Ok((link, address)) => {
-                let is_same =
-                    |(known, _): &(&LinkMessage, _)| known.header.index == link.header.index;
-                let place = chosen.iter().position(is_same).unwrap_or_else(|| {
-                    chosen.push((link, Vec::new()));
+                let index = link.header.index;
+                let position = chosen
+                    .iter()
+                    .position(|entry| entry.link.header.index == index);
+                let position = position.unwrap_or_else(|| {
+                    chosen.push(ChosenLink {
+                        link,
+                        preferred_addresses: Vec::new(),
+                    });
                     chosen.len() - 1
                 });
-                chosen[place].1.extend(address.map(|found| found.address));
-                of_node.extend(address.filter(|found| found.interface != link.header.index));
+
+                if let Some(entry) = address {
+                    chosen[position].preferred_addresses.push(entry.address);
+                    if entry.interface != index {
+                        node_addresses.push(entry.address);
+                    }
+                }
             }
-            // Not all nodes have all interfaces.
-            Err(error) => missing = Err(error),
+            // Not every node has every listed interface, so this matters only if none is found.
+            Err(error) => last_error = Some(error),
         }
     }
+
     if chosen.is_empty() {
-        missing?;
-        chosen.push((with_default_route(links, routes)?, Vec::new()));
+        if let Some(error) = last_error {
+            return Err(error);
+        }
+        chosen.push(ChosenLink {
+            link: with_default_route(links, routes)?,
+            preferred_addresses: Vec::new(),
+        });
     }
     if chosen.len() > MAX_UPLINKS {
         return Err(UplinkError::TooMany(chosen.len()));
     }
+    Ok(Selection {
+        chosen,
+        node_addresses,
+    })
+}
 
-    // An address of the loopback belongs to the node, whatever the interface.
-    let of_node: Vec<IpAddr> = of_node.iter().map(|found| found.address).collect();
+/// Chooses the uplinks: first the selected interfaces, then other interfaces with external traffic.
+fn choose(
+    selectors: &[String],
+    links: &[LinkMessage],
+    addresses: &[HostAddress],
+    routes: &[RouteMessage],
+) -> Result<Uplinks, UplinkError> {
+    let Selection {
+        mut chosen,
+        node_addresses,
+    } = resolve_selectors(selectors, links, addresses, routes)?;
     let smallest_mtu = chosen
         .iter()
-        .map(|(link, _)| mtu(link))
+        .map(|entry| mtu(entry.link))
         .min()
         .unwrap_or_default();
     let mut unserved = Vec::new();
 
     for link in with_external_traffic(links, addresses, routes) {
         let index = link.header.index;
-        let is_chosen = chosen.iter().any(|(known, _)| known.header.index == index);
-        let has_address = !of_node.is_empty() || addresses_of(link, addresses).next().is_some();
-        if is_chosen || !has_address || is_excluded(name(link), wanted) {
+        let is_chosen = chosen.iter().any(|entry| entry.link.header.index == index);
+        let has_address =
+            !node_addresses.is_empty() || addresses_of(link, addresses).next().is_some();
+        if is_chosen || !has_address || is_excluded(name(link), selectors) {
             continue;
         }
         let is_optional = !default_routes(link, routes).any(is_default);
@@ -276,7 +334,7 @@ fn choose(
             Obstacle::LinkType
         } else if chosen.len() == MAX_UPLINKS {
             Obstacle::TooMany
-        } else if has_names(wanted) {
+        } else if has_names(selectors) {
             Obstacle::NotListed
         } else if link.header.link_layer_type == LinkLayerType::None {
             Obstacle::Vpn
@@ -285,7 +343,10 @@ fn choose(
         } else if is_optional && mtu(link) < smallest_mtu {
             Obstacle::SmallerMtu
         } else {
-            chosen.push((link, of_node.clone()));
+            chosen.push(ChosenLink {
+                link,
+                preferred_addresses: node_addresses.clone(),
+            });
             continue;
         };
         unserved.push(UnservedInterface {
@@ -294,28 +355,28 @@ fn choose(
         });
     }
 
-    let found = chosen
+    let uplinks = chosen
         .into_iter()
-        .map(|(link, wanted)| uplink(link, &wanted, addresses));
+        .map(|entry| uplink(entry.link, &entry.preferred_addresses, addresses));
     Ok(Uplinks {
-        wanted: wanted.to_owned(),
-        found: found.collect::<Result<_, _>>()?,
+        wanted: selectors.to_owned(),
+        found: uplinks.collect::<Result<_, _>>()?,
         unserved,
     })
 }
 
 /// Returns the values of `--uplink` that are not exclusions.
-fn included(wanted: &[String]) -> impl Iterator<Item = &String> {
-    wanted.iter().filter(|value| !value.starts_with('!'))
+fn included(selectors: &[String]) -> impl Iterator<Item = &String> {
+    selectors.iter().filter(|value| !value.starts_with('!'))
 }
 
-fn is_excluded(name: &str, wanted: &[String]) -> bool {
-    let mut patterns = wanted.iter().filter_map(|value| value.strip_prefix('!'));
+fn is_excluded(name: &str, selectors: &[String]) -> bool {
+    let mut patterns = selectors.iter().filter_map(|value| value.strip_prefix('!'));
     patterns.any(|pattern| has_name(name, pattern))
 }
 
-fn has_names(wanted: &[String]) -> bool {
-    included(wanted).any(|value| value.parse::<IpAddr>().is_err())
+fn has_names(selectors: &[String]) -> bool {
+    included(selectors).any(|value| value.parse::<IpAddr>().is_err())
 }
 
 /// Returns the interfaces at which other machines can reach the node. Those with a default route come first.
@@ -347,9 +408,9 @@ fn with_external_traffic<'a>(
         addresses_of(link, addresses).next().is_some() && (has_route || (is_up && leaves_node))
     };
 
-    let mut found: Vec<_> = links.iter().filter(is_external).collect();
-    found.sort_by_cached_key(|link| default_routes(link, routes).next().is_none());
-    found
+    let mut external_links: Vec<_> = links.iter().filter(is_external).collect();
+    external_links.sort_by_cached_key(|link| default_routes(link, routes).next().is_none());
+    external_links
 }
 
 fn addresses_of<'a>(
@@ -358,7 +419,7 @@ fn addresses_of<'a>(
 ) -> impl Iterator<Item = &'a HostAddress> {
     addresses
         .iter()
-        .filter(|found| found.interface == link.header.index && !is_link_local(found.address))
+        .filter(|entry| entry.interface == link.header.index && !is_link_local(entry.address))
 }
 
 /// Returns the default routes through an interface, from all routing tables.
@@ -369,7 +430,7 @@ fn default_routes<'a>(
     routes.iter().filter(|route| {
         route.header.destination_prefix_length == 0
             && route.header.kind == RouteType::Unicast
-            && next_hops(route).0.contains(&link.header.index)
+            && next_hops(route).interfaces.contains(&link.header.index)
     })
 }
 
@@ -404,41 +465,44 @@ fn with_default_route<'a>(
     routes: &[RouteMessage],
 ) -> Result<&'a LinkMessage, UplinkError> {
     let mut defaults: Vec<_> = routes.iter().filter(|route| is_default(route)).collect();
-    // IPv4 comes first.
+    // Prefer IPv4 routes, and then the lowest metric.
     defaults.sort_by_key(|route| (u8::from(route.header.address_family), metric(route)));
-    let interfaces = defaults.into_iter().flat_map(|route| next_hops(route).0);
+    let interfaces = defaults
+        .into_iter()
+        .flat_map(|route| next_hops(route).interfaces);
     interfaces
         .into_iter()
         .find_map(|index| with_index(links, index))
         .ok_or(UplinkError::NoDefaultRoute)
 }
 
-/// Whether an interface has a name. One with `+` at its end stands for all that begin like it, as in iptables and Cilium.
-fn has_name(name: &str, wanted: &str) -> bool {
-    wanted
+/// Returns whether an interface name matches a selector. A trailing `+` matches any suffix, as in
+/// iptables and Cilium.
+fn has_name(name: &str, selector: &str) -> bool {
+    selector
         .strip_suffix('+')
-        .map_or(name == wanted, |start| name.starts_with(start))
+        .map_or(name == selector, |start| name.starts_with(start))
 }
 
-/// Returns the interfaces with an address that a pattern stands for, or else `wanted` itself.
+/// Returns the interfaces with an address that a pattern stands for, or else `selector` itself.
 fn expanded<'a>(
-    wanted: &'a str,
+    selector: &'a str,
     links: &'a [LinkMessage],
     addresses: &[HostAddress],
 ) -> Vec<&'a str> {
     let has_address = |link: &&LinkMessage| {
         addresses
             .iter()
-            .any(|found| found.interface == link.header.index)
+            .any(|entry| entry.interface == link.header.index)
     };
     let names: Vec<_> = links
         .iter()
         .filter(has_address)
         .map(name)
-        .filter(|name| has_name(name, wanted))
+        .filter(|name| has_name(name, selector))
         .collect();
     if names.is_empty() {
-        vec![wanted]
+        vec![selector]
     } else {
         names
     }
@@ -448,30 +512,31 @@ fn expanded<'a>(
 ///
 /// No packet leaves through a loopback or dummy interface, so an address there selects the interface with the default route.
 fn find_wanted<'a>(
-    wanted: &str,
+    selector: &str,
     links: &'a [LinkMessage],
     addresses: &[HostAddress],
     routes: &[RouteMessage],
 ) -> Result<(&'a LinkMessage, Option<HostAddress>), UplinkError> {
-    let Ok(address) = wanted.parse::<IpAddr>() else {
-        let named = links.iter().find(|link| name(link) == wanted);
+    let Ok(address) = selector.parse::<IpAddr>() else {
+        let named = links.iter().find(|link| name(link) == selector);
         return Ok((
-            named.ok_or_else(|| UplinkError::Missing(wanted.to_owned()))?,
+            named.ok_or_else(|| UplinkError::Missing(selector.to_owned()))?,
             None,
         ));
     };
-    let found = addresses.iter().find(|found| found.address == address);
-    let link = match found.and_then(|found| with_index(links, found.interface)) {
+
+    let entry = addresses.iter().find(|entry| entry.address == address);
+    let link = match entry.and_then(|entry| with_index(links, entry.interface)) {
         Some(link) if !is_local(link) => link,
         _ => with_default_route(links, routes)?,
     };
-    Ok((link, found.copied()))
+    Ok((link, entry.copied()))
 }
 
-/// `wanted` has the preferred addresses of masqueraded packets.
+/// Describes a link as an uplink. `preferred_addresses` take precedence for masquerading.
 fn uplink(
     link: &LinkMessage,
-    wanted: &[IpAddr],
+    preferred_addresses: &[IpAddr],
     addresses: &[HostAddress],
 ) -> Result<Uplink, UplinkError> {
     if !has_supported_type(link) {
@@ -480,35 +545,39 @@ fn uplink(
             link.header.link_layer_type,
         ));
     }
-    let first = |is_v4: bool| {
-        let is_own = |found: &&HostAddress| {
-            found.interface == link.header.index && found.address.is_ipv4() == is_v4
+
+    let masquerade_address = |is_v4: bool| {
+        let is_candidate = |entry: &&HostAddress| {
+            entry.interface == link.header.index && entry.address.is_ipv4() == is_v4
         };
-        let mut own: Vec<_> = addresses.iter().filter(is_own).collect();
+        let mut candidates: Vec<_> = addresses.iter().filter(is_candidate).collect();
         if !is_v4 {
             // The kernel lists the newest IPv6 address first.
-            own.reverse();
+            candidates.reverse();
         }
-        // Virtual addresses, which may move to another node, come later and mostly have no network.
-        let best = own.into_iter().min_by_key(|found| {
+
+        // Avoid virtual IPs, which may move to another node. They are added later, and usually
+        // have a host prefix.
+        let best = candidates.into_iter().min_by_key(|entry| {
             (
-                found.is_secondary,
-                !is_in_network(found),
-                is_unique_local(found.address),
+                entry.is_secondary,
+                !is_in_network(entry),
+                is_unique_local(entry.address),
             )
         });
-        let wanted = wanted
+        let preferred_address = preferred_addresses
             .iter()
             .copied()
             .find(|address| address.is_ipv4() == is_v4);
-        wanted.or(best.map(|found| found.address))
+        preferred_address.or(best.map(|entry| entry.address))
     };
+
     Ok(Uplink {
         name: name(link).to_owned(),
         index: link.header.index,
         mtu: mtu(link),
         is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
-        addresses: [first(true), first(false)],
+        addresses: [masquerade_address(true), masquerade_address(false)],
     })
 }
 
@@ -516,16 +585,18 @@ fn with_index(links: &[LinkMessage], index: u32) -> Option<&LinkMessage> {
     links.iter().find(|link| link.header.index == index)
 }
 
-/// Whether it is a private IPv6 address, which the internet cannot reply to (RFC 4193).
+/// Returns whether `address` is a unique local IPv6 address, which is not routable on the internet
+/// (RFC 4193).
 const fn is_unique_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.is_unique_local())
 }
 
-const fn is_in_network(found: &HostAddress) -> bool {
-    found.prefix_len < host_prefix_len(found.address)
+const fn is_in_network(entry: &HostAddress) -> bool {
+    entry.prefix_len < host_prefix_len(entry.address)
 }
 
-/// Other tables are for some packets only, such as those of a VPN.
+/// Returns whether `route` is a default route in the main table. Other tables apply only to some
+/// packets, such as VPN traffic.
 fn is_default(route: &RouteMessage) -> bool {
     route.header.destination_prefix_length == 0
         && route.header.kind == RouteType::Unicast
