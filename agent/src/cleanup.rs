@@ -48,17 +48,21 @@ Example:
   landbridge-agent cleanup --delete /run/landbridge --cni-bin-dir /opt/cni/bin --cni-conf-dir /etc/cni/net.d";
 
 impl CleanupArgs {
+    /// Removes the datapath and the agent's files from this node.
+    ///
     /// # Errors
-    /// The first thing that cannot be removed. The next run continues there.
+    /// Fails at the first item that cannot be removed. It is safe to run the cleanup again.
     pub async fn run(self) -> anyhow::Result<()> {
         let Some(status_address) = self.status_address else {
             return self.clean_up().await;
         };
+
         let signal = shutdown_signal().context("cannot listen for signals")?;
         let mut readiness = Readiness::default();
         let cleanup = readiness.add("cleanup");
         let registry = metrics::registry("agent", env!("CARGO_PKG_VERSION"));
         let server = StatusServer::bind(&[status_address], readiness, registry).await?;
+
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("status server", server.run());
         tasks.spawn_cancellable("cleanup", async move {
@@ -75,11 +79,12 @@ impl CleanupArgs {
         let Places {
             bpf_dir, state_dir, ..
         } = &self.places;
-        // Its lock proves that no agent runs, which would create everything again.
+        // The directory's lock proves that no agent is running, which would recreate everything.
         let state = StateDir::open(state_dir)?;
         if let Some(dirs) = self.places.cni_dirs() {
             dirs.remove()?;
         }
+
         let netlink = Netlink::connect()?;
         // Interfaces first: without its programs, an interface would let every packet through.
         for endpoint in state
@@ -89,6 +94,7 @@ impl CleanupArgs {
         {
             netlink.remove_link(&endpoint.host_interface).await?;
         }
+
         for (destination, route) in routes::read(&netlink, routes::MAIN_TABLE).await? {
             routes::apply(
                 &netlink,
@@ -97,13 +103,15 @@ impl CleanupArgs {
             )
             .await?;
         }
+
         address_announcer::clean_up(&netlink).await?;
         netlink.remove_fair_queues().await?;
         netlink.remove_link(OVERLAY_INTERFACE).await?;
         crate::encryption::clean_up(&netlink).await?;
-        // The proxy ends without it.
+        // The proxy exits when its interface is gone.
         netlink.remove_link(PROXY_INTERFACE).await?;
         block_in_place(|| Datapath::remove(bpf_dir))?;
+
         drop(state);
         for directory in [bpf_dir, state_dir].into_iter().chain(&self.delete) {
             delete(directory)?;

@@ -116,7 +116,8 @@ pub(crate) struct Places {
 impl Places {
     /// `None` if the agent does not install the CNI plugin.
     pub(crate) fn cni_dirs(&self) -> Option<CniDirs> {
-        let (plugins, configuration) = (self.cni_bin_dir.clone()?, self.cni_conf_dir.clone()?);
+        let plugins = self.cni_bin_dir.clone()?;
+        let configuration = self.cni_conf_dir.clone()?;
         Some(CniDirs {
             plugins,
             configuration,

@@ -114,13 +114,14 @@ const TICK: Duration = Duration::from_millis(10);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often round-trip times are published.
 const PATHS_INTERVAL: Duration = Duration::from_millis(500);
-/// Replies that are read before the next probes are due, so that a flood of packets does not delay them.
+/// Maximum number of replies to read at a time, so that a packet flood cannot delay the probes.
 const REPLY_BATCH_LEN: usize = 256;
 
 /// Capacity of each direction of an [`InquiryChannel`]. A message that finds it full is dropped, like a lost packet.
 const INQUIRY_QUEUE_LEN: usize = 256;
 
-/// One end of the channel for inquiries between outlier detection and the prober's sockets. Each message comes with the other node.
+/// One end of the inquiry channel between outlier detection and the prober's sockets. Each message
+/// is paired with the remote node that sent it or should receive it.
 pub(crate) struct InquiryChannel {
     pub(crate) sender: mpsc::Sender<(NodeRef, InquiryMessage)>,
     pub(crate) receiver: mpsc::Receiver<(NodeRef, InquiryMessage)>,
@@ -144,7 +145,7 @@ impl InquiryChannel {
 }
 
 pub(crate) struct HealthProber {
-    /// One for each IP family of the pods.
+    /// One socket for each IP family of the pod network.
     sockets: Vec<EchoSocket>,
     cluster: ClusterName,
     prober: Prober,
@@ -157,7 +158,7 @@ pub(crate) struct HealthProber {
     inquiries: InquiryChannel,
     /// When round-trip times were last published.
     published_at: Option<Instant>,
-    /// [`Prober::reachability_changes`] at that time.
+    /// The value of [`Prober::reachability_changes`] when the results were last published.
     published_changes: u64,
 }
 
@@ -179,12 +180,14 @@ impl HealthProber {
             quality: PathQuality::unproven(),
             ..Health::default()
         });
+
         let [.., high, low] = std::process::id().to_be_bytes();
         let echo = Echo {
-            // 0 is that of notices.
+            // Identifier 0 is reserved for notices and inquiries.
             identifier: u16::from_be_bytes([high, low]).max(1),
             secret: RandomState::new().hash_one(std::process::id()),
         };
+
         let packet_len = u16::try_from(packet_len).unwrap_or(u16::MAX);
         let task = Self {
             sockets: routers
@@ -215,8 +218,10 @@ impl HealthProber {
     /// # Errors
     /// If the socket fails.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
-        // `is_waiting`: replies have arrived since the last tick.
-        let (mut next_tick, mut is_waiting) = (Instant::now(), false);
+        let mut next_tick = Instant::now();
+        // True if an event has arrived since the last tick, so that the next tick has work to do.
+        let mut is_waiting = false;
+
         loop {
             let wake_at = self
                 .prober
@@ -227,6 +232,7 @@ impl HealthProber {
             } else {
                 wake_at.max(next_tick)
             };
+
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
@@ -242,11 +248,13 @@ impl HealthProber {
                 }
                 () = tokio::time::sleep_until(wake_at.into()) => {}
             }
+
             let now = Instant::now();
             is_waiting = now < next_tick;
             if is_waiting {
                 continue;
             }
+
             next_tick = now + TICK;
             self.send_due(now);
             self.publish();
@@ -256,13 +264,15 @@ impl HealthProber {
     fn set_targets(&mut self) {
         let probed = self.probed.get_or_insert_default();
         let changes = changes(probed, &self.targets.borrow_and_update());
-        // A node may get the addresses of another one.
+
+        // Remove all old addresses first, because a node may take over another node's addresses.
         for TargetAddresses { health, router, .. } in
             changes.keys().filter_map(|node| probed.remove(node))
         {
             self.nodes.remove(&health);
             self.nodes.remove(&router);
         }
+
         for (node, addresses) in changes
             .iter()
             .filter_map(|(node, addresses)| Some((node, (*addresses)?)))
@@ -272,6 +282,7 @@ impl HealthProber {
             );
             probed.insert(node.clone(), addresses);
         }
+
         let addresses = changes
             .iter()
             .map(|(node, target)| (node.clone(), target.map(|target| target.health)));
@@ -289,6 +300,7 @@ impl HealthProber {
                 socket.send(probe.address, probe.sequence, probe.len)
             });
         }
+
         for (node, notice) in self.prober.due_notices(now) {
             let Some(router) = self
                 .targets
@@ -323,7 +335,7 @@ impl HealthProber {
             return;
         };
         if let Err(error) = send(socket) {
-            // The prober treats it as a lost packet.
+            // The prober treats a failed send like a lost packet.
             debug!(%address, %error, "probe, notice or inquiry not sent");
         }
     }
@@ -360,23 +372,26 @@ impl HealthProber {
         let settled = self.probed.is_some() && self.prober.is_settled();
         let is_due = self
             .published_at
-            .is_none_or(|at| at.elapsed() >= PATHS_INTERVAL);
-        let before = self.health.borrow();
+            .is_none_or(|published_at| published_at.elapsed() >= PATHS_INTERVAL);
+        let previous_health = self.health.borrow();
         let has_changed = self.prober.reachability_changes() != self.published_changes;
-        if !has_changed && before.settled == settled && !is_due {
+        if !has_changed && previous_health.settled == settled && !is_due {
             return;
         }
-        let mut reachability = Arc::clone(&before.reachability);
+
+        let mut reachability = Arc::clone(&previous_health.reachability);
         if has_changed {
             reachability = Arc::new(self.prober.reachability());
-            log_changes(&before.reachability, &reachability);
+            log_changes(&previous_health.reachability, &reachability);
         }
+
         let paths = self.prober.paths();
-        let quality = before.quality.next(&self.cluster, &paths);
-        log_quality(&before.quality, &quality, &reachability);
-        drop(before);
-        (self.published_at, self.published_changes) =
-            (Some(Instant::now()), self.prober.reachability_changes());
+        let quality = previous_health.quality.next(&self.cluster, &paths);
+        log_quality(&previous_health.quality, &quality, &reachability);
+        drop(previous_health);
+
+        self.published_at = Some(Instant::now());
+        self.published_changes = self.prober.reachability_changes();
         self.health.send_replace(Health {
             reachability,
             mtus: PathMtus::of(&paths),
@@ -387,11 +402,16 @@ impl HealthProber {
     }
 }
 
-/// Returns the targets that are new or have other addresses, and `None` for those that are gone.
-fn changes(before: &Targets, after: &Targets) -> BTreeMap<NodeRef, Option<TargetAddresses>> {
-    let both = merge_join_by(before, after, |(one, _), (other, _)| one.cmp(other));
-    let changed = both.filter_map(|target| match target {
-        Both(before, after) if before.1 == after.1 => None,
+/// Returns the targets that are new or have changed addresses. Removed targets map to `None`.
+fn changes(
+    old_targets: &Targets,
+    new_targets: &Targets,
+) -> BTreeMap<NodeRef, Option<TargetAddresses>> {
+    let pairs = merge_join_by(old_targets, new_targets, |(old_node, _), (new_node, _)| {
+        old_node.cmp(new_node)
+    });
+    let changed = pairs.filter_map(|target| match target {
+        Both((_, old_addresses), (_, new_addresses)) if old_addresses == new_addresses => None,
         Both(_, (node, addresses)) | Right((node, addresses)) => {
             Some((node.clone(), Some(*addresses)))
         }
@@ -417,32 +437,36 @@ fn is_path_error(error: &io::Error) -> bool {
     ) || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
 }
 
-fn log_quality(before: &PathQuality, now: &PathQuality, reachability: &Reachability) {
-    if now.is_own_fault && !before.is_own_fault {
+fn log_quality(old_quality: &PathQuality, new_quality: &PathQuality, reachability: &Reachability) {
+    if new_quality.is_own_fault && !old_quality.is_own_fault {
         warn!(
             "nearly all paths of this node are lossy or slow, so it avoids none: check its load and its interfaces"
         );
     }
-    for (node, fault) in now
+
+    for (node, fault) in new_quality
         .degraded
         .iter()
-        .filter(|(node, _)| !before.degraded.contains_key(node))
+        .filter(|(node, _)| !old_quality.degraded.contains_key(node))
     {
         warn!(%node, fault = fault.name(), "path to a node is bad, its backends get no traffic while others are healthy");
     }
+
     let is_good = |node: &&NodeRef| {
-        !now.is_own_fault && !now.degraded.contains_key(node) && reachability.is_reachable(node)
+        !new_quality.is_own_fault
+            && !new_quality.degraded.contains_key(node)
+            && reachability.is_reachable(node)
     };
-    for node in before.degraded.keys().filter(is_good) {
+    for node in old_quality.degraded.keys().filter(is_good) {
         info!(%node, "path to a node is good again");
     }
 }
 
-fn log_changes(before: &Reachability, now: &Reachability) {
-    for node in now.unreachable.difference(&before.unreachable) {
+fn log_changes(old_state: &Reachability, new_state: &Reachability) {
+    for node in new_state.unreachable.difference(&old_state.unreachable) {
         warn!(%node, "node does not reply to probes, its backends get no traffic while others are healthy");
     }
-    for node in before.unreachable.difference(&now.unreachable) {
+    for node in old_state.unreachable.difference(&new_state.unreachable) {
         info!(%node, "node replies to probes again");
     }
 }

@@ -88,17 +88,17 @@ impl Missing {
     fn list(missing: &[Self]) -> String {
         missing
             .iter()
-            .flat_map(|one| ["\n  - ".to_owned(), one.to_string()])
+            .flat_map(|requirement| ["\n  - ".to_owned(), requirement.to_string()])
             .collect()
     }
 }
 
-/// What follows the checks.
+/// Why the checks are being run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The agent starts, and loads the programs in a moment.
     Start,
-    /// `--check`
+    /// The agent only reports the result (`--check`).
     CheckOnly,
 }
 
@@ -115,23 +115,25 @@ pub(crate) async fn check(
     if !rustix::process::geteuid().is_root() {
         missing.push(Missing::Root);
     } else if let lacking @ [_, ..] = &missing_capabilities()[..] {
-        // Without them, the verifier is stricter, and its reason misleads.
+        // Without these capabilities the verifier is stricter, and its error would be misleading.
         missing.extend(lacking.iter().copied().map(Missing::Capability));
     } else if let Err(error) = check_kernel(config, purpose) {
         // Only root can probe the kernel. Features with a fallback are logged later, when the datapath is
         // loaded.
         missing.push(Missing::Kernel(error));
     }
+
     if netlink
         .lacks_tunnels(config.node.ports.tunnel_protocol)
         .await
     {
         missing.push(Missing::Tunnels(config.node.ports.tunnel_protocol));
     }
+
     if filesystem_type(&config.datapath.bpf.cgroup) != Some(CGROUP2_MAGIC) {
         missing.push(Missing::CgroupV2(config.datapath.bpf.cgroup.clone()));
     }
-    // The directory itself is created later.
+    // The BPF directory is created later, so check its closest existing ancestor.
     if config
         .datapath
         .bpf_dir
@@ -141,10 +143,11 @@ pub(crate) async fn check(
     {
         missing.push(Missing::BpfFilesystem(config.datapath.bpf_dir.clone()));
     }
+
     if netlink
         .interface(OVERLAY_INTERFACE)
         .await
-        .is_ok_and(|own| own.is_none())
+        .is_ok_and(|overlay| overlay.is_none())
         && is_taken(config.node.ports.tunnel)
     {
         missing.push(Missing::OverlayPort(config.node.ports.tunnel));
@@ -156,6 +159,7 @@ pub(crate) async fn check(
             .and_then(CniDirs::obstacle)
             .map(Missing::FirstConfiguration),
     );
+
     match Uplinks::find(netlink, &config.node.uplinks).await {
         Ok(uplinks) if missing.is_empty() => {
             for missing in uplinks.missing() {
@@ -180,18 +184,17 @@ pub async fn check_only(config: &Config) -> anyhow::Result<()> {
 
 /// Loads the programs, because only the verifier knows whether a kernel accepts them.
 ///
-/// At the start on a tested kernel, this is left to the real load. On an older one, a rejection is likely, and should come
-/// before the agent changes the node's network.
+/// When the agent starts on a tested kernel, the real load serves as the check. An older kernel is
+/// likely to reject the programs, which should happen before the agent changes the node's network.
 fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> {
     let kernel = Kernel::probe()?;
     if purpose == Purpose::Start && !kernel.is_older_than_tested() {
         return Ok(());
     }
-    // The node may have no addresses yet. With these, the verifier sees the code of both IP families.
-    let (v4, v6) = (
-        Address::from_ipv4([192, 0, 2, 1]),
-        Address::from_words([1; 4]),
-    );
+
+    // The node may have no addresses yet. Placeholders make the verifier check both IP families.
+    let v4 = Address::from_ipv4([192, 0, 2, 1]);
+    let v6 = Address::from_words([1; 4]);
     let constants = NodeConfig {
         router: v4,
         router6: v6,
@@ -211,10 +214,11 @@ fn check_kernel(config: &Config, purpose: Purpose) -> Result<(), DatapathError> 
 
 /// Returns the names of the capabilities that the agent needs and lacks.
 fn missing_capabilities() -> Vec<&'static str> {
-    let Ok(own) = capabilities(None) else {
+    let Ok(process_capabilities) = capabilities(None) else {
         return Vec::new();
     };
-    // SYS_ADMIN includes the first two (capabilities(7)).
+
+    // `CAP_SYS_ADMIN` implies `CAP_BPF` and `CAP_PERFMON` (capabilities(7)).
     let needed = [
         ("BPF", CapabilitySet::BPF | CapabilitySet::SYS_ADMIN),
         ("PERFMON", CapabilitySet::PERFMON | CapabilitySet::SYS_ADMIN),
@@ -223,7 +227,7 @@ fn missing_capabilities() -> Vec<&'static str> {
     ];
     needed
         .into_iter()
-        .filter(|(_, any)| !own.effective.intersects(*any))
+        .filter(|(_, any)| !process_capabilities.effective.intersects(*any))
         .map(|(name, _)| name)
         .collect()
 }

@@ -92,6 +92,7 @@ async fn pod_cidr(
     if let Some(cidr) = state.pod_cidr()? {
         return Ok(cidr);
     }
+
     let keyspace = Keyspace::state(local.cluster.clone());
     let key = keyspace.key(&RecordName::Node(local.node.clone()));
     let epochs_key = NodeEpochs::key(&local.node).to_string();
@@ -99,6 +100,7 @@ async fn pod_cidr(
         keyspace,
         cluster_id: local.id,
     };
+
     let begin = Instant::now();
     let mut next_log = begin;
     loop {
@@ -128,6 +130,7 @@ async fn pod_cidr(
             ),
             Err(error) => chain(&error),
         };
+
         if begin.elapsed() >= NODE_RECORD_TIMEOUT {
             bail!("no PodCIDR for this node after {NODE_RECORD_TIMEOUT:?}: {reason}");
         }

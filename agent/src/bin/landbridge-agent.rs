@@ -15,7 +15,7 @@ use tracing::{error, info};
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    // Not subcommands in clap, because the required flags of the agent do not apply to them.
+    // These are not clap subcommands, because the agent's required flags do not apply to them.
     let command = env::args_os().nth(1).unwrap_or_default();
     if command == "monitor" {
         return exit_code(MonitorArgs::parse_from(env::args_os().skip(1)).run().await);
@@ -28,6 +28,7 @@ async fn main() -> ExitCode {
             failed => failed,
         });
     }
+
     let args = Args::parse();
     if args.check {
         return exit_code(Box::pin(check(args)).await);
@@ -36,6 +37,7 @@ async fn main() -> ExitCode {
         eprintln!("{error:#}");
         return ExitCode::from(2);
     }
+
     match Box::pin(run(args)).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

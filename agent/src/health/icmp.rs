@@ -27,14 +27,15 @@ const SECRET: Range<usize> = 8..16;
 
 /// Length of an echo request without its IP header, in bytes.
 const ECHO_LEN: usize = SECRET.end;
-/// Longer packets are truncated. The longest notice fits.
+/// The receive buffer size in bytes. It fits the longest notice, and longer packets are truncated.
 const PACKET_LEN: usize = 512;
-/// The header of a notice. Its text follows, filled up with a zero to an even length.
+/// The header of a notice. The notice's text follows, zero-padded to an even length.
 const NOTICE: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbnotice"),
 };
-/// The header of an inquiry or of its answer. JSON follows, padded in the same way. Older agents ignore it.
+/// The header of an inquiry or its answer. JSON follows, zero-padded to an even length. Older
+/// agents ignore these packets.
 const INQUIRY: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbinquir"),
@@ -64,7 +65,8 @@ impl Echo {
         packet[IDENTIFIER].copy_from_slice(&self.identifier.to_be_bytes());
         packet[SEQUENCE].copy_from_slice(&sequence.to_be_bytes());
         packet[SECRET].copy_from_slice(&self.secret.to_be_bytes());
-        // That of ICMPv6 includes the addresses, and the kernel fills it in.
+
+        // The ICMPv6 checksum covers the IP addresses, so the kernel fills it in.
         let checksum = if is_ipv6 { 0 } else { checksum(&packet) };
         packet[CHECKSUM].copy_from_slice(&checksum.to_be_bytes());
         packet
@@ -81,21 +83,23 @@ impl Echo {
         };
         let (header, data) = packet.get(header_len..)?.split_first_chunk::<ECHO_LEN>()?;
         let sequence = u16::from_be_bytes([header[6], header[7]]);
+
         // The kernel has verified the checksum.
-        let is = |types: [u8; 2], echo: Self| {
+        let header_matches = |types: [u8; 2], echo: Self| {
             header[..CHECKSUM.start] == [types[usize::from(is_ipv6)], 0]
                 && header[IDENTIFIER] == echo.identifier.to_be_bytes()
                 && header[SECRET] == echo.secret.to_be_bytes()
         };
-        if is(REQUEST, NOTICE) {
+
+        if header_matches(REQUEST, NOTICE) {
             return Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0'))
                 .map(Message::Notice);
         }
-        if is(REQUEST, INQUIRY) {
+        if header_matches(REQUEST, INQUIRY) {
             let json = data.strip_suffix(&[0]).unwrap_or(data);
             return serde_json::from_slice(json).ok().map(Message::Inquiry);
         }
-        is(REPLY, self).then_some(Message::Reply(sequence))
+        header_matches(REPLY, self).then_some(Message::Reply(sequence))
     }
 }
 
@@ -129,11 +133,13 @@ impl EchoSocket {
         };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(family, SocketType::RAW, flags, Some(protocol))?;
-        // A probe keeps its size, also if a route or an ICMP error says that the path is too narrow.
+
+        // A probe keeps its size even if a route or an ICMP error reports a smaller path MTU.
         match address {
             IpAddr::V4(_) => set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?,
             IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
         }
+
         bind(&socket, &SocketAddr::new(address, 0))?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.into())?,
@@ -152,7 +158,7 @@ impl EchoSocket {
         self.socket.writable().await
     }
 
-    /// Sends a request. `packet_len` is the length of its IP packet, which is filled up with zeros.
+    /// Sends an echo request, zero-padded to an IP packet of `packet_len` bytes.
     pub(crate) fn send(
         &self,
         address: IpAddr,

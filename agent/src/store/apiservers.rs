@@ -1,7 +1,8 @@
 //! Follows apiservers that Kubernetes moves from node to node.
 //!
-//! The store lists its members at once. If all that this agent knows are gone, the file has the new ones: it is a `ConfigMap`,
-//! which the kubelet updates within about a minute.
+//! The store's member list reflects changes immediately. If all members that this agent knows are
+//! gone, the apiservers file lists their replacements. The file is a `ConfigMap`, which the kubelet
+//! updates within about a minute.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,13 +18,13 @@ use tracing::warn;
 /// Ports of apiservers on Kubernetes.
 pub(crate) const STORE_PORT: u16 = 2479;
 pub(crate) const CERTIFICATE_PORT: u16 = 2390;
-/// Shorter than the replacement of two apiservers.
+/// How often the endpoints are refreshed. It takes longer than this to replace two apiservers.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the URLs in the file.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the file cannot be read.
 pub(crate) fn read(file: &Path) -> anyhow::Result<BTreeSet<String>> {
     let text = fs::read_to_string(file)
         .with_context(|| format!("--apiservers-file: cannot read {}", file.display()))?;
@@ -37,6 +38,7 @@ pub(crate) async fn follow(file: Option<&Path>, store: &KvClient) -> ! {
     } else {
         pending().await
     };
+
     let mut members = BTreeSet::new();
     loop {
         members = store.member_urls().await.unwrap_or(members);

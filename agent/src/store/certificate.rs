@@ -31,7 +31,7 @@ use self::client_certificate::ClientCertificate;
 use super::apiservers::certificate_urls;
 use crate::host::files::replace;
 
-/// Certificates are valid for 30 days.
+/// How often the certificate is renewed. Certificates are valid for 30 days.
 const RENEWAL_INTERVAL: Duration = Duration::from_hours(24);
 /// How often the certificate is checked, and a failed renewal is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -51,7 +51,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Gets certificates from the apiserver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CertificateSource {
-    /// URLs where apiservers issue certificates. Empty for those of the store.
+    /// The URLs at which apiservers issue certificates. If empty, the store's hosts are used.
     pub(crate) urls: Vec<String>,
     /// Service account token of this pod. Kubernetes renews the file.
     pub(crate) token: PathBuf,
@@ -60,7 +60,7 @@ pub(crate) struct CertificateSource {
 }
 
 impl CertificateSource {
-    /// Gets a new certificate. Without an apiserver, an existing one is used further.
+    /// Obtains a new certificate. If no apiserver responds, an existing certificate stays in use.
     ///
     /// # Errors
     /// If the node has no certificate after two minutes.
@@ -108,8 +108,8 @@ impl CertificateSource {
         Ok(())
     }
 
-    /// Renews the certificate every day, and if the cluster has a new CA. The first time is soon, because the one from
-    /// the start may be unusable.
+    /// Renews the certificate every day, and whenever the cluster has a new CA. The first renewal
+    /// happens early, because the certificate that the agent started with may be unusable.
     pub(crate) async fn run(self, store: KvClient) -> ! {
         let mut renewed: Option<Instant> = None;
         loop {
@@ -121,6 +121,7 @@ impl CertificateSource {
             {
                 continue;
             }
+
             match self.renew(&store).await {
                 Ok(()) => renewed = Some(Instant::now()),
                 Err(error) => warn!(
@@ -131,7 +132,7 @@ impl CertificateSource {
         }
     }
 
-    /// Asks one apiserver after the other.
+    /// Requests a new certificate from each apiserver in turn, until a request succeeds.
     async fn renew(&self, store: &KvClient) -> anyhow::Result<()> {
         let certificate_request = request_for(&self.key()?)?;
         let token = read(&self.token)?.trim().to_owned();
@@ -139,6 +140,7 @@ impl CertificateSource {
             token,
             certificate_request,
         };
+
         let mut errors = Vec::new();
         let urls = if self.urls.is_empty() {
             certificate_urls(store)
@@ -173,6 +175,7 @@ impl CertificateSource {
             .to_owned();
         let ca = Certificate::from_pem(read(&self.files.ca)?);
         let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(host);
+
         let endpoint = endpoint
             .tls_config(tls)?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -180,6 +183,7 @@ impl CertificateSource {
         let channel = endpoint.connect().await;
         let channel =
             channel.with_context(|| format!("cannot connect to the apiserver at {url}"))?;
+
         let signed = CertificatesClient::new(channel)
             .sign_agent_certificate(request)
             .await;

@@ -6,8 +6,8 @@
 //!   └─► one PeerWatcher for each peer ──┘
 //! ```
 //!
-//! The watchers are those of the apiserver, with the same rules. The local store still decides who is a peer, and whether the
-//! traffic to it is encrypted.
+//! The agent uses the same watchers and admission rules as the apiserver. The local store still
+//! decides which clusters are peers, and whether the traffic to them is encrypted.
 
 mod copies;
 
@@ -43,15 +43,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer that cannot be read for this long is a problem of the node.
 const PROBLEM_DELAY: Duration = Duration::from_secs(15);
-/// Updates of all peers that wait. Each may be a complete list.
+/// Capacity of the update queue that all peers share. One update may hold a complete list.
 const UPDATE_QUEUE_LEN: usize = 8;
-/// Peers that a problem names.
+/// Maximum number of unreadable peers that the node reports.
 const MAX_NAMED: usize = 5;
 
 /// The task between the feeds and the reconciler.
 pub(crate) struct DirectPeers {
     local: LocalNode,
-    /// For the credentials, with a folder for each peer.
+    /// The directory for credentials, with a subdirectory for each peer.
     folder: PathBuf,
     events: mpsc::Receiver<StoreEvent>,
     reconciler: mpsc::Sender<StoreEvent>,
@@ -64,7 +64,7 @@ pub(crate) struct DirectPeers {
     node_owners: Arc<NodeOwners>,
     peer_count: watch::Sender<usize>,
     watchers: BTreeMap<ClusterName, Watcher>,
-    /// Since when each of these peers is not read.
+    /// The peers whose stores cannot be read, each with the time when that was first noticed.
     unread: BTreeMap<ClusterName, Instant>,
 }
 
@@ -78,7 +78,7 @@ struct Watcher {
     task: AbortOnDropHandle<()>,
 }
 
-/// The way from the watcher of a peer to [`DirectPeers`].
+/// The channel from one peer's watcher to [`DirectPeers`].
 #[derive(Clone)]
 struct Updates {
     peer: ClusterName,
@@ -86,7 +86,7 @@ struct Updates {
 }
 
 impl DirectPeers {
-    /// Takes over the queue of the reconciler, and puts its own in the place.
+    /// Inserts this task in front of the reconciler, by replacing `queue` with the task's own queue.
     pub(crate) fn insert(
         queue: &mut mpsc::Sender<StoreEvent>,
         local: LocalNode,
@@ -123,6 +123,7 @@ impl DirectPeers {
         let (queue, mut updates) = mpsc::channel(UPDATE_QUEUE_LEN);
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         loop {
             let events = tokio::select! {
                 Some(event) = self.events.recv() => {
@@ -132,16 +133,18 @@ impl DirectPeers {
                 Some((peer, update)) = updates.recv() => self.copies.update(&peer, update),
                 _ = ticks.tick() => self.check(&queue)?,
             };
+
             for event in events {
                 if self.reconciler.send(event).await.is_err() {
-                    // The reconciler has ended. Its error has to be the first that the agent sees.
+                    // The reconciler has ended. Wait forever, so that the agent reports the
+                    // reconciler's error.
                     return std::future::pending().await;
                 }
             }
         }
     }
 
-    /// Keeps the records that are meant for this task.
+    /// Records the peers and the local address ranges that an event carries.
     fn note(&mut self, event: &StoreEvent) {
         self.complete_feeds.extend(event.completed_feed());
         let Some(Change { key, value }) = event.change() else {
@@ -161,7 +164,8 @@ impl DirectPeers {
         self.has_new_records = true;
     }
 
-    /// Brings the watchers up to date. Returns the changes of the copies of peers that can no longer be read.
+    /// Brings the watchers up to date. Peers that cannot be read fall back to the apiserver's copy,
+    /// and the resulting events are returned.
     fn check(
         &mut self,
         queue: &mpsc::Sender<(ClusterName, Update)>,
@@ -169,6 +173,7 @@ impl DirectPeers {
         if self.complete_feeds.len() < PREFIXES.len() {
             return Ok(Vec::new());
         }
+
         let mut is_outdated = std::mem::take(&mut self.has_new_records);
         for (name, watcher) in &mut self.watchers {
             ensure!(
@@ -180,22 +185,24 @@ impl DirectPeers {
         if is_outdated {
             self.update_watchers(queue);
         }
-        let mut is_unread = self.copies.peers();
-        is_unread.remove(&self.local.cluster);
+
+        let mut unread_peers = self.copies.peers();
+        unread_peers.remove(&self.local.cluster);
         for (name, watcher) in &self.watchers {
             let state = watcher.state.borrow();
             let is_read =
-                state.outage.is_none() && state.phase == Phase::Synced && is_unread.remove(name);
-            // After a pause, a complete list replaces what came from the copy.
+                state.outage.is_none() && state.phase == Phase::Synced && unread_peers.remove(name);
+            // When a watcher resumes, its complete list replaces the apiserver's copy.
             watcher
                 .may_write
                 .send_if_modified(|may_write| std::mem::replace(may_write, is_read) != is_read);
         }
-        let events = is_unread
+
+        let events = unread_peers
             .iter()
             .flat_map(|peer| self.copies.fall_back(peer))
             .collect();
-        self.report(is_unread);
+        self.report(unread_peers);
         Ok(events)
     }
 
@@ -206,6 +213,7 @@ impl DirectPeers {
             .into_iter()
             .map(|peer| (peer.clone(), since(&peer)))
             .collect();
+
         let lasting = self
             .unread
             .iter()
@@ -229,17 +237,19 @@ impl DirectPeers {
         let mut running = std::mem::take(&mut self.watchers);
         self.node_owners = Arc::new(self.next_owners(&running));
         self.peer_count.send_replace(self.records.len());
-        if let Some(own) = self.own_addresses.clone() {
+
+        if let Some(local_addresses) = self.own_addresses.clone() {
             let peers = self
                 .records
                 .iter()
                 .map(|(name, record)| (name.clone(), Addresses::of_peer(&record.peer)));
             let clusters = Arc::new(
                 peers
-                    .chain([(self.local.cluster.clone(), own)])
+                    .chain([(self.local.cluster.clone(), local_addresses)])
                     .collect::<BTreeMap<_, _>>()
                     .into(),
             );
+
             for (name, record) in &self.records {
                 let rules = AdmissionRules::new(
                     (name, &record.peer),
@@ -264,14 +274,16 @@ impl DirectPeers {
                 }
             }
         }
+
         for name in running.keys() {
             let _ = fs::remove_dir_all(self.folder.join(name.as_str()));
         }
     }
 
-    /// The apiserver decides who has a node address. Until it has, the peer that this node saw first has it.
+    /// Computes which peer owns each node IP. The apiserver's decision takes precedence. Until the
+    /// apiserver has decided, the peer whose claim this node saw first owns the address.
     fn next_owners(&self, running: &BTreeMap<ClusterName, Watcher>) -> NodeOwners {
-        let with = |is_included: &dyn Fn(&ClusterName, IpAddr) -> bool| {
+        let claims_including = |is_included: &dyn Fn(&ClusterName, IpAddr) -> bool| {
             let claims = self.records.iter().map(|(name, record)| {
                 let seen = running
                     .get(name)
@@ -293,19 +305,22 @@ impl DirectPeers {
             });
             claims.collect()
         };
-        let in_order = [
-            with(&|_, _| false),
-            with(&|name, address| self.node_owners.get(address) == Some(name)),
-            with(&|_, _| true),
+
+        // The apiserver's assignments come first, then the current owners, then all other claims.
+        let claims_by_priority = [
+            claims_including(&|_, _| false),
+            claims_including(&|name, address| self.node_owners.get(address) == Some(name)),
+            claims_including(&|_, _| true),
         ];
-        in_order
+        claims_by_priority
             .iter()
             .fold(NodeOwners::default(), |owners, claims| {
                 owners.update(claims, Instant::now().into_std())
             })
     }
 
-    /// Returns the `running` watcher with new rules, or a new one if that needs another connection.
+    /// Returns the `running` watcher with new rules, or a new watcher if the connection settings
+    /// have changed.
     fn watch(
         &self,
         running: Option<Watcher>,
@@ -314,8 +329,10 @@ impl DirectPeers {
         updates: Updates,
     ) -> anyhow::Result<Watcher> {
         let folder = self.folder.join(updates.peer.as_str());
-        let [ca, certificate, key] =
-            ["ca.pem", "certificate.pem", "key.pem"].map(|file| folder.join(file));
+        let ca = folder.join("ca.pem");
+        let certificate = folder.join("certificate.pem");
+        let key = folder.join("key.pem");
+
         let credentials =
             |record: &DirectPeer| [&record.ca, &record.certificate, &record.key].map(String::clone);
         if running
@@ -330,6 +347,7 @@ impl DirectPeers {
                 replace(path, content.as_bytes(), 0o600)?;
             }
         }
+
         let connection = |record: &DirectPeer| {
             (
                 record.peer.id,
@@ -346,6 +364,7 @@ impl DirectPeers {
                 ..running
             });
         }
+
         let peer_store = KvClient::untrusted(ClientOptions {
             endpoints: record.peer.endpoints.clone(),
             tls: Some(TlsFiles {
@@ -356,15 +375,29 @@ impl DirectPeers {
             }),
             request_timeout: REQUEST_TIMEOUT,
         })?;
+
+        Ok(self.spawn_watcher(peer_store, record, rules, updates))
+    }
+
+    /// Starts the task that follows the records and the drains in a peer's store.
+    fn spawn_watcher(
+        &self,
+        peer_store: KvClient,
+        record: &DirectPeer,
+        rules: AdmissionRules,
+        updates: Updates,
+    ) -> Watcher {
         let pace = Pace {
             peer_count: self.peer_count.subscribe(),
             start: Instant::now(),
             peer_id: record.peer.id,
         };
-        let (rules, may_write) = (watch::Sender::new(rules), watch::Sender::new(false));
+        let rules = watch::Sender::new(rules);
+        let may_write = watch::Sender::new(false);
         let (state_sender, state) = watch::channel(PeerState::new());
         let (claimed_sender, claimed_nodes) = watch::channel(None);
         let (view, shared) = watch::channel(None);
+
         let shared_watcher = SharedWatcher {
             peer: updates.peer.clone(),
             cluster: self.local.cluster.clone(),
@@ -383,6 +416,7 @@ impl DirectPeers {
             claimed_nodes: claimed_sender,
             pace,
         };
+
         let task = tokio::spawn(async {
             tokio::join!(
                 watcher.run(),
@@ -390,23 +424,24 @@ impl DirectPeers {
                 updates.follow_drains(shared)
             );
         });
-        Ok(Watcher {
+
+        Watcher {
             record: record.clone(),
             rules,
             may_write,
             state,
             claimed_nodes,
             task: AbortOnDropHandle::new(task),
-        })
+        }
     }
 }
 
-/// Below the state directory.
+/// The subdirectory of the state directory that holds the credentials for peers.
 const FOLDER: &str = "peers";
 
-/// Deletes the credentials of an earlier agent. The store has those that are still needed.
+/// Deletes the peer credentials of an earlier agent. Any that are still needed are in the store.
 pub(crate) fn remove_credentials(state_dir: &Path) {
-    // Usually there are none.
+    // The directory usually does not exist, so errors are ignored.
     let _ = fs::remove_dir_all(state_dir.join(FOLDER));
 }
 
@@ -423,7 +458,7 @@ impl Updates {
                 .borrow_and_update()
                 .as_ref()
                 .map(|shared| shared.drains.clone());
-            // The last valid record stays.
+            // An invalid record is ignored, so that the last valid record stays in effect.
             if published != last
                 && let Some(Ok(drains)) = published
                     .as_ref()

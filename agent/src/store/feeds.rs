@@ -19,7 +19,8 @@ use self::first_list::FirstList;
 use self::kept_records::KeptRecords;
 use super::journal::Journal;
 
-/// Health reports of other nodes are missing on purpose: each node probes the others itself.
+/// The store prefixes that the agent reads. They deliberately exclude the health reports of other
+/// nodes, because each node runs its own probes.
 pub(crate) const PREFIXES: [&str; 6] = [
     "cilium/cluster-config/",
     "cilium/synced/",
@@ -29,7 +30,7 @@ pub(crate) const PREFIXES: [&str; 6] = [
     "landbridge/shared/",
 ];
 
-/// Store events that wait for the reconciler. When the queue is full, the feeds wait.
+/// Capacity of the reconciler's store event queue. When the queue is full, the feeds wait.
 pub(crate) const EVENT_QUEUE_LEN: usize = 4096;
 
 /// A feed uses the saved records if its first list makes no progress for this long.
@@ -38,9 +39,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A change of the records that the agent uses.
 #[derive(Debug)]
 pub(crate) enum StoreEvent {
-    /// With the index of its feed in [`PREFIXES`].
+    /// An event from the local store, with the index of its feed in [`PREFIXES`].
     Feed(usize, FeedEvent),
-    /// From the store of a peer, with the key that its copy has.
+    /// A change read directly from a peer's store, under the key of the apiserver's copy.
     Direct(Write),
     /// A record that the previous agent has saved.
     Saved { key: String, value: Vec<u8> },
@@ -170,7 +171,8 @@ impl FeedTask {
 
     async fn send(&self, event: StoreEvent) {
         if self.events.send(event).await.is_err() {
-            // The reconciler has ended. Its error has to be the first that the agent sees.
+            // The reconciler has ended. Wait forever, so that the agent reports the reconciler's
+            // error.
             pending::<()>().await;
         }
     }

@@ -73,7 +73,8 @@ impl JournalWriter {
 
             for event in batch.drain(..) {
                 if self.reconciler.send(event).await.is_err() {
-                    // The reconciler has ended. Its error has to be the first that the agent sees.
+                    // The reconciler has ended. Wait forever, so that the agent reports the
+                    // reconciler's error.
                     return pending().await;
                 }
             }

@@ -15,7 +15,7 @@ use crate::node::plan::EpochReport;
 /// How often the record is compared with the store, which may have lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Runs until the future is dropped.
+/// Publishes the node's epochs to the store, until the future is dropped.
 pub(crate) async fn publish(
     store: KvClient,
     node: ObjectName,
@@ -29,7 +29,7 @@ pub(crate) async fn publish(
         if !report.record.applied.is_empty()
             && let Err(error) = write(&store, &key, &report.record).await
         {
-            // The node report warns about the same store.
+            // The node report already logs a warning when the store is unavailable.
             debug!(error = chain(&error), "epochs not written, retrying");
             sleep(backoff.failed()).await;
             continue;
@@ -38,7 +38,8 @@ pub(crate) async fn publish(
 
         sleep(NodeEpochs::write_interval(report.cluster_size)).await;
         if let Ok(Err(_)) = timeout(CHECK_INTERVAL, reports.changed()).await {
-            // The reconciler has ended, and its error is the one to report.
+            // The reconciler has ended. Wait forever, so that the agent reports the reconciler's
+            // error.
             return pending().await;
         }
     }

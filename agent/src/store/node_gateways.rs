@@ -16,17 +16,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time from the death of the agent until another node stands by. A lease that expires too early only causes ARP requests.
 const LEASE_TTL: Duration = Duration::from_secs(4);
 
-/// Runs until the future is dropped.
+/// Publishes the addresses of the node's Gateways to the store, until the future is dropped.
 pub(crate) async fn publish(
     store: KvClient,
     node: ObjectName,
     mut gateways: watch::Receiver<Option<NodeGateways>>,
 ) -> ! {
-    let (key, mut is_failing) = (NodeGateways::key(&node).to_string(), false);
+    let key = NodeGateways::key(&node).to_string();
+    let mut is_failing = false;
+
     loop {
-        let own = gateways.borrow_and_update().clone();
-        if let Some(own) = &own {
-            let written = write(&store, &key, own).await;
+        let record = gateways.borrow_and_update().clone();
+        if let Some(record) = &record {
+            let written = write(&store, &key, record).await;
             if let Err(error) = &written
                 && !is_failing
             {
@@ -37,18 +39,16 @@ pub(crate) async fn publish(
             }
             is_failing = written.is_err();
         }
-        let is_checked = is_failing || own.is_some_and(|own| !own.addresses.is_empty());
-        if let Ok(Err(_)) = timeout(
-            if is_checked {
-                CHECK_INTERVAL
-            } else {
-                Duration::MAX
-            },
-            gateways.changed(),
-        )
-        .await
-        {
-            // The reconciler has ended, and its error is the one to report.
+
+        let is_checked = is_failing || record.is_some_and(|record| !record.addresses.is_empty());
+        let wait_time = if is_checked {
+            CHECK_INTERVAL
+        } else {
+            Duration::MAX
+        };
+        if let Ok(Err(_)) = timeout(wait_time, gateways.changed()).await {
+            // The reconciler has ended. Wait forever, so that the agent reports the reconciler's
+            // error.
             std::future::pending::<()>().await;
         }
     }
@@ -61,21 +61,25 @@ pub(crate) async fn keep_lease(
     mut gateways: watch::Receiver<Option<NodeGateways>>,
 ) -> ! {
     let key = GatewayLease::key(&node).to_string();
-    let is_ready = |own: &Option<NodeGateways>| own.as_ref().is_some_and(|own| own.is_ready);
+    let is_ready =
+        |record: &Option<NodeGateways>| record.as_ref().is_some_and(|record| record.is_ready);
     let mut backoff = Backoff::default();
+
     loop {
         if gateways.wait_for(is_ready).await.is_err() {
-            // The reconciler has ended, and its error is the one to report.
+            // The reconciler has ended. Wait forever, so that the agent reports the reconciler's
+            // error.
             std::future::pending::<()>().await;
         }
+
         tokio::select! {
             held = hold_lease(&store, &key) => match held {
                 Ok(()) => backoff = Backoff::default(),
-                // `publish` warns about the same store.
+                // `publish` already logs a warning when the store is unavailable.
                 Err(error) => debug!(error = chain(&error), "Gateway lease not written, retrying"),
             },
-            // The lease then expires.
-            () = async { drop(gateways.wait_for(|own| !is_ready(own)).await) } => continue,
+            // When the node stops serving Gateways, the lease is left to expire.
+            () = async { drop(gateways.wait_for(|record| !is_ready(record)).await) } => continue,
         }
         sleep(backoff.failed()).await;
     }
@@ -89,13 +93,13 @@ async fn hold_lease(store: &KvClient, key: &str) -> Result<(), ClientError> {
     Ok(())
 }
 
-async fn write(store: &KvClient, key: &str, own: &NodeGateways) -> Result<(), ClientError> {
+async fn write(store: &KvClient, key: &str, record: &NodeGateways) -> Result<(), ClientError> {
     let stored = store
         .get(key)
         .await?
-        .and_then(|found| NodeGateways::decode(key, &found.value).ok());
-    if stored.unwrap_or_default() != *own {
-        store.put(key, own.encode(), None).await?;
+        .and_then(|entry| NodeGateways::decode(key, &entry.value).ok());
+    if stored.unwrap_or_default() != *record {
+        store.put(key, record.encode(), None).await?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The client certificate in a file: when it is valid, for which key, and of which CA.
+//! Reads the validity period, the public key and the issuing CA of a client certificate.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,8 +15,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct ClientCertificate {
     pub(super) validity: Validity,
     pub(super) public_key: Vec<u8>,
-    /// Serial number of the CA that the cluster uses, if it has signed the certificate. While the CA is replaced, the new one
-    /// is first in the file.
+    /// The serial number of the cluster's current CA, if that CA signed the certificate. During a
+    /// CA rotation, the new CA comes first in the CA file.
     pub(super) used_ca: Option<String>,
 }
 
@@ -31,12 +31,14 @@ impl ClientCertificate {
         let pem = certificates(chain).next();
         let pem = pem.ok_or_else(|| anyhow!("the file has no certificate in PEM format"))?;
         let parsed = pem.parse_x509().context("invalid certificate")?;
+
         let validity = parsed.validity();
         let used_ca = certificates(cas).next().and_then(|ca| {
             let ca = ca.parse_x509().ok()?;
             parsed.verify_signature(Some(ca.public_key())).ok()?;
             Some(ca.raw_serial_as_string())
         });
+
         Ok(Self {
             validity: Validity {
                 from: validity.not_before.timestamp(),
@@ -47,7 +49,7 @@ impl ClientCertificate {
         })
     }
 
-    /// Whether it has to be renewed.
+    /// Returns whether the certificate has to be renewed.
     pub(super) fn is_due(&self, now: SystemTime) -> bool {
         self.validity.is_due_for_renewal(seconds(now)) || self.used_ca.is_none()
     }

@@ -35,7 +35,8 @@ pub(crate) struct CertificateRenewal {
 }
 
 impl CertificateRenewal {
-    /// Returns also the request for the node's report. It is empty while the certificate is not due.
+    /// Creates the task, and a receiver for the certificate signing request in the node report.
+    /// The request is empty while no renewal is due.
     pub(crate) fn new(
         client: KvClient,
         node: &ObjectName,
@@ -64,6 +65,7 @@ impl CertificateRenewal {
                 );
                 false
             });
+
             unanswered = if is_requested { unanswered + 1 } else { 0 };
             if unanswered % ANSWERS_PER_WARNING == ANSWERS_BEFORE_WARNING {
                 warn!(
@@ -71,6 +73,7 @@ impl CertificateRenewal {
                      new one with `landbridge-apiserver certificate`"
                 );
             }
+
             sleep(if is_requested {
                 ANSWER_INTERVAL
             } else {
@@ -80,7 +83,7 @@ impl CertificateRenewal {
         }
     }
 
-    /// Returns whether the agent waits for an answer.
+    /// Advances the renewal by one step. Returns whether the agent is waiting for the apiserver.
     async fn renew(&self, now: SystemTime) -> anyhow::Result<bool> {
         self.update_cas().await?;
         let current = ClientCertificate::read(&self.files)?;
@@ -88,6 +91,7 @@ impl CertificateRenewal {
             self.request.send_replace(String::new());
             return Ok(false);
         }
+
         if self.request.borrow().is_empty() {
             self.request
                 .send_replace(request_for(&KeyPair::from_pem(&read(&self.files.key)?)?)?);
@@ -95,14 +99,18 @@ impl CertificateRenewal {
         let Some(answer) = self.client.get(&self.answer_key).await? else {
             return Ok(true);
         };
-        let (renewed, now) = (std::str::from_utf8(&answer.value)?, seconds(now));
-        let new = ClientCertificate::parse(renewed, &read(&self.files.ca)?)?;
+
+        let renewed = std::str::from_utf8(&answer.value)?;
+        let now = seconds(now);
+        let candidate = ClientCertificate::parse(renewed, &read(&self.files.ca)?)?;
         let is_later =
-            new.validity.until > current.validity.until || !current.validity.contains(now);
-        let is_usable = new.public_key == current.public_key && new.validity.contains(now);
-        if !is_usable || new.used_ca.is_none() || !(is_later || current.used_ca.is_none()) {
+            candidate.validity.until > current.validity.until || !current.validity.contains(now);
+        let is_usable =
+            candidate.public_key == current.public_key && candidate.validity.contains(now);
+        if !is_usable || candidate.used_ca.is_none() || !(is_later || current.used_ca.is_none()) {
             return Ok(true);
         }
+
         write_private(&self.files.certificate, renewed)?;
         self.request.send_replace(String::new());
         info!("renewed the certificate for the store");
@@ -116,10 +124,11 @@ impl CertificateRenewal {
             return Ok(());
         };
         let cas = StoreEndpoints::decode(&key, &published.value)?.ca_certificates;
-        // Older apiservers publish none.
+        // Older apiservers do not publish CA certificates.
         if cas.is_empty() || cas == read(&self.files.ca)? {
             return Ok(());
         }
+
         write_private(&self.files.ca, &cas)?;
         info!("the cluster replaces its CA");
         Ok(())

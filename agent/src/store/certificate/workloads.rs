@@ -4,7 +4,7 @@
 //! reconciler ─► identities ─► new keys ─► requests ─► apiserver ─► certificates ─► certificates.json ─► proxy
 //! ```
 //!
-//! - Keys are made here, and never leave the node. Each renewal has a new one.
+//! - Keys are generated on the node and never leave it. Each renewal uses a new key.
 //! - The file outlives the agent. So a restart needs no apiserver, and the proxy needs no agent.
 
 use std::collections::BTreeMap;
@@ -37,10 +37,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request stays in the store.
 const REQUEST_TTL: Duration = Duration::from_secs(30);
 
-/// What the node reports.
+/// The state of the workload certificates, for the node report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WorkloadState {
-    /// That of the certificate that expires first.
+    /// The validity period of the certificate that expires first.
     pub(crate) validity: Option<Validity>,
     pub(crate) problem: Option<String>,
 }
@@ -49,10 +49,10 @@ pub(crate) struct WorkloadCertificateKeeper {
     store: KvClient,
     node: ObjectName,
     file: PathBuf,
-    /// `None` until the agent has read the store.
+    /// The certificates that this node needs, or `None` until the agent has read the store.
     wanted: watch::Receiver<Option<WantedCertificates>>,
     state: watch::Sender<WorkloadState>,
-    /// The content of the file.
+    /// The certificates and keys that are saved in the proxy's file.
     held: Svids,
 }
 
@@ -88,40 +88,43 @@ impl WorkloadCertificateKeeper {
             } else {
                 Ok(())
             };
+
             let problem = updated.err().map(|error| format!("{error:#}"));
             let is_failing = problem.is_some();
             // A change of labels can make one request fail, so only a second failure is reported.
-            self.report(problem.filter(|_| pause > FIRST_PAUSE));
+            let has_failed_before = pause > FIRST_PAUSE;
+            self.report(if has_failed_before { problem } else { None });
+
             pause = if is_failing {
                 (2 * pause).min(CHECK_INTERVAL)
             } else {
                 FIRST_PAUSE
             };
-            if let Ok(Err(_)) = timeout(
-                if is_failing { pause } else { CHECK_INTERVAL },
-                self.wanted.changed(),
-            )
-            .await
-            {
-                // The reconciler has ended, and its error is the one to report.
+            let wait_time = if is_failing { pause } else { CHECK_INTERVAL };
+            if let Ok(Err(_)) = timeout(wait_time, self.wanted.changed()).await {
+                // The reconciler has ended. Wait forever, so that the agent reports the
+                // reconciler's error.
                 std::future::pending::<()>().await;
             }
         }
     }
 
     fn report(&self, problem: Option<String>) {
-        let all = self
+        let certificates = self
             .held
             .values()
             .filter_map(|svid| ClientCertificate::parse(&svid.certificate, "").ok());
-        let validity = all
+        let validity = certificates
             .map(|parsed| parsed.validity)
             .min_by_key(|validity| validity.until);
-        let before = self.state.send_replace(WorkloadState {
+
+        let previous_state = self.state.send_replace(WorkloadState {
             validity,
             problem: problem.clone(),
         });
-        if let Some(problem) = problem.filter(|_| before.problem.is_none()) {
+        if previous_state.problem.is_none()
+            && let Some(problem) = problem
+        {
             warn!(
                 problem,
                 "certificates for mTLS are not up to date, retrying"
@@ -129,19 +132,24 @@ impl WorkloadCertificateKeeper {
         }
     }
 
+    /// Requests the certificates that are missing or due for renewal, and saves them for the proxy.
     /// Fails if a certificate is still missing or due afterwards.
     async fn update(&mut self, wanted: &WantedCertificates) -> anyhow::Result<()> {
         let mut svids = self.held.clone();
         svids.retain(|identity, _| wanted.pods.contains_key(identity));
-        let asked = due(&svids, wanted, SystemTime::now());
-        let mut answers = if asked.is_empty() {
+
+        let due_pods = due(&svids, wanted, SystemTime::now());
+        let mut answers = if due_pods.is_empty() {
             Ok(BTreeMap::new())
         } else {
-            self.request(&asked).await
+            self.request(&due_pods).await
         };
         for (identity, svid) in answers.iter().flatten() {
-            svids.extend(svid.as_ref().ok().map(|svid| (*identity, svid.clone())));
+            if let Ok(svid) = svid {
+                svids.insert(*identity, svid.clone());
+            }
         }
+
         if svids != self.held {
             files::replace(&self.file, &serde_json::to_vec(&svids)?, 0o600).with_context(|| {
                 format!(
@@ -155,6 +163,7 @@ impl WorkloadCertificateKeeper {
             );
             self.held = svids;
         }
+
         let Some((identity, pod)) = due(&self.held, wanted, SystemTime::now()).pop_first() else {
             return Ok(());
         };
@@ -179,7 +188,8 @@ impl WorkloadCertificateKeeper {
         &self,
         pods: &BTreeMap<u32, &NamespacedName>,
     ) -> anyhow::Result<BTreeMap<u32, Result<Svid, String>>> {
-        let (mut keys, mut record) = (BTreeMap::new(), WorkloadRequests::default());
+        let mut keys = BTreeMap::new();
+        let mut record = WorkloadRequests::default();
         for (&identity, &pod) in pods.iter().take(WorkloadRequests::MAX_REQUESTS) {
             let key = KeyPair::generate()?;
             record.requests.insert(
@@ -191,6 +201,7 @@ impl WorkloadCertificateKeeper {
             );
             keys.insert(identity, key.serialize_pem());
         }
+
         let mut feed = self
             .store
             .feed(&WorkloadCertificates::key(&self.node).to_string());
@@ -203,10 +214,11 @@ impl WorkloadCertificateKeeper {
                 Some(lease.id()),
             )
             .await?;
+
         let answered = async {
             loop {
-                if let FeedEvent::Upsert(found) = feed.next().await?
-                    && let Ok(answer) = WorkloadCertificates::decode(&found.key, &found.value)
+                if let FeedEvent::Upsert(entry) = feed.next().await?
+                    && let Ok(answer) = WorkloadCertificates::decode(&entry.key, &entry.value)
                     && answer.revision == revision
                 {
                     return Some(answer.certificates);
@@ -218,6 +230,7 @@ impl WorkloadCertificateKeeper {
             .ok()
             .flatten()
             .context("no apiserver answers; see its log")?;
+
         let svids = answers.into_iter().filter_map(|(identity, answer)| {
             let key = keys.remove(&identity)?;
             Some((
@@ -241,6 +254,7 @@ fn due<'a>(
                 && (parsed.used_ca.is_some() || wanted.ca.is_empty())
         })
     };
+
     let pods = wanted
         .pods
         .iter()

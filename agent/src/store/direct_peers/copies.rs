@@ -6,8 +6,9 @@
 //!        ◄── the peer cannot be read ───────
 //! ```
 //!
-//! The copy may be older than what the node has read itself. So the way back applies only those changes of the copy that the
-//! node has not seen. Drains apply from both sides at once: the node reports the revision of the local store that it follows.
+//! The apiserver's copy may be older than what the node has read directly. Falling back to the copy
+//! therefore applies only the changes that the node has not seen. Drains from both sources apply
+//! immediately, because the node reports the revision of the local store that it follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ pub(super) enum Update {
     /// All records.
     List(Vec<Write>),
     Changes(Vec<Write>),
-    /// `None` if it drains nothing.
+    /// The peer's drain record, or `None` if the peer drains nothing.
     Drains(Option<Vec<u8>>),
 }
 
@@ -38,12 +39,13 @@ struct PeerCopy {
     is_direct: bool,
     /// The records that the reconciler has.
     applied: BTreeMap<String, Vec<u8>>,
-    /// Values of the copy that differed from those when they came. `None` is a deletion.
+    /// Changes to the apiserver's copy that are held back because they differed from the applied
+    /// records when they arrived. `None` is a deletion.
     held: BTreeMap<String, Option<Vec<u8>>>,
 }
 
 impl Copies {
-    /// The clusters with a config, including this one.
+    /// Returns the clusters that have a cluster config, including the local cluster.
     pub(super) fn peers(&self) -> BTreeSet<ClusterName> {
         self.0
             .iter()
@@ -52,17 +54,20 @@ impl Copies {
             .collect()
     }
 
-    /// Returns the events to apply instead of one of the local store.
+    /// Returns the events to apply in place of an event from the local store.
     pub(super) fn filter(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
         let Some(Change { key, value }) = event.change() else {
             return vec![event];
         };
+
         if let Ok(cluster) = cluster_of_config_key(key.as_bytes()) {
             if value.is_some() {
                 self.0.entry(cluster).or_default().is_peer = true;
                 return vec![event];
             }
-            // The copy may not have all records that the node has read.
+
+            // The peer was removed. Delete all applied records, because the apiserver's copy may
+            // lack some records that the node has read directly.
             let keys = self
                 .0
                 .remove(&cluster)
@@ -74,6 +79,7 @@ impl Copies {
                 .chain(keys.map(|key| StoreEvent::Direct(Write::Delete { key })))
                 .collect();
         }
+
         // cilium/cache/<kind>/v1/<cluster>/…
         let cluster = key
             .strip_prefix(CACHE_PREFIX)
@@ -83,11 +89,13 @@ impl Copies {
         else {
             return vec![event];
         };
+
         let copy = self.0.entry(cluster).or_default();
         if !copy.is_direct {
             copy.set(key, value);
             return vec![event];
         }
+
         if copy.applied.get(key).map(Vec::as_slice) == value {
             copy.held.remove(key);
         } else {
@@ -111,6 +119,7 @@ impl Copies {
         let Some(copy) = self.0.get_mut(peer).filter(|copy| copy.is_peer) else {
             return Vec::new();
         };
+
         match update {
             Update::Drains(value) => {
                 vec![StoreEvent::Direct(write(
@@ -119,12 +128,12 @@ impl Copies {
                 ))]
             }
             Update::Changes(writes) if copy.is_direct => copy.apply(writes),
-            // A list follows.
+            // The changes can be dropped, because a complete list will follow.
             Update::Changes(_) => Vec::new(),
             Update::List(mut writes) => {
                 copy.is_direct = true;
                 let listed: BTreeSet<_> = writes.iter().map(|write| parts(write).0).collect();
-                // An address is deleted before its identity.
+                // The reverse order deletes each address before its identity.
                 let stale = copy
                     .applied
                     .keys()
@@ -135,7 +144,8 @@ impl Copies {
                         .map(|key| Write::Delete { key: key.clone() })
                         .collect::<Vec<_>>(),
                 );
-                // The epoch stands for all changes, including these deletions.
+
+                // The epoch goes last, because it confirms all changes, including the deletions.
                 writes.sort_by_key(|write| Epoch::peer_of(parts(write).0).is_some());
                 copy.held.clear();
                 copy.apply(writes)
@@ -143,7 +153,7 @@ impl Copies {
         }
     }
 
-    /// Follows the copy of `peer` again, and returns its changes that have waited.
+    /// Switches `peer` back to the apiserver's copy, and returns the changes that were held back.
     pub(super) fn fall_back(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
         let Some(copy) = self.0.get_mut(peer) else {
             return Vec::new();
@@ -161,14 +171,14 @@ impl Copies {
 impl PeerCopy {
     /// Returns whether the record has changed.
     fn set(&mut self, key: &str, value: Option<&[u8]>) -> bool {
-        let before = match value {
+        let old_value = match value {
             Some(value) => self.applied.insert(key.to_owned(), value.to_vec()),
             None => self.applied.remove(key),
         };
-        before.as_deref() != value
+        old_value.as_deref() != value
     }
 
-    /// Returns those writes that change a record. The config of the peer is none.
+    /// Applies `writes`, and returns an event for each changed record. Ignores the peer's config.
     fn apply(&mut self, writes: Vec<Write>) -> Vec<StoreEvent> {
         let changes = writes.into_iter().filter(|write| {
             let (key, value) = parts(write);

@@ -15,7 +15,9 @@ pub(super) struct KeptRecords(BTreeMap<String, BTreeSet<String>>);
 impl KeptRecords {
     /// Returns the events to apply instead of `event`.
     pub(super) fn filter(&mut self, event: FeedEvent) -> impl Iterator<Item = FeedEvent> + use<> {
-        let (mut released, mut is_kept) = (Vec::new(), false);
+        let mut released = Vec::new();
+        let mut is_kept = false;
+
         match &event {
             FeedEvent::Upsert(record) => {
                 if let Some(cluster) = cluster_of_lost_cache_key(&record.key) {
@@ -27,7 +29,7 @@ impl KeptRecords {
             FeedEvent::Delete { key, revision } => {
                 if let Some(cluster) = cluster_of_lost_cache_key(key) {
                     let deleted = self.0.remove(cluster).into_iter().flatten();
-                    // An address is deleted before its identity.
+                    // The reverse order deletes each address before its identity.
                     released.extend(deleted.rev().map(|key| FeedEvent::Delete {
                         key,
                         revision: *revision,
@@ -39,7 +41,9 @@ impl KeptRecords {
             }
             _ => {}
         }
-        released.into_iter().chain((!is_kept).then_some(event))
+
+        let forwarded_event = if is_kept { None } else { Some(event) };
+        released.into_iter().chain(forwarded_event)
     }
 
     /// Returns the deletions that are held back for the cluster of `key`. `None` unless the store has lost its records.

@@ -29,7 +29,7 @@ const SPACE_CHECK_BYTES: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 pub(crate) struct Journal {
     path: PathBuf,
-    /// A file with another header is ignored.
+    /// The expected first line of the file. A file with another header is ignored.
     header: String,
 }
 
