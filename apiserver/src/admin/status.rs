@@ -15,6 +15,7 @@ mod encryption;
 mod failovers;
 mod gateways;
 mod links;
+mod problem_list;
 mod problems;
 mod replicas;
 mod service_health;
@@ -44,10 +45,10 @@ pub(super) struct StatusSnapshot {
     /// Revision of the local store, or the error of the request.
     pub(super) revision: Result<i64, String>,
     pub(super) is_publisher: bool,
-    /// Within the cluster.
+    /// The encryption mode for traffic within the cluster.
     pub(super) encryption: EncryptionMode,
     pub(super) replicas: Vec<ReplicaStatus>,
-    /// Where peers reach the store.
+    /// The URLs at which peers reach the store.
     pub(super) store_urls: Vec<String>,
     pub(super) nodes: BTreeMap<ObjectName, Node>,
     pub(super) reports: BTreeMap<ObjectName, NodeReport>,
@@ -59,7 +60,7 @@ pub(super) struct StatusSnapshot {
     pub(super) certificates: Vec<(String, Validity)>,
     /// Problems that were found earlier, one sentence each.
     pub(super) other_problems: Vec<(&'static Check, String)>,
-    /// In seconds since 1970.
+    /// The current time in seconds since the Unix epoch.
     pub(super) now_seconds: i64,
     pub(super) now: Instant,
 }
@@ -69,7 +70,7 @@ pub(super) struct PeerSnapshot {
     pub(super) record: Peer,
     pub(super) state: PeerState,
     pub(super) reads_flows: bool,
-    /// Validity of the client certificate for its store. `None` if there is none.
+    /// Validity of the client certificate for the peer's store, if there is such a certificate.
     pub(super) certificate: Option<Validity>,
 }
 
@@ -79,6 +80,7 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
     let problems = problems::problems(snapshot, &drains);
     let mut warnings = crashes::warnings(snapshot);
     warnings.extend(service_health::unknown_clusters(snapshot));
+
     GetStatusResponse {
         cluster: snapshot.cluster.to_string(),
         id: snapshot.id.get().into(),
@@ -129,37 +131,33 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
 }
 
 fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {
-    let own = snapshot.certificates.iter().cloned();
+    let apiserver = snapshot.certificates.iter().cloned();
     let reports = snapshot.reports.iter();
     let agents =
         reports.filter_map(|(node, report)| Some((format!("agent {node}"), report.certificate?)));
     let peers = snapshot.peers.iter();
     let peers = peers.filter_map(|(name, peer)| Some((format!("peer {name}"), peer.certificate?)));
+
     let status = |(name, Validity { from, until })| CertificateStatus {
         name,
         valid_from: from,
         expires: until,
     };
-    own.chain(agents).chain(peers).map(status).collect()
+    apiserver.chain(agents).chain(peers).map(status).collect()
 }
 
 fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) -> NodeStatus {
-    let internal = node
+    let internal_ip = node
         .addresses
         .iter()
         .find(|address| address.address_type == AddressType::InternalIp);
     let no_report = NodeReport::default();
     let is_reporting = report.is_some();
     let report = report.unwrap_or(&no_report);
-    let (paths, omitted_paths, drops, synced_peers) = if without_paths {
-        (vec![], vec![], vec![], vec![])
-    } else {
-        let synced = report.synced.iter().map(ToString::to_string).collect();
-        (paths(report), omitted_paths(report), drops(report), synced)
-    };
-    NodeStatus {
+
+    let mut status = NodeStatus {
         name: node.name.to_string(),
-        address: internal
+        address: internal_ip
             .map(|address| address.ip.to_string())
             .unwrap_or_default(),
         pod_cidr: node
@@ -178,18 +176,19 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
             .unwrap_or_default(),
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
-        encrypted_paths: if without_paths {
-            Vec::new()
-        } else {
-            encryption::paths(report)
-        },
         edge: edge::status(&report.edge),
         applied_revision: report.applied_revision,
-        paths,
-        omitted_paths,
-        drops,
-        synced_peers,
+        ..NodeStatus::default()
+    };
+
+    if !without_paths {
+        status.synced_peers = report.synced.iter().map(ToString::to_string).collect();
+        status.paths = paths(report);
+        status.omitted_paths = omitted_paths(report);
+        status.drops = drops(report);
+        status.encrypted_paths = encryption::paths(report);
     }
+    status
 }
 
 fn paths(report: &NodeReport) -> Vec<Path> {
@@ -253,6 +252,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         .round_trip
         .map(|round_trip| round_trip.as_micros())
         .unwrap_or_default();
+
     PeerStatus {
         name: name.to_string(),
         id: peer.record.id.into(),
@@ -299,31 +299,36 @@ fn service_status(
         ramp.is_some_and(|ramp| ramp.at(snapshot.now_seconds * 1000) == 0)
     };
     let by_name = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
-    let (traffic, now) = (&snapshot.traffic, snapshot.now_seconds * 1000);
+
+    let traffic = &snapshot.traffic;
+    let now = snapshot.now_seconds * 1000;
     let mut healthy = snapshot.backends.healthy(name);
     let is_forced = healthy
         .any(|(cluster, backend)| traffic.removes(name, cluster, backend.node.as_ref(), now));
-    // As for agents: after a forced drain, backends that are out of service do not count.
-    let counts = |cluster: &ClusterName, backend: &Backend| {
+    // After a forced drain, backends that are out of service do not count. Agents use the same rule.
+    let is_in_service = |cluster: &ClusterName, backend: &Backend| {
         !is_forced || traffic.share(name, cluster, backend.node.as_ref(), now) > 0
     };
     let backends = snapshot
         .backends
-        .count(name, counts)
+        .count(name, is_in_service)
         .into_iter()
         .map(by_name)
         .collect();
+
     let drained = snapshot.backends.count(name, |cluster, backend| {
         !is_forced && is_drained(cluster, backend)
     });
     let drained = drained.into_iter().filter(|(_, count)| *count > 0);
-    let own = snapshot
+
+    let local_backends = snapshot
         .backends
         .healthy(name)
         .filter(|(cluster, _)| **cluster == snapshot.cluster);
-    let own = own
+    let local_backends = local_backends
         .filter(|(cluster, backend)| !is_drained(cluster, backend))
         .map(|(_, backend)| backend);
+
     ServiceStatus {
         namespace: name.namespace.to_string(),
         name: name.name.to_string(),
@@ -347,7 +352,9 @@ fn service_status(
             .map(ToString::to_string)
             .collect(),
         shared: service.global && service.shared,
-        only_node: only_node(own).map(ToString::to_string).unwrap_or_default(),
+        only_node: only_node(local_backends)
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         order: service
             .balance
             .failover

@@ -9,8 +9,8 @@
 //! A drain begins only if no cluster needs the part ([`guard`]), and counts as complete when all nodes have confirmed it
 //! ([`client_views`]).
 //!
-//! A cluster decides about its own backends and its own clients. So no cluster can take another one out of service, and one
-//! that is down can still be avoided by the others.
+//! A cluster only controls its own backends and its own clients. No cluster can take another
+//! cluster out of service, but the other clusters can still avoid a cluster that is down.
 
 mod client_views;
 mod guard;
@@ -19,7 +19,9 @@ mod last_backends;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use landbridge_api::admin::{DrainRequest, DrainResponse, SetWeightsRequest, SetWeightsResponse};
+use landbridge_api::admin::{
+    DrainRequest, DrainResponse, DrainStatus, SetWeightsRequest, SetWeightsResponse,
+};
 use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, DrainNote, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing,
     LocalService, NamespacedName, ObjectName, Ramp,
@@ -39,8 +41,16 @@ use crate::store::{RecordView, has_record};
 
 /// Longest duration of a shift: 7 days.
 const MAX_MILLIS: u64 = 7 * 24 * 3600 * 1000;
-/// Attempts to change a record while others change it, too.
+/// Maximum number of attempts to update a record that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 10;
+
+/// The outcome of updating a record in the store.
+struct RecordUpdate<T> {
+    /// The value that the change function returned.
+    result: T,
+    /// Whether the record changed or, in a dry run, would have changed.
+    is_changed: bool,
+}
 
 impl AdminContext {
     /// Drains a part of this cluster or of a peer, or returns it to service.
@@ -49,7 +59,8 @@ impl AdminContext {
         request: &DrainRequest,
         now: SystemTime,
     ) -> Result<DrainResponse, AdminError> {
-        let (now, duration) = (unix_millis(now), duration(request.over_millis)?);
+        let now = unix_millis(now);
+        let duration = duration(request.over_millis)?;
         let peer = if request.peer.is_empty() {
             None
         } else {
@@ -65,25 +76,27 @@ impl AdminContext {
                 .transpose()?,
         };
         let note = note(request, now, duration, peer.is_some())?;
+
         let guard = if request.undrain {
             Guard::default()
         } else {
             self.guard(&part, request.dry_run).await?
         };
-        let last: BTreeSet<_> = guard
+        let stranded_services: BTreeSet<_> = guard
             .needed_by
             .iter()
             .map(|(service, _)| service.clone())
             .collect();
-        let last: Vec<_> = last.into_iter().collect();
-        let is_refused = !last.is_empty() && !request.force;
+        let stranded_services: Vec<_> = stranded_services.into_iter().collect();
+        let is_refused = !stranded_services.is_empty() && !request.force;
+
         let target = if request.undrain { Ramp::ALL } else { 0 };
         let change = |drains: &mut Drains| {
             if !request.undrain {
                 drains.proposals.remove(&part.key());
             }
             let mut changed = drains.clone();
-            part.force(&mut changed, &last);
+            part.force(&mut changed, &stranded_services);
             let ramp = part.shift(&mut changed, target, now, duration);
             let is_changed = changed != *drains;
             if !is_refused && !request.dry_run {
@@ -101,39 +114,57 @@ impl AdminContext {
             (ramp, is_changed, changed)
         };
         let (ramp, is_changed, drains) = self.change_drains(&part.cluster, now, change).await?;
-        let checked = DrainResponse {
-            last_backends: last.iter().map(ToString::to_string).collect(),
+
+        let guard_response = DrainResponse {
+            last_backends: stranded_services.iter().map(ToString::to_string).collect(),
             ..guard.into()
         };
         if is_refused {
-            return Ok(checked);
+            return Ok(guard_response);
         }
         if is_changed && !request.dry_run {
             info!(%part, undrain = request.undrain, duration_ms = duration, "traffic is shifted by an operator");
         }
-        let mut remaining = Vec::new();
-        if request.undrain {
-            remaining.extend(drain_status(&part.cluster, &drains, peer.is_some(), now));
-            if let Some(peer) = &peer {
-                let published = self
-                    .traffic()
-                    .await?
-                    .drains
-                    .remove(peer)
-                    .unwrap_or_default();
-                remaining.extend(drain_status(peer, &published, false, now));
-            }
-            remaining.retain(|drain| drain.target < Ramp::ALL);
-        }
+
+        let remaining = if request.undrain {
+            self.remaining_drains(&part.cluster, &drains, peer.as_ref(), now)
+                .await?
+        } else {
+            Vec::new()
+        };
         Ok(DrainResponse {
             changed: is_changed,
             complete_millis: ramp.end,
             remaining,
-            ..checked
+            ..guard_response
         })
     }
 
-    /// Changes the drains of this cluster, or what it has decided about those of a peer.
+    /// Returns the drains of `cluster` that are still in effect after an undrain. For a peer, this
+    /// includes the drains that the peer has published itself.
+    async fn remaining_drains(
+        &self,
+        cluster: &ClusterName,
+        drains: &Drains,
+        peer: Option<&ClusterName>,
+        now: i64,
+    ) -> Result<Vec<DrainStatus>, AdminError> {
+        let mut remaining: Vec<_> = drain_status(cluster, drains, peer.is_some(), now).collect();
+        if let Some(peer) = peer {
+            let published = self
+                .traffic()
+                .await?
+                .drains
+                .remove(peer)
+                .unwrap_or_default();
+            remaining.extend(drain_status(peer, &published, false, now));
+        }
+
+        remaining.retain(|drain| drain.target < Ramp::ALL);
+        Ok(remaining)
+    }
+
+    /// Changes this cluster's own drains or, for a peer, the drains that only local clients follow.
     async fn change_drains<T>(
         &self,
         cluster: &ClusterName,
@@ -146,8 +177,9 @@ impl AdminContext {
                     drains.change(now, &change)
                 })
                 .await?
-                .0);
+                .result);
         }
+
         let change = |traffic: &mut ClientTraffic| {
             let result = traffic
                 .peers
@@ -157,7 +189,10 @@ impl AdminContext {
             traffic.peers.retain(|_, drains| !drains.is_empty());
             result
         };
-        Ok(self.update(&ClientTraffic::key(), false, change).await?.0)
+        Ok(self
+            .update(&ClientTraffic::key(), false, change)
+            .await?
+            .result)
     }
 
     /// Sets the weights of a service for the clients of this cluster.
@@ -166,58 +201,43 @@ impl AdminContext {
         request: &SetWeightsRequest,
         now: SystemTime,
     ) -> Result<SetWeightsResponse, AdminError> {
-        let (now, duration) = (unix_millis(now), duration(request.over_millis)?);
+        let now = unix_millis(now);
+        let duration = duration(request.over_millis)?;
         let name = parse_service(&request.service)?;
         let state = self.service_state().await?;
-        let service = state.services.get(&name).filter(|service| service.global);
-        let Some(service) = service else {
-            return if request.weights.is_empty() {
-                self.remove_weights(&name, request.dry_run).await
-            } else {
-                Err(AdminError::NoService {
-                    name,
-                    cluster: self.config.cluster().clone(),
-                })
-            };
-        };
         if request.weights.is_empty() {
             return self.remove_weights(&name, request.dry_run).await;
         }
-        let mut weights = BTreeMap::new();
-        for (cluster, weight) in &request.weights {
-            let cluster = ClusterName::new(cluster)?;
-            if cluster != *self.config.cluster() {
-                self.parse_known_peer(cluster.as_str())?;
-            }
-            weights.insert(cluster, *weight);
-        }
-        if weights.values().all(|weight| *weight == 0)
-            || weights
-                .values()
-                .any(|weight| *weight > LoadBalancing::MAX_WEIGHT)
-        {
-            return Err(AdminError::Weights {
-                max: LoadBalancing::MAX_WEIGHT,
+        let Some(service) = state.services.get(&name).filter(|service| service.global) else {
+            return Err(AdminError::NoService {
+                name,
+                cluster: self.config.cluster().clone(),
             });
-        }
+        };
+        let weights = self.parse_weights(request)?;
+
         let targets = thousandths(&weights);
         let usual = usual_shares(
             service,
             self.config.cluster(),
             state.backends.count(&name, |_, _| true),
         );
+
         let change = |traffic: &mut ClientTraffic| {
-            let before = traffic.weights.remove(&name);
-            let ramps = shift_weights(before.as_ref(), &usual, &targets, now, duration);
+            let old_ramps = traffic.weights.remove(&name);
+            let ramps = shift_weights(old_ramps.as_ref(), &usual, &targets, now, duration);
             let end = ramps
                 .values()
                 .map(|ramp| ramp.end)
                 .max()
                 .unwrap_or_default();
             traffic.weights.insert(name.clone(), ramps);
-            (before, end)
+            (old_ramps, end)
         };
-        let ((replaced, end), is_changed, _) = self
+        let RecordUpdate {
+            result: (replaced, end),
+            is_changed,
+        } = self
             .update(&ClientTraffic::key(), request.dry_run, change)
             .await?;
         Ok(SetWeightsResponse {
@@ -227,21 +247,48 @@ impl AdminContext {
         })
     }
 
+    /// Parses the requested weights. Every cluster must be this cluster or a peer, and at least one
+    /// weight must be positive.
+    fn parse_weights(
+        &self,
+        request: &SetWeightsRequest,
+    ) -> Result<BTreeMap<ClusterName, u32>, AdminError> {
+        let mut weights = BTreeMap::new();
+        for (cluster, weight) in &request.weights {
+            let cluster = ClusterName::new(cluster)?;
+            if cluster != *self.config.cluster() {
+                self.parse_known_peer(cluster.as_str())?;
+            }
+            weights.insert(cluster, *weight);
+        }
+
+        if weights.values().all(|weight| *weight == 0)
+            || weights
+                .values()
+                .any(|weight| *weight > LoadBalancing::MAX_WEIGHT)
+        {
+            return Err(AdminError::Weights {
+                max: LoadBalancing::MAX_WEIGHT,
+            });
+        }
+        Ok(weights)
+    }
+
     async fn remove_weights(
         &self,
         name: &NamespacedName,
         dry_run: bool,
     ) -> Result<SetWeightsResponse, AdminError> {
         let change = |traffic: &mut ClientTraffic| traffic.weights.remove(name);
-        let (replaced, changed, _) = self.update(&ClientTraffic::key(), dry_run, change).await?;
+        let update = self.update(&ClientTraffic::key(), dry_run, change).await?;
         Ok(SetWeightsResponse {
-            changed,
+            changed: update.is_changed,
             complete_millis: 0,
-            replaced: targets_of(replaced),
+            replaced: targets_of(update.result),
         })
     }
 
-    /// Makes completed shifts independent of the clocks of nodes, and removes those about former peers.
+    /// Makes completed traffic shifts independent of node clocks, and removes drains of former peers.
     pub(super) async fn settle_traffic(&self, now: SystemTime) -> Result<(), AdminError> {
         let now = unix_millis(now);
         let peers = self
@@ -254,6 +301,7 @@ impl AdminContext {
             drains.settle(now);
         })
         .await?;
+
         let settle = |traffic: &mut ClientTraffic| {
             traffic.settle(now);
             if let Some(peers) = &peers {
@@ -284,30 +332,36 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Changes a record that other replicas may change at the same time. Returns the result of `change`, whether the record
-    /// is different now, and the record.
+    /// Changes a record that other replicas may change at the same time.
     async fn update<R: LandbridgeRecord + Default + Clone + PartialEq, T>(
         &self,
         key: &LandbridgeKey,
         dry_run: bool,
         change: impl Fn(&mut R) -> T,
-    ) -> Result<(T, bool, R), AdminError> {
+    ) -> Result<RecordUpdate<T>, AdminError> {
         let key = key.to_string();
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.store.get(&key).await?;
-            let before = stored
+            let old_record = stored
                 .as_ref()
                 .map(|stored| R::decode(&key, &stored.value))
                 .transpose()?;
-            let before = before.unwrap_or_default();
-            let mut record = before.clone();
+            let old_record = old_record.unwrap_or_default();
+
+            let mut record = old_record.clone();
             let result = change(&mut record);
-            if record == before || dry_run {
-                return Ok((result, record != before, record));
+            if record == old_record || dry_run {
+                return Ok(RecordUpdate {
+                    result,
+                    is_changed: record != old_record,
+                });
             }
             let revision = stored.map_or(0, |stored| stored.mod_revision);
             if self.store.replace(&key, record.encode(), revision).await? {
-                return Ok((result, true, record));
+                return Ok(RecordUpdate {
+                    result,
+                    is_changed: true,
+                });
             }
         }
         Err(AdminError::Contended { key })
@@ -320,7 +374,7 @@ impl AdminContext {
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
-        // Unreadable records are in the status.
+        // Unreadable records are ignored here, because the cluster status lists them.
         let mut problems = Vec::new();
         let services = services(&self.store, &mut problems).await?;
         let reports = reports(&self.store, &mut problems).await?;
@@ -364,6 +418,7 @@ impl AdminContext {
         if is_of_peer {
             return Err(AdminError::PeerNode);
         }
+
         let nodes = self
             .records
             .nodes
@@ -393,14 +448,15 @@ fn note(
     if is_of_peer && request.close_after_millis.is_some() {
         return Err(AdminError::ClosePeer);
     }
+
     let start = request
         .close_after_millis
         .map(self::duration)
         .transpose()?
         .map(|after| now + duration + after);
     let over = self::duration(request.close_over_millis)?;
-    let [author, reason] =
-        [&request.author, &request.reason].map(|text| text.chars().take(MAX_CHARS).collect());
+    let author = request.author.chars().take(MAX_CHARS).collect();
+    let reason = request.reason.chars().take(MAX_CHARS).collect();
     let close = start.map(|start| Ramp {
         start,
         end: start + over,
@@ -416,10 +472,11 @@ fn note(
     })
 }
 
-/// Adds what a repeated command says to the note of a drain. Its age stays.
+/// Updates the note of a drain from a repeated command, keeping the original start time.
 fn amend(note: &mut DrainNote, new: &DrainNote) {
     if !new.reason.is_empty() {
-        (note.author, note.reason) = (new.author.clone(), new.reason.clone());
+        note.author.clone_from(&new.author);
+        note.reason.clone_from(&new.reason);
     }
     note.close = new.close.or(note.close);
 }
@@ -431,8 +488,10 @@ pub(super) fn parse_service(name: &str) -> Result<NamespacedName, AdminError> {
 }
 
 fn duration(millis: u64) -> Result<i64, AdminError> {
-    let valid = i64::try_from(millis).ok().filter(|_| millis <= MAX_MILLIS);
-    valid.ok_or(AdminError::Duration)
+    if millis > MAX_MILLIS {
+        return Err(AdminError::Duration);
+    }
+    i64::try_from(millis).map_err(|_| AdminError::Duration)
 }
 
 pub(crate) fn unix_millis(now: SystemTime) -> i64 {
@@ -443,7 +502,7 @@ pub(crate) fn unix_millis(now: SystemTime) -> i64 {
     i64::try_from(now).unwrap_or(i64::MAX)
 }
 
-/// Returns the share of each weight in thousandths. A weight above 0 has at least one.
+/// Converts weights to shares in thousandths. A positive weight gets at least one thousandth.
 fn thousandths(weights: &BTreeMap<ClusterName, u32>) -> BTreeMap<ClusterName, u32> {
     let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
     let share = |weight: u32| {
@@ -456,10 +515,11 @@ fn thousandths(weights: &BTreeMap<ClusterName, u32>) -> BTreeMap<ClusterName, u3
         .collect()
 }
 
-/// Returns the shares of clusters without the weights of an operator. `healthy` has their numbers of backends.
+/// Returns each cluster's share when no operator has set weights. `healthy` is the number of
+/// healthy backends per cluster.
 fn usual_shares(
     service: &LocalService,
-    own: &ClusterName,
+    local_cluster: &ClusterName,
     mut healthy: BTreeMap<ClusterName, u32>,
 ) -> BTreeMap<ClusterName, u32> {
     if service.balance.weights.values().any(|weight| *weight > 0) {
@@ -468,30 +528,35 @@ fn usual_shares(
     healthy.retain(|_, count| *count > 0);
     let best = healthy
         .keys()
-        .map(|cluster| service.preference(own, cluster))
+        .map(|cluster| service.preference(local_cluster, cluster))
         .min();
-    healthy.retain(|cluster, _| Some(service.preference(own, cluster)) == best);
+    healthy.retain(|cluster, _| Some(service.preference(local_cluster, cluster)) == best);
     thousandths(&healthy)
 }
 
-/// Returns ramps from the present weights to `targets`. Without a present weight, a cluster starts with its `usual` one.
+/// Returns ramps from the current weights to `targets`. If no weights were set before, each cluster
+/// starts at its `usual` share.
 fn shift_weights(
-    before: Option<&BTreeMap<ClusterName, Ramp>>,
+    old_ramps: Option<&BTreeMap<ClusterName, Ramp>>,
     usual: &BTreeMap<ClusterName, u32>,
     targets: &BTreeMap<ClusterName, u32>,
     now: i64,
     duration: i64,
 ) -> BTreeMap<ClusterName, Ramp> {
-    let present = |cluster: &ClusterName| match before {
-        Some(before) => before.get(cluster).copied().unwrap_or(Ramp::constant(0)),
+    let current_ramp = |cluster: &ClusterName| match old_ramps {
+        Some(old_ramps) => old_ramps.get(cluster).copied().unwrap_or(Ramp::constant(0)),
         None => Ramp::constant(usual.get(cluster).copied().unwrap_or_default()),
     };
-    let known = before.into_iter().flat_map(BTreeMap::keys);
-    let usual = usual.keys().filter(|_| before.is_none());
-    let clusters: BTreeSet<&ClusterName> = targets.keys().chain(known).chain(usual).collect();
+
+    let mut clusters: BTreeSet<&ClusterName> = targets.keys().collect();
+    match old_ramps {
+        Some(old_ramps) => clusters.extend(old_ramps.keys()),
+        None => clusters.extend(usual.keys()),
+    }
+
     let ramp = |cluster: &ClusterName| {
         let target = targets.get(cluster).copied().unwrap_or_default();
-        present(cluster).towards(target, now, duration)
+        current_ramp(cluster).towards(target, now, duration)
     };
     clusters
         .into_iter()

@@ -44,6 +44,7 @@ impl AdminContext {
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
+
         let unreadable = nodes
             .unreadable
             .iter()
@@ -54,6 +55,7 @@ impl AdminContext {
             .collect();
         let reports = reports(&self.store, &mut unreadable).await?;
         let services = services(&self.store, &mut unreadable).await?;
+
         let states = self.peer_states.borrow().clone();
         let peer_snapshot = |(name, record): (&ClusterName, &Peer)| {
             let state = states
@@ -79,6 +81,7 @@ impl AdminContext {
                 },
             )
         };
+
         let replicas = self.replicas(clock).await?;
         let traffic = match self.traffic().await {
             Err(AdminError::Record(error)) => {
@@ -91,17 +94,19 @@ impl AdminContext {
             .backends(&peers.records, &services, &reports, &traffic)
             .await?;
         let certificates = self.pki.certificates().into_iter();
+
         let mut other_problems = self.other_problems();
         if !*self.is_publisher.borrow()
-            && let Some(found) = self.store.get(&problems_key()).await?
+            && let Some(record) = self.store.get(&problems_key()).await?
         {
             other_problems.extend(
-                String::from_utf8_lossy(&found.value)
+                String::from_utf8_lossy(&record.value)
                     .lines()
                     .map(|text| (&checks::OBJECTS, text.to_owned())),
             );
         }
         other_problems.extend(unreadable.into_iter().map(|text| (&checks::RECORDS, text)));
+
         let snapshot = StatusSnapshot {
             cluster: self.config.cluster().clone(),
             id: self.config.origin.cluster_id,
@@ -164,11 +169,11 @@ impl AdminContext {
 }
 
 pub(in super::super) async fn reports(
-    own: &KvClient,
+    store: &KvClient,
     problems: &mut Vec<String>,
 ) -> Result<BTreeMap<ObjectName, NodeReport>, AdminError> {
     let mut reports = BTreeMap::new();
-    for record in own.list(Area::Health.prefix().as_str()).await?.key_values {
+    for record in store.list(Area::Health.prefix().as_str()).await?.key_values {
         let key = LandbridgeKey::parse(record.key.as_bytes()).ok();
         let Some(node) = key.and_then(|key| NodeReport::node_of(&key)) else {
             continue;
@@ -185,12 +190,12 @@ pub(in super::super) async fn reports(
 }
 
 pub(in super::super) async fn services(
-    own: &KvClient,
+    store: &KvClient,
     problems: &mut Vec<String>,
 ) -> Result<BTreeMap<NamespacedName, LocalService>, AdminError> {
     let prefix = LocalService::prefix();
     let mut services = BTreeMap::new();
-    for record in own.list(prefix.as_str()).await?.key_values {
+    for record in store.list(prefix.as_str()).await?.key_values {
         let name = record
             .key
             .strip_prefix(prefix.as_str())

@@ -4,7 +4,7 @@ use landbridge_api::checks;
 use landbridge_kvstore_schema::{ObjectName, RecentCrashes};
 
 use super::StatusSnapshot;
-use super::problems::Problems;
+use super::problem_list::Problems;
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     for (node, report) in &snapshot.reports {
@@ -32,7 +32,7 @@ pub(super) fn warnings(snapshot: &StatusSnapshot) -> Vec<String> {
 }
 
 fn describe(node: &ObjectName, program: &str, crashes: RecentCrashes, now_seconds: i64) -> String {
-    // The clock of the node may be ahead of this one.
+    // The node's clock may be ahead of the apiserver's clock.
     let age = match now_seconds.saturating_sub(crashes.last_at).max(0) {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("{} min", seconds / 60),

@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::StatusSnapshot;
-use super::problems::Problems;
+use super::problem_list::Problems;
 use crate::admin::traffic::{confirmations, needed_by_cilium};
 
 /// A complete drain that is not confirmed after this time is a problem.
@@ -31,7 +31,7 @@ impl<'a> ClientViews<'a> {
         drains: &'a Drains,
         only_here: bool,
     ) -> Self {
-        let own = confirmations(
+        let local_view = confirmations(
             cluster,
             drains.generation,
             snapshot.nodes.keys(),
@@ -44,14 +44,12 @@ impl<'a> ClientViews<'a> {
                 }
             },
         );
-        let peers = snapshot
-            .peers
-            .iter()
-            .filter(|_| !only_here)
-            .map(|(name, peer)| (name, peer.state.clients.clone()));
-        let views = std::iter::once((&snapshot.cluster, Some(Arc::new(own))))
-            .chain(peers)
-            .collect();
+        let mut views = vec![(&snapshot.cluster, Some(Arc::new(local_view)))];
+        if !only_here {
+            let peers = snapshot.peers.iter();
+            views.extend(peers.map(|(name, peer)| (name, peer.state.clients.clone())));
+        }
+
         Self {
             snapshot,
             cluster,
@@ -68,38 +66,46 @@ impl<'a> ClientViews<'a> {
             closed_millis: close.map_or(0, |ramp| ramp.end),
             ..DrainEffect::default()
         };
-        for (name, view) in self.views.iter().filter(|_| complete_in > 0) {
-            if self
-                .snapshot
-                .peers
-                .get(*name)
-                .is_some_and(|peer| peer.record.is_cilium)
-            {
-                self.add_cilium(name, part, &mut effect);
-                continue;
+
+        if complete_in > 0 {
+            for (name, view) in &self.views {
+                self.add_client_cluster(name, view.as_deref(), part, complete_in, &mut effect);
             }
-            let Some(view) = view.as_ref().filter(|view| view.generation >= complete_in) else {
-                let is_down = self
-                    .snapshot
-                    .peers
-                    .get(*name)
-                    .is_some_and(|peer| peer.state.outage.is_some());
-                effect.waiting_for.push(format!(
-                    "cluster {name}{}",
-                    if is_down {
-                        " (its store does not respond)"
-                    } else {
-                        ""
-                    }
-                ));
-                continue;
+            effect.confirmed = effect.waiting_for.is_empty() && effect.last_resort.is_empty();
+        }
+        self.count_connections(part, complete_in, &mut effect);
+        effect
+    }
+
+    /// Adds what keeps the client cluster `name` from confirming the drain generation `complete_in`.
+    fn add_client_cluster(
+        &self,
+        name: &ClusterName,
+        view: Option<&ClientView>,
+        part: &DrainedPart,
+        complete_in: i64,
+        effect: &mut DrainEffect,
+    ) {
+        let peer = self.snapshot.peers.get(name);
+        if peer.is_some_and(|peer| peer.record.is_cilium) {
+            self.add_cilium(name, part, effect);
+            return;
+        }
+
+        let Some(view) = view.filter(|view| view.generation >= complete_in) else {
+            let is_down = peer.is_some_and(|peer| peer.state.outage.is_some());
+            let state = if is_down {
+                " (its store does not respond)"
+            } else {
+                ""
             };
-            for (node, reached) in view
-                .behind
-                .iter()
-                .filter(|(_, reached)| **reached < Some(complete_in))
-            {
-                let state = if reached.is_none() {
+            effect.waiting_for.push(format!("cluster {name}{state}"));
+            return;
+        };
+
+        for (node, applied_generation) in &view.behind {
+            if *applied_generation < Some(complete_in) {
+                let state = if applied_generation.is_none() {
                     " (its agent does not report)"
                 } else {
                     ""
@@ -108,21 +114,20 @@ impl<'a> ClientViews<'a> {
                     .waiting_for
                     .push(format!("node {name}/{node}{state}"));
             }
-            let users = view
-                .last_resort
-                .get(part)
-                .into_iter()
-                .flatten()
-                .take(ClientView::MAX_NODES);
-            effect.last_resort.extend(users.map(|service| ServiceUser {
+        }
+
+        let services = view
+            .last_resort
+            .get(part)
+            .into_iter()
+            .flatten()
+            .take(ClientView::MAX_NODES);
+        effect
+            .last_resort
+            .extend(services.map(|service| ServiceUser {
                 service: service.to_string(),
                 cluster: name.to_string(),
             }));
-        }
-        effect.confirmed =
-            complete_in > 0 && effect.waiting_for.is_empty() && effect.last_resort.is_empty();
-        self.count_connections(part, complete_in, &mut effect);
-        effect
     }
 
     fn add_cilium(&self, peer: &ClusterName, part: &DrainedPart, effect: &mut DrainEffect) {
@@ -138,7 +143,7 @@ impl<'a> ClientViews<'a> {
             None
         };
         let needed =
-            needed_by_cilium((services, backends, traffic), (self.cluster, part), peer).into_iter();
+            needed_by_cilium(services, backends, traffic, self.cluster, part, peer).into_iter();
         let kept = needed
             .filter(|service| !self.drains.removes(service, node, i64::MAX))
             .take(ClientView::MAX_NODES);
@@ -152,7 +157,7 @@ impl<'a> ClientViews<'a> {
     /// Adds the connections at the drained backends. For a peer, these are the connections of this cluster's clients.
     fn count_connections(&self, part: &DrainedPart, complete_in: i64, effect: &mut DrainEffect) {
         let StatusSnapshot {
-            cluster: own,
+            cluster: local_cluster,
             nodes,
             reports,
             services,
@@ -165,7 +170,7 @@ impl<'a> ClientViews<'a> {
         for node in nodes {
             let counted: Option<Vec<(&NamespacedName, &u64)>> =
                 reports.get(node).and_then(|report| {
-                    if self.cluster == own {
+                    if self.cluster == local_cluster {
                         let counted = report
                             .drained_connections
                             .as_ref()
@@ -186,6 +191,7 @@ impl<'a> ClientViews<'a> {
                 effect.uncounted_nodes.push(node.to_string());
                 continue;
             };
+
             let is_global = |name| services.get(name).is_some_and(|service| service.global);
             for (name, count) in counted {
                 if part.contains(name, Some(node))
@@ -206,10 +212,11 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], proble
         DrainedPart::Node(node) => format!("node {cluster}/{node}"),
         DrainedPart::Service(service) => format!("service {service} in cluster {cluster}"),
     };
-    let mut used = BTreeSet::new();
+
+    let mut parts_in_use = BTreeSet::new();
     for (cluster, applied) in snapshot.reports.values().flat_map(|report| &report.drains) {
         for (part, services) in &applied.last_resort {
-            used.extend(services.iter().map(|service| {
+            parts_in_use.extend(services.iter().map(|service| {
                 (
                     describe(cluster.as_str(), part),
                     service.to_string(),
@@ -218,6 +225,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], proble
             }));
         }
     }
+
     for (drain, effect) in drains
         .iter()
         .filter_map(|drain| Some((drain, drain.effect.as_ref()?)))
@@ -226,7 +234,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], proble
             continue;
         };
         let name = describe(&drain.cluster, part);
-        used.extend(
+        parts_in_use.extend(
             effect
                 .last_resort
                 .iter()
@@ -242,7 +250,8 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], proble
             problems.push(&checks::DRAINS, text);
         }
     }
-    let texts = used.into_iter().map(|(part, service, clients)| {
+
+    let texts = parts_in_use.into_iter().map(|(part, service, clients)| {
         format!("{part} is drained, but clients in cluster {clients} still use it for {service}, which has no other backends")
     });
     problems.extend(&checks::DRAINS, texts);

@@ -1,4 +1,4 @@
-//! The status of traffic with the outside: XDP, direct server return, pacing.
+//! The status of the features for external traffic: XDP, direct server return and pacing.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use landbridge_api::admin::{EdgeStatus, UplinkStatus};
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{EdgeReport, NodeReport, ObjectName, UplinkReport};
 
-use super::problems::Problems;
+use super::problem_list::Problems;
 
-/// `None` for a node that uses none of this.
+/// Returns a node's status for external traffic, or `None` if it uses none of these features.
 pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
     let uplink = |(name, UplinkReport { xdp, pacing }): (&String, &UplinkReport)| UplinkStatus {
         name: name.clone(),
@@ -28,8 +28,10 @@ pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (node, NodeReport { edge, .. }) in reports {
-        for (name, uplink) in edge.uplinks.iter().filter(|_| edge.needs_xdp) {
-            if let Some(Err(refusal)) = &uplink.xdp {
+        for (name, uplink) in &edge.uplinks {
+            if edge.needs_xdp
+                && let Some(Err(refusal)) = &uplink.xdp
+            {
                 problems.push(
                     &checks::XDP,
                     format!(

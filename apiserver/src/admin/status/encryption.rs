@@ -7,14 +7,13 @@ use landbridge_api::checks;
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
 
 use super::StatusSnapshot;
-use super::links::nodes;
-use super::problems::Problems;
+use super::problem_list::{Problems, nodes};
 use crate::objects::addresses::comma_separated;
 
-/// A new node has this long for its sessions.
+/// How long a new node may take to establish its WireGuard sessions.
 const HANDSHAKE_SECONDS: u32 = 5;
-/// Other nodes that a problem names.
-const FEW: usize = 3;
+/// Maximum number of remote nodes listed in a problem.
+const MAX_LISTED_NODES: usize = 3;
 
 pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
     let paths = report
@@ -49,6 +48,7 @@ pub(super) fn of_link(
         .values()
         .filter(|report| report.paths.contains_key(cluster))
         .partition(is_on);
+
     let kinds: BTreeSet<_> = on
         .iter()
         .filter_map(|report| report.encryption.device)
@@ -81,6 +81,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         for text in encryption.problems.iter().cloned().chain(waits_for) {
             by_text.entry(text).or_default().insert(node);
         }
+
         for (cluster, paths) in &encryption.clusters {
             if encryption.device.is_some()
                 && !paths.missing.is_empty()
@@ -92,6 +93,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             }
         }
     }
+
     let failures = by_text
         .into_iter()
         .filter_map(|(text, from)| Some(format!("{}: {text}", nodes(&from)?)));
@@ -99,7 +101,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         Some(format!(
             "{}: no WireGuard session with cluster {cluster}: {}",
             nodes(&from)?,
-            comma_separated(to.iter().take(FEW))
+            comma_separated(to.iter().take(MAX_LISTED_NODES))
         ))
     });
     let switches = snapshot.peers.iter().filter(|(_, peer)| peer.record.encryption == EncryptionMode::Prepared).map(|(peer, _)| {

@@ -7,16 +7,18 @@ use landbridge_kvstore_schema::{FailoverReport, NamespacedName, NodeReport, Obje
 
 use super::count;
 
-/// Returns one status for each service. If nodes report different ones, the most frequent one counts.
+/// Returns the failover status of each service. If nodes disagree, the most frequent report wins.
 pub(super) fn failovers(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<FailoverStatus> {
-    let mut found: BTreeMap<&NamespacedName, BTreeMap<&FailoverReport, usize>> = BTreeMap::new();
+    let mut report_counts: BTreeMap<&NamespacedName, BTreeMap<&FailoverReport, usize>> =
+        BTreeMap::new();
     for (service, failover) in reports.values().flat_map(|report| &report.failovers) {
-        *found
+        *report_counts
             .entry(service)
             .or_default()
             .entry(failover)
             .or_default() += 1;
     }
+
     let status = |(service, views): (&NamespacedName, BTreeMap<&FailoverReport, usize>)| {
         let (FailoverReport { shares, reason }, nodes) =
             views.into_iter().max_by_key(|(_, nodes)| *nodes)?;
@@ -31,7 +33,7 @@ pub(super) fn failovers(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<Failo
             all_nodes: count(reports.len()),
         })
     };
-    found.into_iter().filter_map(status).collect()
+    report_counts.into_iter().filter_map(status).collect()
 }
 
 #[cfg(test)]

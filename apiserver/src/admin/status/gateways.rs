@@ -4,7 +4,7 @@ use landbridge_api::checks;
 use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
 
 use super::StatusSnapshot;
-use super::problems::Problems;
+use super::problem_list::Problems;
 use crate::objects::gateway::SERVICE_PREFIX;
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {

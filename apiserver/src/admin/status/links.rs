@@ -1,12 +1,13 @@
-//! The paths of pods to each cluster, from the probes of all nodes: one status, and at most one problem of each kind.
+//! Summarizes the path probes of all nodes as one status per cluster, with at most one problem of
+//! each kind.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use landbridge_api::admin::LinkStatus;
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{ClusterName, NodeReport, ObjectName, PathFault, PathReport};
 
-use super::problems::Problems;
+use super::problem_list::{Problems, nodes};
 use super::{count, encryption};
 
 /// Bytes that VXLAN over IPv4 adds to a packet.
@@ -21,8 +22,9 @@ type Path<'a> = (&'a ObjectName, &'a ObjectName, &'a PathReport);
 #[derive(Default)]
 struct Link<'a> {
     paths: Vec<Path<'a>>,
-    /// Further ones, which large reports only count.
+    /// The number of working paths that large reports count but do not list.
     replying: u32,
+    /// The number of unreachable paths that large reports count but do not list.
     unreachable: u32,
 }
 
@@ -38,7 +40,8 @@ fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterNa
                 .get(cluster)
                 .copied()
                 .unwrap_or_default();
-            // New nodes are silent, too. Reports list unreachable ones first.
+            // A silent node may just be new. Reports list unreachable paths first, so if every listed path is
+            // reachable, no omitted path is unreachable.
             let unreachable = if paths.values().all(|path| path.reachable) {
                 0
             } else {
@@ -57,13 +60,14 @@ fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterNa
 pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatus> {
     let status = |(cluster, link): (&ClusterName, Link<'_>)| {
         let paths = || link.paths.iter().map(|(.., path)| *path);
-        let with = |fault| count(paths().filter(|path| path.fault == Some(fault)).count());
+        let count_fault = |fault| count(paths().filter(|path| path.fault == Some(fault)).count());
         let mut round_trips: Vec<u32> = paths()
             .filter(|path| path.is_replying())
             .map(|path| path.round_trip_micros)
             .collect();
         round_trips.sort_unstable();
         let (encryption, wireguard) = encryption::of_link(reports, cluster);
+
         LinkStatus {
             encryption: encryption.to_owned(),
             wireguard,
@@ -73,9 +77,9 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
                 .saturating_add(link.unreachable),
             unreachable: count(paths().filter(|path| !path.reachable).count())
                 .saturating_add(link.unreachable),
-            lossy: with(PathFault::Lossy),
-            slow: with(PathFault::Slow),
-            unproven: with(PathFault::Unproven),
+            lossy: count_fault(PathFault::Lossy),
+            slow: count_fault(PathFault::Slow),
+            unproven: count_fault(PathFault::Unproven),
             loss_percent: paths()
                 .map(|path| path.loss_percent.into())
                 .max()
@@ -96,7 +100,7 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
     for (cluster, link) in by_cluster(reports) {
-        let with = |is_bad: fn(&PathReport) -> bool| {
+        let paths_where = |is_bad: fn(&PathReport) -> bool| {
             let bad: Vec<_> = link
                 .paths
                 .iter()
@@ -110,7 +114,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 bad.into_iter().map(|(.., path)| *path),
             ))
         };
-        if let Some((from, to, _)) = with(|path| !path.reachable) {
+
+        if let Some((from, to, _)) = paths_where(|path| !path.reachable) {
             let more = if link.unreachable > 0 {
                 format!(", and {} more paths to it fail", link.unreachable)
             } else {
@@ -118,7 +123,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
             };
             problems.push(&checks::PATHS, format!("{from} cannot reach {to}{more}"));
         }
-        if let Some((from, to, paths)) = with(|path| path.fault == Some(PathFault::Lossy)) {
+
+        if let Some((from, to, paths)) = paths_where(|path| path.fault == Some(PathFault::Lossy)) {
             let loss = match paths.map(|path| path.loss_percent).max() {
                 None | Some(0) => "have lost probes a moment ago".to_owned(),
                 Some(percent) => format!("lose up to {percent} % of the probes"),
@@ -128,7 +134,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 format!("paths from {from} to {to} {loss}"),
             );
         }
-        if let Some((from, to, paths)) = with(|path| path.fault == Some(PathFault::Slow)) {
+
+        if let Some((from, to, paths)) = paths_where(|path| path.fault == Some(PathFault::Slow)) {
             let millis = paths
                 .map(|path| path.round_trip_micros / 1000)
                 .max()
@@ -138,7 +145,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 format!("round trips from {from} to {to} take up to {millis} ms"),
             );
         }
-        if let Some((from, to, paths)) = with(|path| path.mtu > 0) {
+
+        if let Some((from, to, paths)) = paths_where(|path| path.mtu > 0) {
             let mtu = paths.map(|path| path.mtu).min().unwrap_or_default();
             let advice = if encryption::of_link(reports, cluster).0 == "off" {
                 format!(
@@ -156,6 +164,7 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
             ));
         }
     }
+
     let at_fault = reports
         .iter()
         .filter(|(_, report)| report.has_own_path_fault)
@@ -166,21 +175,4 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
         )
     };
     problems.extend(&checks::PATH_QUALITY, nodes(&at_fault.collect()).map(text));
-}
-
-/// Such as "node a1", "nodes a1, a2", or "nodes a1, a2, a3 and 9 more". `None` without any.
-pub(super) fn nodes(names: &BTreeSet<&ObjectName>) -> Option<String> {
-    const MAX_NAMES: usize = 3;
-    let first = names
-        .iter()
-        .take(MAX_NAMES)
-        .map(|name| name.as_str())
-        .collect::<Vec<_>>()
-        .join(", ");
-    match names.len() {
-        0 => None,
-        1 => Some(format!("node {first}")),
-        2..=MAX_NAMES => Some(format!("nodes {first}")),
-        all => Some(format!("nodes {first} and {} more", all - MAX_NAMES)),
-    }
 }

@@ -3,44 +3,60 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::DrainStatus;
-use landbridge_api::checks::{self, Check};
-use landbridge_kvstore_schema::{ClusterName, MapUsage, ObjectName, Validity};
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{ClusterName, MapUsage, NodeReport, ObjectName, Validity};
 
+use super::problem_list::Problems;
 use super::{
     PeerSnapshot, StatusSnapshot, crashes, drain_effects, edge, encryption, gateways, links,
     service_health,
 };
 
-/// The problems of a cluster, with the checks that failed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Problems {
-    pub(super) texts: Vec<String>,
-    pub(super) codes: Vec<String>,
-}
-
-impl Problems {
-    pub(super) fn push(&mut self, check: &Check, text: impl Into<String>) {
-        self.texts.push(text.into());
-        self.codes.push(check.code.to_owned());
-    }
-
-    pub(super) fn extend(&mut self, check: &Check, texts: impl IntoIterator<Item = String>) {
-        texts.into_iter().for_each(|text| self.push(check, text));
-    }
-}
-
-/// The CA certificate is valid for ten years, and a third of them is too early for a warning.
+/// How long before its expiry the CA certificate is reported. The CA is valid for ten years, so
+/// the usual threshold of a third of the validity would warn too early.
 const CA_WARNING_SECONDS: i64 = 180 * 24 * 3600;
 
 /// Returns the problems of the cluster, then of its nodes and their traffic, then of its peers.
 pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Problems {
     let mut problems = Problems::default();
+    control_plane_problems(snapshot, &mut problems);
+    certificate_problems(snapshot, &mut problems);
+    for (check, text) in &snapshot.other_problems {
+        problems.push(check, text.clone());
+    }
+
+    if snapshot.nodes.is_empty() {
+        problems.push(
+            &checks::NO_NODE,
+            "the cluster has no node; add a Node to its manifests",
+        );
+    }
+    drill_problems(snapshot, &mut problems);
+    node_problems(snapshot, &mut problems);
+    agent_report_problems(snapshot, &mut problems);
+    crashes::problems(snapshot, &mut problems);
+    gateways::problems(snapshot, &mut problems);
+    encryption::problems(snapshot, &mut problems);
+    edge::problems(&snapshot.reports, &mut problems);
+    links::problems(&snapshot.reports, &mut problems);
+    service_health::problems(&snapshot.reports, &mut problems);
+    drain_effects::problems(snapshot, drains, &mut problems);
+
+    for (name, peer) in &snapshot.peers {
+        peer_problems(snapshot, name, peer, &mut problems);
+    }
+    problems
+}
+
+/// Reports a store or replica that does not respond, and a cluster without a publisher.
+fn control_plane_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     if let Err(error) = &snapshot.revision {
         problems.push(
             &checks::STORE,
             format!("the local store does not respond: {error}"),
         );
     }
+
     let replicas = &snapshot.replicas;
     if !snapshot.is_publisher && !replicas.iter().any(|replica| replica.publisher) {
         problems.push(
@@ -59,6 +75,10 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
             format!("the apiserver {name} does not respond; check that it runs"),
         );
     }
+}
+
+/// Reports the apiserver's certificates that have expired or will expire soon.
+fn certificate_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     for (name, validity) in &snapshot.certificates {
         let now = snapshot.now_seconds;
         let Some(when) = expiry(*validity, now) else {
@@ -83,15 +103,9 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
             );
         }
     }
-    for (check, text) in &snapshot.other_problems {
-        problems.push(check, text.clone());
-    }
-    if snapshot.nodes.is_empty() {
-        problems.push(
-            &checks::NO_NODE,
-            "the cluster has no node; add a Node to its manifests",
-        );
-    }
+}
+
+fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     let faults: BTreeSet<_> = snapshot
         .reports
         .values()
@@ -100,18 +114,6 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
     let describe =
         |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
     problems.extend(&checks::DRILL, faults.into_iter().map(describe));
-    node_problems(snapshot, &mut problems);
-    crashes::problems(snapshot, &mut problems);
-    gateways::problems(snapshot, &mut problems);
-    encryption::problems(snapshot, &mut problems);
-    edge::problems(&snapshot.reports, &mut problems);
-    links::problems(&snapshot.reports, &mut problems);
-    service_health::problems(&snapshot.reports, &mut problems);
-    drain_effects::problems(snapshot, drains, &mut problems);
-    for (name, peer) in &snapshot.peers {
-        peer_problems(snapshot, name, peer, &mut problems);
-    }
-    problems
 }
 
 fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
@@ -123,6 +125,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             );
             continue;
         };
+
         if let Some(when) = report
             .certificate
             .and_then(|validity| expiry(validity, snapshot.now_seconds))
@@ -132,12 +135,14 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                  agent's log"
             ));
         }
+
         if report.proxy == landbridge_kvstore_schema::ProxyState::Stopped {
             problems.push(&checks::PROXY, format!(
                 "node {node}: the proxy does not run, so that traffic with mTLS or with rules for DNS, HTTP, TLS or Kafka is dropped, and services \
                  are balanced per connection; see the logs of landbridge-proxy and of the agent"
             ));
         }
+
         if report.policy_audit_mode || report.host_policy_audit_mode {
             let (policies, flag) = if report.policy_audit_mode {
                 ("policies", "policy")
@@ -150,47 +155,65 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
                 report.audited
             ));
         }
-        for MapUsage {
-            name,
-            entries,
-            size,
-            evicts,
-        } in report.maps.iter().filter(|map| map.is_nearly_full())
-        {
-            let effect = if *evicts {
-                "evicts entries in use"
-            } else {
-                "rejects new entries"
-            };
-            problems.push(&checks::MAPS, format!(
-                "node {node}: BPF map {name} has {entries} of {size} entries, and {effect} when it is full; \
-                 raise --map-size {name}=… of its agent"
-            ));
-        }
-        for (map, entries) in &report.unwritten {
-            problems.push(
-                &checks::MAPS,
-                format!(
-                    "node {node}: {entries} entries did not fit into BPF map {map} since its agent started; \
-                 raise --map-size {map}=… of the agent"
-                ),
-            );
-        }
-        let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
-            peer.state.summary(snapshot.now).0 == "synced" && !report.synced.contains(name)
-        };
-        for (cluster, _) in snapshot
-            .peers
-            .iter()
-            .filter(|(name, peer)| is_missing(name, peer))
-        {
-            problems.push(
-                &checks::NODE_SYNC,
-                format!("node {node} does not have all records of cluster {cluster} yet"),
-            );
-        }
+
+        map_problems(node, report, problems);
+        sync_problems(snapshot, node, report, problems);
     }
-    // An object that one agent cannot use is often a problem for all of them.
+}
+
+/// Reports the BPF maps of a node that are nearly full or have overflowed.
+fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Problems) {
+    for MapUsage {
+        name,
+        entries,
+        size,
+        evicts,
+    } in report.maps.iter().filter(|map| map.is_nearly_full())
+    {
+        let effect = if *evicts {
+            "evicts entries in use"
+        } else {
+            "rejects new entries"
+        };
+        problems.push(&checks::MAPS, format!(
+            "node {node}: BPF map {name} has {entries} of {size} entries, and {effect} when it is full; \
+             raise --map-size {name}=… of its agent"
+        ));
+    }
+
+    for (map, entries) in &report.unwritten {
+        problems.push(&checks::MAPS, format!(
+            "node {node}: {entries} entries did not fit into BPF map {map} since its agent started; \
+             raise --map-size {map}=… of the agent"
+        ));
+    }
+}
+
+/// Reports the peers that the apiserver has synced but the node has not.
+fn sync_problems(
+    snapshot: &StatusSnapshot,
+    node: &ObjectName,
+    report: &NodeReport,
+    problems: &mut Problems,
+) {
+    let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
+        peer.state.summary(snapshot.now).0 == "synced" && !report.synced.contains(name)
+    };
+    for (cluster, _) in snapshot
+        .peers
+        .iter()
+        .filter(|(name, peer)| is_missing(name, peer))
+    {
+        problems.push(
+            &checks::NODE_SYNC,
+            format!("node {node} does not have all records of cluster {cluster} yet"),
+        );
+    }
+}
+
+/// Adds the problems that agents report, and reports agents that run on unknown nodes.
+fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+    // An unusable object often affects every agent, so identical problems are grouped.
     let mut by_text: BTreeMap<&str, Vec<&ObjectName>> = BTreeMap::new();
     for (node, report) in &snapshot.reports {
         report
@@ -205,6 +228,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             nodes => format!("{} nodes, such as {}: {problem}", nodes.len(), nodes[0]),
         });
     problems.extend(&checks::NODE_OBJECTS, texts);
+
     for node in snapshot
         .reports
         .keys()
@@ -240,19 +264,26 @@ fn peer_problems(
             format!("cluster {name} is {state}: {message}{hint}"),
         );
     }
-    let given = &peer.record.given_urls;
-    if !given.is_empty() && !given.iter().any(|url| snapshot.store_urls.contains(url)) {
+
+    let given_urls = &peer.record.given_urls;
+    if !given_urls.is_empty()
+        && !given_urls
+            .iter()
+            .any(|url| snapshot.store_urls.contains(url))
+    {
         problems.push(&checks::PEER_ADDRESSES, format!(
             "cluster {name} gets no changes, because it knows our store only at {}; run clusterctl connect again",
-            given.join(", ")
+            given_urls.join(", ")
         ));
     }
+
     if let Some(until) = peer.record.unconfirmed_until {
-        let left = until.saturating_sub(snapshot.now_seconds).max(0);
+        let seconds_left = until.saturating_sub(snapshot.now_seconds).max(0);
         problems.push(&checks::PEER_CONFIRMED, format!(
-            "cluster {name} is not confirmed and will be removed in {left} s; run clusterctl connect again"
+            "cluster {name} is not confirmed and will be removed in {seconds_left} s; run clusterctl connect again"
         ));
     }
+
     let refused: u64 = peer.state.counts.refused.values().sum();
     if refused > 0 {
         let example = peer
@@ -267,6 +298,7 @@ fn peer_problems(
             format!("cluster {name}: refused {refused} of its records{example}"),
         );
     }
+
     if let Some(refusal) = &peer.state.refused_drains {
         problems.push(
             &checks::PEER_DRAINS,
@@ -279,6 +311,7 @@ fn peer_problems(
              landbridge/shared/; delete those of other programs"
         ));
     }
+
     match peer.certificate {
         None => {
             problems.push(
@@ -302,10 +335,10 @@ fn peer_problems(
 /// Describes when a certificate expires, if less than a third of its validity is left.
 fn expiry(validity: Validity, now: i64) -> Option<String> {
     const HOUR: i64 = 3600;
-    let left = validity.until - now;
-    validity.is_overdue(now).then(|| match left {
+    let seconds_left = validity.until - now;
+    validity.is_overdue(now).then(|| match seconds_left {
         ..=0 => "has expired".to_owned(),
-        1..172_800 => format!("expires in {} hours", left / HOUR),
-        _ => format!("expires in {} days", left / (24 * HOUR)),
+        1..172_800 => format!("expires in {} hours", seconds_left / HOUR),
+        _ => format!("expires in {} days", seconds_left / (24 * HOUR)),
     })
 }

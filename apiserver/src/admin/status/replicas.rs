@@ -1,4 +1,4 @@
-//! The replicas of the apiserver, each asked through its store.
+//! The status of the apiserver replicas, determined by probing each replica's store.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +13,7 @@ use super::super::error::AdminError;
 use crate::pki::{CertificateFiles, store_name};
 use crate::store::client_files;
 
-/// A replica that takes longer does not respond.
+/// A replica that does not answer within this time counts as unresponsive.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AdminContext {
@@ -23,6 +23,7 @@ impl AdminContext {
         if members.len() < 2 {
             return Ok(Vec::new());
         }
+
         let leader = self.members.leader();
         let publisher = self.store.get(PUBLISHER_LOCK).await?;
         let files = self.pki.admin(now).ok();
@@ -35,12 +36,13 @@ impl AdminContext {
             url: member.client_urls.first().cloned().unwrap_or_default(),
             name: member.name,
         };
+
         let mut replicas = join_all(members.into_iter().map(status)).await;
         replicas.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(replicas)
     }
 
-    /// Whether a member of the store serves a read that needs a majority.
+    /// Whether a store member can serve a read that needs a quorum.
     pub(in super::super) async fn responds(
         &self,
         member: &ClusterMember,

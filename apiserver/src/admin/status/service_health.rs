@@ -1,4 +1,4 @@
-//! What has become of the connections to services, summed over all nodes.
+//! The outcomes of connections to services, summed over all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::StatusSnapshot;
-use super::problems::Problems;
+use super::problem_list::Problems;
 
 fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName, ServiceReport> {
     let add = |sum: &mut BTreeMap<ClusterName, u64>, counts: &BTreeMap<ClusterName, u64>| {
@@ -19,6 +19,7 @@ fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName,
             *sum = sum.saturating_add(*count);
         }
     };
+
     let mut sums: BTreeMap<_, ServiceReport> = BTreeMap::new();
     for (name, report) in reports.values().flat_map(|report| &report.services) {
         let sum = sums.entry(name).or_default();
@@ -38,6 +39,7 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
             .map(|(cluster, count)| (cluster.to_string(), count))
             .collect()
     };
+
     let health = sums(reports).into_iter().map(|(name, sum)| {
         let ConnectErrors {
             refused,
@@ -141,7 +143,8 @@ fn describe_cause(errors: &ConnectErrors) -> String {
     }
 }
 
-/// Returns the names in orders and weights that are no known cluster. They may be those of future peers.
+/// Warns about unknown cluster names in failover orders and weights. These are only warnings,
+/// because the clusters may be connected later.
 pub(super) fn unknown_clusters(snapshot: &StatusSnapshot) -> Vec<String> {
     const MAX_WARNINGS: usize = 20;
     let is_known =

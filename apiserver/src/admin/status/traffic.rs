@@ -13,25 +13,26 @@ use super::super::error::AdminError;
 use super::StatusSnapshot;
 use super::drain_effects::ClientViews;
 
-/// Returns all drains that the clients of this cluster follow. Those that it has decided have their effect.
+/// Returns all drains that this cluster's clients follow. Drains that this cluster started also
+/// include their observed effect.
 pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
     let TrafficRecords {
         drains: published,
         clients,
     } = &snapshot.traffic;
-    let all = published
+    let all_drains = published
         .iter()
         .map(|drains| (drains, false))
         .chain(clients.peers.iter().map(|drains| (drains, true)));
+
     let mut statuses = Vec::new();
-    for ((cluster, drains), only_here) in all {
+    for ((cluster, drains), only_here) in all_drains {
         let views = (only_here || *cluster == snapshot.cluster)
             .then(|| ClientViews::new(snapshot, cluster, drains, only_here));
         for (part, mut status) in parts(cluster, drains, only_here, snapshot.now_seconds * 1000) {
-            status.effect = views
-                .as_ref()
-                .filter(|_| status.target == 0)
-                .map(|views| views.effect(&part));
+            if status.target == 0 {
+                status.effect = views.as_ref().map(|views| views.effect(&part));
+            }
             statuses.push(status);
         }
     }
@@ -71,6 +72,7 @@ impl AdminContext {
                 Drains::decode(&key, &record.value)?,
             );
         }
+
         let key = ClientTraffic::key().to_string();
         let clients = self.store.get(&key).await?;
         let clients = clients
@@ -99,10 +101,10 @@ fn parts(
     only_here: bool,
     now: i64,
 ) -> impl Iterator<Item = (DrainedPart, DrainStatus)> {
-    let all = drains
+    let drained_parts = drains
         .parts()
         .filter(move |(_, ramp)| (ramp.at(now), ramp.to) != (Ramp::ALL, Ramp::ALL));
-    all.map(move |(part, ramp)| {
+    drained_parts.map(move |(part, ramp)| {
         let DrainNote {
             author,
             reason,
@@ -131,7 +133,7 @@ fn parts(
     })
 }
 
-/// When a ramp is complete, or 0 if it is.
+/// Returns the Unix time in milliseconds at which a ramp ends, or 0 if it has already ended.
 const fn complete_millis(ramp: &Ramp, now: i64) -> i64 {
     if ramp.end > now { ramp.end } else { 0 }
 }

@@ -22,20 +22,21 @@ use crate::admin::error::AdminError;
 use crate::admin::status::collect::reports;
 use crate::store::has_record;
 
-/// Time between two looks at the reports of the nodes, while a peer has drains.
+/// How often the node reports are checked while a peer has drains.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Ratio of the pause to the duration of the last update, up to [`MAX_PAUSE`]. A peer cannot keep the apiserver busy.
+/// After an update, pause for this multiple of its duration, up to [`MAX_PAUSE`], so that a peer
+/// cannot keep the apiserver busy.
 const PAUSE_RATIO: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// Proposals of one peer that are answered at once.
+/// Maximum number of drain proposals per peer that one update answers.
 const MAX_PROPOSALS: usize = 32;
-/// Services in an answer. `--force` removes the backends of these only.
+/// Maximum number of services in an answer. `--force` only applies to the listed services.
 const MAX_SERVICES: usize = 1000;
 
 /// Publishes the views while this replica is the publisher, until the future is dropped.
 pub async fn publish_client_views(context: Arc<AdminContext>) {
     let mut copies = context.records.peer_drains.clone();
-    // Also those of an earlier publisher.
+    // A previous publisher may have left views in the store.
     let mut may_have_views = true;
     loop {
         let begin = Instant::now();
@@ -50,6 +51,7 @@ pub async fn publish_client_views(context: Arc<AdminContext>) {
                 })
                 .unwrap_or(true);
         }
+
         sleep((begin.elapsed() * PAUSE_RATIO).min(MAX_PAUSE)).await;
         tokio::select! {
             Ok(()) = copies.changed() => {}
@@ -66,21 +68,23 @@ impl AdminContext {
         let mut drains: BTreeMap<ClusterName, Drains> =
             self.list_records(&Drains::copies()).await?;
         drains.retain(|_, drains| !drains.is_empty());
+
         let nodes = self
             .records
             .nodes
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
-        // The status has unreadable reports.
+        // Unreadable reports are ignored here, because the cluster status lists them.
         let reports = if drains.is_empty() {
             BTreeMap::new()
         } else {
             reports(&self.store, &mut Vec::new()).await?
         };
+
         let mut state = None;
         for (peer, drains) in &drains {
-            let before = stored.remove(peer);
+            let old_view = stored.remove(peer);
             let mut view = confirmations(
                 peer,
                 drains.generation,
@@ -88,11 +92,11 @@ impl AdminContext {
                 &reports,
                 |applied| applied.generation,
             );
-            if let Some(before) = before
+            if let Some(old_view) = old_view
                 .as_ref()
-                .filter(|before| before.generation == drains.generation)
+                .filter(|old_view| old_view.generation == drains.generation)
             {
-                view.last_backends.clone_from(&before.last_backends);
+                view.last_backends.clone_from(&old_view.last_backends);
             } else if !drains.proposals.is_empty() {
                 let state = match &mut state {
                     Some(state) => state,
@@ -107,12 +111,14 @@ impl AdminContext {
                 });
                 view.last_backends = answers.collect();
             }
-            if before.as_ref() != Some(&view) {
+
+            if old_view.as_ref() != Some(&view) {
                 self.publishers_store
                     .put(&ClientView::key(peer).to_string(), view.encode(), None)
                     .await?;
             }
         }
+
         for peer in stored.keys() {
             self.publishers_store
                 .delete(&ClientView::key(peer).to_string())
@@ -122,7 +128,8 @@ impl AdminContext {
     }
 }
 
-/// Returns how far `nodes` have applied the drains of `cluster`, which are at `generation`. `applied` selects the record.
+/// Returns how far `nodes` have applied the drains of `cluster`, which are at `generation`.
+/// `applied` selects the generation to compare from a node's report.
 pub(in crate::admin) fn confirmations<'a>(
     cluster: &ClusterName,
     generation: i64,
@@ -138,7 +145,10 @@ pub(in crate::admin) fn confirmations<'a>(
     for node in nodes {
         let drains = reports.get(node).map(|report| report.drains.get(cluster));
         let reached = drains.map(|drains| drains.map_or(0, &applied));
-        behind.extend((reached < Some(generation)).then_some((reached, node)));
+        if reached < Some(generation) {
+            behind.insert((reached, node));
+        }
+
         for (part, services) in drains
             .flatten()
             .into_iter()
@@ -153,6 +163,7 @@ pub(in crate::admin) fn confirmations<'a>(
             );
         }
     }
+
     view.behind = behind
         .into_iter()
         .take(ClientView::MAX_NODES)

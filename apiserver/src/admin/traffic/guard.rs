@@ -7,14 +7,16 @@
 //!   drain, or refusal ◄──────────────────── ClientView
 //! ```
 //!
-//! A cluster has seen a proposal before it answers. So of two drains at the same time, it judges at least one with the other in
-//! view. Both may be refused then.
+//! A cluster always sees a proposal before answering it. If two drains are proposed concurrently,
+//! it therefore takes both into account for at least one answer. Both drains may then be refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{DrainResponse, ServiceUser};
+use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::{ClusterName, Drains, NamespacedName, Proposal};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::last_backends::{Part, last_backends, needed_by_cilium};
@@ -25,7 +27,9 @@ use crate::admin::error::AdminError;
 /// Longest wait for the answers of peers.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A proposal that its apiserver has not removed ends after this time.
+/// How often a proposal is retried while another proposal for the same part is pending.
+const PROPOSAL_RETRY_INTERVAL: Duration = POLL_INTERVAL.saturating_mul(10);
+/// A proposal expires after this time if its apiserver has not removed it.
 const PROPOSAL_LIFETIME: Duration = Duration::from_secs(15);
 
 /// What the client clusters have said about a proposal.
@@ -60,7 +64,7 @@ impl From<Guard> for DrainResponse {
 impl AdminContext {
     /// Proposes to drain a part, and collects the answers. The caller has to remove the proposal.
     pub(super) async fn guard(&self, part: &Part, is_dry_run: bool) -> Result<Guard, AdminError> {
-        let own = self.config.cluster();
+        let local_cluster = self.config.cluster();
         let mut state = self.service_state().await?;
         if let Some(name) = part.service.clone().filter(|name| {
             !state
@@ -70,37 +74,45 @@ impl AdminContext {
         }) {
             return Err(AdminError::NoService {
                 name,
-                cluster: own.clone(),
+                cluster: local_cluster.clone(),
             });
         }
+
         self.propose(part, is_dry_run).await?;
         state.traffic = self.traffic().await?;
         let mut guard = Guard::default();
         guard.needed_by.extend(
             last_backends(&state, part)
                 .into_iter()
-                .map(|service| (service, own.clone())),
+                .map(|service| (service, local_cluster.clone())),
         );
-        if part.cluster != *own {
+        if part.cluster != *local_cluster {
             return Ok(guard);
         }
+
         let generation = state
             .traffic
             .drains
-            .get(own)
+            .get(local_cluster)
             .map_or(0, |drains| drains.generation);
-        let (mut peers, deadline) = (self.peer_states.borrow().clone(), Instant::now() + TIMEOUT);
+        let mut peers = self.peer_states.borrow().clone();
+        let deadline = Instant::now() + TIMEOUT;
         let records = self
             .records
             .peers
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
+
+        // Cilium peers do not answer proposals, so their needs are derived from their records.
         for (peer, _) in records.records.iter().filter(|(_, peer)| peer.is_cilium) {
             peers.remove(peer);
             let needed = needed_by_cilium(
-                (&state.services, &state.backends, &state.traffic),
-                (own, &part.key()),
+                &state.services,
+                &state.backends,
+                &state.traffic,
+                local_cluster,
+                &part.key(),
                 peer,
             );
             guard.needed_by.extend(
@@ -109,27 +121,8 @@ impl AdminContext {
                     .map(|service| (service.clone(), peer.clone())),
             );
         }
-        let mut answers = BTreeMap::new();
-        loop {
-            let mut is_waiting = false;
-            for (name, peer) in &peers {
-                let peer = peer.borrow();
-                let view = peer
-                    .clients
-                    .as_ref()
-                    .filter(|view| view.generation >= generation);
-                answers.extend(
-                    view.and_then(|view| {
-                        Some((name, view.last_backends.get(&part.key())?.clone()))
-                    }),
-                );
-                is_waiting |= !answers.contains_key(name) && peer.outage.is_none();
-            }
-            if !is_waiting || Instant::now() >= deadline {
-                break;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+
+        let answers = wait_for_answers(&peers, part, generation, deadline).await;
         guard.unchecked = peers
             .keys()
             .filter(|name| !answers.contains_key(name))
@@ -150,35 +143,65 @@ impl AdminContext {
         Ok(guard)
     }
 
-    /// Writes a proposal. It waits for another one about the same part to end.
+    /// Writes a drain proposal, after waiting for any other proposal for the same part to end.
     async fn propose(&self, part: &Part, is_dry_run: bool) -> Result<(), AdminError> {
         let deadline = Instant::now() + PROPOSAL_LIFETIME;
         while Instant::now() < deadline {
-            let [now, expires] = [Duration::ZERO, PROPOSAL_LIFETIME]
-                .map(|later| unix_millis(SystemTime::now() + later));
+            let now = unix_millis(SystemTime::now());
+            let expires = unix_millis(SystemTime::now() + PROPOSAL_LIFETIME);
             let propose = |drains: &mut Drains| {
                 let is_free = drains
                     .proposals
                     .get(&part.key())
                     .is_none_or(|other| other.expires <= now);
-                drains.proposals.extend(is_free.then(|| {
-                    (
+                if is_free {
+                    drains.proposals.insert(
                         part.key(),
                         Proposal {
                             expires,
                             is_dry_run,
                         },
-                    )
-                }));
+                    );
+                }
                 is_free
             };
+
             if self.change_drains(&part.cluster, now, propose).await? {
                 return Ok(());
             }
-            sleep(10 * POLL_INTERVAL).await;
+            sleep(PROPOSAL_RETRY_INTERVAL).await;
         }
         Err(AdminError::Contended {
             key: format!("the drain of {part}"),
         })
+    }
+}
+
+/// Waits until every reachable peer has answered the proposal for `part`, or until `deadline`.
+/// Returns, for each peer that answered, the services whose last backends are in `part`.
+async fn wait_for_answers<'a>(
+    peers: &'a BTreeMap<ClusterName, watch::Receiver<PeerState>>,
+    part: &Part,
+    generation: i64,
+    deadline: Instant,
+) -> BTreeMap<&'a ClusterName, BTreeSet<NamespacedName>> {
+    let mut answers = BTreeMap::new();
+    loop {
+        let mut is_waiting = false;
+        for (name, peer) in peers {
+            let peer = peer.borrow();
+            if let Some(view) = &peer.clients
+                && view.generation >= generation
+                && let Some(services) = view.last_backends.get(&part.key())
+            {
+                answers.insert(name, services.clone());
+            }
+            is_waiting |= !answers.contains_key(name) && peer.outage.is_none();
+        }
+
+        if !is_waiting || Instant::now() >= deadline {
+            return answers;
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }

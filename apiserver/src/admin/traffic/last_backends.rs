@@ -29,9 +29,10 @@ pub(super) struct ServiceState {
     pub(super) failing: BTreeSet<(NamespacedName, IpAddr)>,
 }
 
-/// Returns the backends that are ready, but fail for real clients. They cannot take over.
+/// Returns the backends that are ready but fail for real clients, and so cannot take over traffic.
 ///
-/// Silence may be a policy's answer to one client, and errors that to its requests. They count only if the backend's cluster accepts no connection at all.
+/// Timeouts may come from a policy that blocks one client, and server errors from that client's
+/// requests. Both therefore only count if the backend's cluster accepts no connections at all.
 pub(super) fn failing_backends(
     reports: &BTreeMap<ObjectName, NodeReport>,
 ) -> BTreeSet<(NamespacedName, IpAddr)> {
@@ -39,6 +40,7 @@ pub(super) fn failing_backends(
     let accepting: BTreeSet<_> = services()
         .flat_map(|(name, report)| report.accepted.keys().map(move |cluster| (name, cluster)))
         .collect();
+
     let ejected = services()
         .flat_map(|(name, report)| report.ejected.iter().map(move |ejected| (name, ejected)));
     let failing = ejected.filter(|(name, (_, ejection))| {
@@ -92,27 +94,28 @@ impl Part {
         }
     }
 
-    /// Changes the share of this part in the record of its cluster, and returns how.
+    /// Moves this part's traffic share towards `share` in `drains`, and returns the resulting ramp.
     pub(super) fn shift(&self, drains: &mut Drains, share: u32, now: i64, duration: i64) -> Ramp {
-        let shift = |before: Option<Ramp>| {
-            before
+        let shift = |old_ramp: Option<Ramp>| {
+            old_ramp
                 .unwrap_or(Ramp::constant(Ramp::ALL))
                 .towards(share, now, duration)
         };
         let is_needed = |ramp: &Ramp| *ramp != Ramp::constant(Ramp::ALL);
+
         let ramp = match (&self.node, &self.service) {
             (Some(node), _) => {
                 let ramp = shift(drains.nodes.remove(node));
-                drains
-                    .nodes
-                    .extend(is_needed(&ramp).then(|| (node.clone(), ramp)));
+                if is_needed(&ramp) {
+                    drains.nodes.insert(node.clone(), ramp);
+                }
                 ramp
             }
             (None, Some(service)) => {
                 let ramp = shift(drains.services.remove(service));
-                drains
-                    .services
-                    .extend(is_needed(&ramp).then(|| (service.clone(), ramp)));
+                if is_needed(&ramp) {
+                    drains.services.insert(service.clone(), ramp);
+                }
                 ramp
             }
             (None, None) => {
@@ -121,7 +124,8 @@ impl Part {
                 ramp
             }
         };
-        // A later drain has to be forced again.
+
+        // Clear the force flag of parts that are in service, so that a later drain must be forced again.
         let Drains {
             cluster,
             nodes,
@@ -157,14 +161,14 @@ impl Part {
 
 /// Returns the services of this cluster for which a peer with Cilium has no other backends than those in `part`.
 ///
-/// Cilium cannot be asked. It publishes the global services that it has, also without backends, unless they are not shared.
+/// Cilium does not answer drain proposals. However, it publishes all of its shared global services,
+/// including services without backends.
 pub(in crate::admin) fn needed_by_cilium<'a>(
-    (services, backends, traffic): (
-        &'a BTreeMap<NamespacedName, LocalService>,
-        &Backends,
-        &TrafficRecords,
-    ),
-    (own, part): (&ClusterName, &DrainedPart),
+    services: &'a BTreeMap<NamespacedName, LocalService>,
+    backends: &Backends,
+    traffic: &TrafficRecords,
+    local_cluster: &ClusterName,
+    part: &DrainedPart,
     peer: &ClusterName,
 ) -> Vec<&'a NamespacedName> {
     let is_needed = |name: &NamespacedName| {
@@ -173,15 +177,18 @@ pub(in crate::admin) fn needed_by_cilium<'a>(
         };
         let nodes = || {
             clusters
-                .get(own)
+                .get(local_cluster)
                 .into_iter()
                 .flatten()
                 .map(|backend| backend.node.as_ref())
         };
         clusters.get(peer).is_some_and(Vec::is_empty)
             && nodes().any(|node| part.contains(name, node))
-            && nodes().all(|node| part.contains(name, node) || traffic.is_leaving(name, own, node))
+            && nodes().all(|node| {
+                part.contains(name, node) || traffic.is_leaving(name, local_cluster, node)
+            })
     };
+
     services
         .iter()
         .filter(|(name, service)| service.shared && is_needed(name))
@@ -199,7 +206,8 @@ pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<Namespaced
             .healthy(service)
             .partition(|(cluster, backend)| part.contains(cluster, backend.node.as_ref()));
         let fails = |backend: &Backend| state.failing.contains(&(service.clone(), backend.address));
-        // A backend has an address in each family, and clients may use only one.
+
+        // A dual-stack backend has one address per IP family, and clients may use only one family.
         let (failing, others): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|(_, backend)| fails(backend));
         let is_used = |backend: &Backend| {
@@ -208,6 +216,7 @@ pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<Namespaced
                     .iter()
                     .any(|(_, other)| other.address.is_ipv4() == backend.address.is_ipv4())
         };
+
         // Backends that leave service soon do not count.
         let stays = |(cluster, backend): &(&ClusterName, &Backend)| {
             is_used(backend)
@@ -217,6 +226,7 @@ pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<Namespaced
         };
         concerned.iter().any(|(_, backend)| !fails(backend)) && !others.iter().any(stays)
     };
+
     let concerned = state.services.iter().filter(|(name, service)| {
         (service.global || part.node.is_some())
             && part.service.as_ref().is_none_or(|part| part == *name)
