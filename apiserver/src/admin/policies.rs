@@ -29,7 +29,7 @@ use crate::source::{
 
 /// Largest request. Larger sets of files can be checked in parts.
 pub(super) const MAX_REQUEST_BYTES: usize = 64 << 20;
-/// Findings in a response. The others are only counted.
+/// Maximum number of findings in a response. Further findings are only counted.
 const MAX_FINDINGS: usize = 1000;
 
 pub(super) struct PolicyService(pub(super) Arc<AdminContext>);
@@ -48,9 +48,10 @@ impl Policies for PolicyService {
         let (remote, mut pod_cidrs) = context.workloads_of_peers().await?;
         pod_cidrs.extend(&context.config.cidrs.pods);
         let files = request.into_inner().files;
-        let of_cluster = context.policy_manifests().await;
+        let cluster_policies = context.policy_manifests().await;
+
         let checked = spawn_blocking(move || {
-            let (manifests, others) = select(&files, of_cluster)?;
+            let (manifests, others) = select(&files, cluster_policies)?;
             let mut workloads = remote;
             workloads.add_own(&objects, &cluster, &filter);
             let facts = Facts {
@@ -81,10 +82,8 @@ impl Policies for PolicyService {
 /// Finds the mistakes in files that do not depend on a cluster. `clusterctl` calls it directly.
 #[expect(clippy::missing_panics_doc, reason = "the name is valid")]
 pub fn lint_files(files: &[File]) -> LintResponse {
-    let (cluster, filter) = (
-        ClusterName::new("own").expect("a valid name"),
-        LabelFilter::default(),
-    );
+    let cluster = ClusterName::new("own").expect("a valid name");
+    let filter = LabelFilter::default();
     let facts = Facts {
         cluster: &cluster,
         identity_labels: &filter,
@@ -105,19 +104,20 @@ fn read(files: &[File]) -> PolicyManifests {
 /// Returns the policies to check, and the other policies of the cluster.
 fn select(
     files: &[File],
-    of_cluster: Result<PolicyManifests, String>,
+    cluster_policies: Result<PolicyManifests, String>,
 ) -> Result<(PolicyManifests, Vec<PolicyManifest>), String> {
     if files.is_empty() {
-        return Ok((of_cluster?, Vec::new()));
+        return Ok((cluster_policies?, Vec::new()));
     }
+
     let manifests = read(files);
-    // A policy in a file replaces the one with its name.
+    // A policy in a file replaces the cluster's policy of the same name.
     let replaced: BTreeSet<_> = manifests
         .policies
         .iter()
         .map(|policy| policy.id.clone())
         .collect();
-    let mut others = of_cluster?.policies;
+    let mut others = cluster_policies?.policies;
     others.retain(|other| !replaced.contains(&other.id));
     Ok((manifests, others))
 }
@@ -131,16 +131,17 @@ fn response(
         policies,
         unreadable,
     } = manifests;
-    let mut found: Vec<(usize, Finding)> = lint(policies, others, facts)
+    let mut policy_findings: Vec<(usize, Finding)> = lint(policies, others, facts)
         .iter()
         .map(|finding| (finding.policy, message(&policies[finding.policy], finding)))
         .collect();
-    found.sort_by_key(|(policy, finding)| (*policy, finding.line, finding.column));
-    let found = found.into_iter().map(|(_, finding)| finding);
+    policy_findings.sort_by_key(|(policy, finding)| (*policy, finding.line, finding.column));
+    let policy_findings = policy_findings.into_iter().map(|(_, finding)| finding);
+
     let mut findings: Vec<_> = unreadable
         .iter()
         .map(unreadable_finding)
-        .chain(found)
+        .chain(policy_findings)
         .collect();
     let omitted = findings.len().saturating_sub(MAX_FINDINGS);
     findings.truncate(MAX_FINDINGS);
@@ -253,6 +254,7 @@ impl AdminContext {
             keyspace: Keyspace::cache(name.clone()),
             cluster_id,
         };
+
         let prefix = origin.keyspace.watch_prefix(Kind::Identities);
         for record in self.store.list(prefix.as_str()).await?.key_values {
             let Ok(RecordName::Identity(number)) = origin.keyspace.parse(record.key.as_bytes())

@@ -56,10 +56,11 @@ pub fn lint(
     for other in others {
         coverage.add(&other.id, None, written_specs(other, facts));
     }
+
     let mut findings = Vec::new();
-    for (at, policy) in policies.iter().enumerate() {
+    for (index, policy) in policies.iter().enumerate() {
         let mut linter = Linter {
-            policy: at,
+            policy: index,
             facts,
             findings: &mut findings,
             unusable: Vec::new(),
@@ -69,8 +70,9 @@ pub fn lint(
         for spec in &specs {
             linter.spec(spec);
         }
-        coverage.add(&policy.id, Some(at), specs);
+        coverage.add(&policy.id, Some(index), specs);
     }
+
     findings.extend(coverage.findings());
     findings.sort_by_key(|finding| finding.policy);
     findings
@@ -95,7 +97,7 @@ impl Linter<'_> {
         });
     }
 
-    /// Reports what the source does not understand.
+    /// Reports the parts of a policy that cannot be parsed or evaluated.
     fn read(&mut self, policy: &PolicyManifest) {
         let mut warnings = Warnings::new();
         if let Err(error) = policy.read(&policy.object, &mut warnings) {
@@ -105,6 +107,7 @@ impl Linter<'_> {
             );
             self.add(&error.path, &checks::POLICY_READABLE, message);
         }
+
         for warning in gaps::all_gaps(policy, warnings) {
             let loss = gaps::loss(policy, &warning)
                 .map(|loss| format!(": {loss}"))
@@ -137,6 +140,7 @@ impl Linter<'_> {
         if workloads.are_unknown {
             return;
         }
+
         if spec.subject.on_nodes().is_some() {
             if !workloads
                 .nodes
@@ -148,6 +152,7 @@ impl Linter<'_> {
             }
             return;
         }
+
         let mut selected = workloads.selected_by(&spec.subject).peekable();
         let message = if selected.peek().is_none() {
             workloads.missing(&spec.subject)
@@ -170,13 +175,18 @@ impl Linter<'_> {
             let message = format!("the rule {effect} nothing, because it has an empty list");
             return self.add(&rule.path, &checks::POLICY_RULES, message);
         }
-        for peer in rule
-            .peers
-            .iter()
-            .filter(|_| !self.facts.workloads.are_unknown)
-        {
-            self.peer(spec, rule, peer);
+
+        if !self.facts.workloads.are_unknown {
+            for peer in &rule.peers {
+                self.peer(spec, rule, peer);
+            }
         }
+        self.http_rules(rule);
+        self.cidrs(rule);
+    }
+
+    /// Reports HTTP rules that probably match fewer requests than intended.
+    fn http_rules(&mut self, rule: &WrittenRule) {
         let lists = rule.rules.iter().filter_map(|rule| rule.layer7.as_deref());
         let entries = lists.flat_map(|list| {
             if let Layer7Rules::Http(entries) = list {
@@ -188,11 +198,15 @@ impl Linter<'_> {
         for message in entries.filter_map(likely_mistake).collect::<BTreeSet<_>>() {
             self.add(&rule.path, &checks::POLICY_RULES, message);
         }
+    }
+
+    /// Reports CIDRs that lie within a pod CIDR, because CIDR rules do not select pods.
+    fn cidrs(&mut self, rule: &WrittenRule) {
         let peers = rule
             .rules
             .iter()
             .flat_map(|rule| rule.peers.iter().flatten());
-        let of_pods: BTreeSet<String> = peers
+        let pod_ranges: BTreeSet<String> = peers
             .filter_map(|peer| match peer {
                 PolicyPeer::Addresses {
                     range, mesh: false, ..
@@ -207,7 +221,7 @@ impl Linter<'_> {
             })
             .map(ToString::to_string)
             .collect();
-        for range in of_pods {
+        for range in pod_ranges {
             let message = format!(
                 "{range} has addresses of pods, which rules for CIDRs do not select; select pods by labels"
             );
@@ -217,23 +231,25 @@ impl Linter<'_> {
 
     /// Reports a selector without pods, and one that leaves out other clusters, probably by mistake.
     fn peer(&mut self, spec: &WrittenSpec, rule: &WrittenRule, peer: &WrittenPeer) {
-        let (cluster, workloads) = (self.facts.cluster, &self.facts.workloads);
-        let here: Vec<&Workload> = workloads.selected_by(&peer.selector).collect();
-        let elsewhere: BTreeSet<&ClusterName> = if peer.names_clusters {
+        let cluster = self.facts.cluster;
+        let workloads = &self.facts.workloads;
+        let local_workloads: Vec<&Workload> = workloads.selected_by(&peer.selector).collect();
+        let other_clusters: BTreeSet<&ClusterName> = if peer.names_clusters {
             BTreeSet::new()
         } else {
             let everywhere = without_cluster(&peer.selector);
-            let found = workloads
+            let clusters = workloads
                 .selected_by(&everywhere)
                 .map(|workload| &workload.cluster);
-            found.filter(|found| *found != cluster).collect()
+            clusters.filter(|name| *name != cluster).collect()
         };
-        let others = elsewhere
+        let others = other_clusters
             .iter()
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(", ");
-        let message = match (here.is_empty(), elsewhere.is_empty()) {
+
+        let message = match (local_workloads.is_empty(), other_clusters.is_empty()) {
             (true, true) => {
                 let message = format!(
                     "the rule selects no pod: {}",
@@ -246,12 +262,12 @@ impl Linter<'_> {
                 format!("it selects no pod: cluster {cluster} has none, but {others} has")
             }
             (false, false) => {
-                // Its connections cross clusters.
+                // This only matters for a global service, whose connections cross clusters.
                 let subject: Vec<_> = workloads.selected_by(&spec.subject).collect();
                 let servers = if rule.direction == Direction::Ingress {
                     &subject
                 } else {
-                    &here
+                    &local_workloads
                 };
                 let Some(service) = servers
                     .iter()
@@ -265,6 +281,7 @@ impl Linter<'_> {
                 )
             }
         };
+
         let advice = format!(
             "a selector without a cluster means the policy's own one. Add {{key: {CLUSTER_LABEL}, operator: Exists}} to \
              its matchExpressions to select all clusters"
@@ -297,6 +314,7 @@ fn likely_mistake(HttpRule { method, path, .. }: &HttpRule) -> Option<String> {
             method.to_uppercase()
         ));
     }
+
     let path = path.as_deref()?;
     if path.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         return Some(format!(

@@ -17,22 +17,21 @@ use crate::admin::error::AdminError;
 use crate::objects::{Objects, Warnings};
 use crate::publish::{ClusterFacts, policy_records, published_records};
 
-/// Agents that are asked at the same time.
+/// Maximum number of concurrent calls to agents.
 const PARALLEL_CALLS: usize = 256;
-/// Changes in a response. The others are only counted.
+/// Maximum number of changes in a response. Further changes are only counted.
 const MAX_CHANGES: usize = 1000;
 
 impl AdminContext {
     pub(super) async fn preview(&self, request: PreviewRequest) -> Result<PreviewResponse, Status> {
         let objects = self.objects.borrow().clone().ok_or(AdminError::Starting)?;
-        let (facts, nodes): (_, Vec<_>) = (
-            self.config.facts(),
-            objects.nodes.keys().map(ToString::to_string).collect(),
-        );
+        let facts = self.config.facts();
+        let nodes: Vec<_> = objects.nodes.keys().map(ToString::to_string).collect();
         let changed = spawn_blocking(move || changed_records(&request, &objects, &facts)).await;
         let (request, warnings) = changed
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(Status::invalid_argument)?;
+
         let request = &request;
         let ask = |node: String| async move {
             let call = |agent| async move {
@@ -69,13 +68,17 @@ fn changed_records(
     if manifests.policies.is_empty() {
         return Err("the files have no network policy".to_owned());
     }
-    let (cluster, mut records, mut warnings) =
-        (&facts.origin.keyspace.cluster, BTreeMap::new(), Vec::new());
+
+    let cluster = &facts.origin.keyspace.cluster;
+    let mut records = BTreeMap::new();
+    let mut warnings = Vec::new();
     for manifest in &manifests.policies {
-        let (id, mut gaps) = (&manifest.id, Warnings::new());
+        let id = &manifest.id;
+        let mut gaps = Warnings::new();
         let policy = manifest
             .read(&manifest.object, &mut gaps)
             .map_err(|error| format!("{id}: {error}"))?;
+
         let existing = objects.policies.get(&policy.name);
         records.extend(
             existing
@@ -84,13 +87,12 @@ fn changed_records(
                 .map(|(name, _)| (name, None)),
         );
         if request.delete {
-            warnings.extend(
-                existing
-                    .is_none()
-                    .then(|| format!("cluster {cluster} has no {id}")),
-            );
+            if existing.is_none() {
+                warnings.push(format!("cluster {cluster} has no {id}"));
+            }
             continue;
         }
+
         warnings.extend(gaps.iter().map(|gap| format!("{id}: {gap}")));
         for (name, record) in published_records(&policy, objects, facts, &mut warnings) {
             warnings.extend(record.pod_labels.iter().map(|label| {
@@ -99,6 +101,7 @@ fn changed_records(
             records.insert(name, Some(record.encode()));
         }
     }
+
     let records = records.into_iter().map(|(name, value)| PolicyRecord {
         name: name.to_string(),
         value,
@@ -111,26 +114,34 @@ fn changed_records(
     ))
 }
 
-/// Adds up the responses of all nodes. Drops come first.
+/// Merges the responses of all nodes. Changes that would drop traffic are listed first.
 fn merged(
     responses: Vec<Result<PreviewResponse, String>>,
     warnings: Vec<String>,
 ) -> PreviewResponse {
-    let (mut all, mut changes) = (PreviewResponse::default(), BTreeMap::<_, Change>::new());
+    let mut total = PreviewResponse::default();
+    let mut changes = BTreeMap::<_, Change>::new();
     let mut warnings = BTreeSet::from_iter(warnings);
+
     for response in responses {
-        let Ok(response) = response.map_err(|reason| all.missing_nodes.push(reason)) else {
-            continue;
+        let response = match response {
+            Ok(response) => response,
+            Err(reason) => {
+                total.missing_nodes.push(reason);
+                continue;
+            }
         };
-        all.connections += response.connections;
-        all.is_incomplete |= response.is_incomplete;
-        // A node without flows says nothing about the time.
-        all.period_millis = [all.period_millis, response.period_millis]
+
+        total.connections += response.connections;
+        total.is_incomplete |= response.is_incomplete;
+        // Keep the shortest observation period, ignoring nodes that have no flows.
+        total.period_millis = [total.period_millis, response.period_millis]
             .into_iter()
             .filter(|millis| *millis > 0)
             .min()
             .unwrap_or(0);
         warnings.extend(response.warnings);
+
         for change in response.changes {
             let Change {
                 effect,
@@ -160,16 +171,13 @@ fn merged(
                 .or_insert(change);
         }
     }
-    all.missing_nodes.sort();
+
+    total.missing_nodes.sort();
     let omitted = count(changes.len().saturating_sub(MAX_CHANGES));
-    let (changes, warnings) = (
-        changes.into_values().take(MAX_CHANGES).collect(),
-        warnings.into_iter().collect(),
-    );
     PreviewResponse {
-        changes,
+        changes: changes.into_values().take(MAX_CHANGES).collect(),
         omitted,
-        warnings,
-        ..all
+        warnings: warnings.into_iter().collect(),
+        ..total
     }
 }

@@ -1,7 +1,8 @@
-//! Finds rules that another rule makes superfluous, and those that lack one for DNS.
+//! Finds redundant rules, and `toFQDNs` rules that lack a matching DNS rule.
 //!
-//! It compares what rules say, not which pods exist now. A rule may be covered by several others together, one for each of its
-//! peers; a port or peer that only several others cover together is not found.
+//! The comparison is based on the rules alone, not on the pods that currently exist. Each peer of a
+//! rule may be covered by a different rule. A single port or peer that is only covered by a
+//! combination of rules is not detected.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use super::written_rules::{Direction, WrittenRule, WrittenSpec};
 use crate::objects::ObjectId;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 
-/// The rules of all policies. Those of a namespace and direction are together, because others cannot cover them.
+/// The rules of all policies, grouped by namespace and direction. A rule cannot be covered by rules
+/// of another namespace or direction.
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     rules: BTreeMap<(Option<String>, Direction), Vec<Candidate>>,
@@ -25,8 +27,8 @@ pub(super) struct Coverage {
 
 #[derive(Debug)]
 struct Candidate {
-    /// Its position among all rules. Of two equal rules, the later one is superfluous.
-    at: usize,
+    /// The rule's position among all rules. If two rules are equal, the later rule is redundant.
+    position: usize,
     id: ObjectId,
     /// Index of the policy. `None` for a policy that is not checked itself.
     policy: Option<usize>,
@@ -41,22 +43,25 @@ impl Coverage {
                 .expressions
                 .iter()
                 .find(|expression| expression.key.key == NAMESPACE_LABEL);
-            let namespace = namespace.filter(|_| !id.is_cluster_scoped());
-            let namespace = namespace
-                .and_then(|expression| expression.values.first())
-                .cloned();
+            let namespace = if id.is_cluster_scoped() {
+                None
+            } else {
+                namespace
+                    .and_then(|expression| expression.values.first())
+                    .cloned()
+            };
+
             for rule in rules {
                 self.len += 1;
                 let group = self
                     .rules
                     .entry((namespace.clone(), rule.direction))
                     .or_default();
-                let (id, subject) = (id.clone(), subject.clone());
                 group.push(Candidate {
-                    at: self.len,
-                    id,
+                    position: self.len,
+                    id: id.clone(),
                     policy,
-                    subject,
+                    subject: subject.clone(),
                     rule,
                 });
             }
@@ -66,47 +71,51 @@ impl Coverage {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for ((namespace, direction), rules) in &self.rules {
-            let for_all = namespace
+            let cluster_wide_rules = namespace
                 .as_ref()
                 .and_then(|_| self.rules.get(&(None, *direction)));
-            for one in rules {
-                let Some(policy) = one.policy else { continue };
-                let own = one.at;
+            for candidate in rules {
+                let Some(policy) = candidate.policy else {
+                    continue;
+                };
+                let position = candidate.position;
+
                 let dns = rules
                     .iter()
-                    .chain(for_all.into_iter().flatten())
-                    .filter(|other| other.may_share_pods(one));
+                    .chain(cluster_wide_rules.into_iter().flatten())
+                    .filter(|other| other.may_share_pods(candidate));
                 let dns = dns
                     .flat_map(|other| &other.rule.rules)
                     .filter_map(|rule| rule.dns.as_ref());
-                let of_namespaces = self
+                let namespaced_rules = self
                     .rules
                     .iter()
                     .filter(|(key, _)| namespace.is_none() && key.0.is_some())
                     .flat_map(|(_, rules)| rules);
                 let dns = dns.chain(
-                    of_namespaces
+                    namespaced_rules
                         .flat_map(|other| &other.rule.rules)
                         .filter_map(|rule| rule.dns.as_ref()),
                 );
-                if let Some(message) = one.lacks_dns(&dns.collect::<Vec<_>>()) {
+                if let Some(message) = candidate.lacks_dns(&dns.collect::<Vec<_>>()) {
                     findings.push(Finding {
                         policy,
-                        path: one.rule.path.clone(),
+                        path: candidate.rule.path.clone(),
                         check: &checks::POLICY_NAMES,
                         message,
                     });
                 }
+
                 let others = || {
                     rules
                         .iter()
-                        .chain(for_all.into_iter().flatten())
-                        .filter(move |other| other.at != own)
+                        .chain(cluster_wide_rules.into_iter().flatten())
+                        .filter(move |other| other.position != position)
                 };
-                if let Some(message) = one.superfluous_because_of(others) {
+                if let Some(message) = candidate.superfluous_because_of(others) {
                     findings.push(Finding {
                         policy,
-                        path: one.rule.path.clone(),
+                        path: candidate.rule.path.clone(),
                         check: &checks::POLICY_COVERED,
                         message,
                     });
@@ -118,34 +127,37 @@ impl Coverage {
 }
 
 impl Candidate {
-    /// False if the two want different values for a label.
+    /// Returns false if the subjects of the two rules require different values for the same label.
     fn may_share_pods(&self, other: &Self) -> bool {
-        let excludes = |one: &LabelExpression, other: &LabelExpression| {
-            one.key.key == other.key.key
-                && [one.operator, other.operator] == [LabelOperator::In; 2]
-                && !one.values.iter().any(|value| other.values.contains(value))
+        let excludes = |expression: &LabelExpression, other: &LabelExpression| {
+            expression.key.key == other.key.key
+                && [expression.operator, other.operator] == [LabelOperator::In; 2]
+                && !expression
+                    .values
+                    .iter()
+                    .any(|value| other.values.contains(value))
         };
-        !self.subject.expressions.iter().any(|one| {
+        !self.subject.expressions.iter().any(|expression| {
             other
                 .subject
                 .expressions
                 .iter()
-                .any(|other| excludes(one, other))
+                .any(|other| excludes(expression, other))
         })
     }
 
-    /// Says why the pods cannot learn the addresses of a name in `toFQDNs`. `dns` are their rules for that.
+    /// Explains why the pods cannot resolve a name in `toFQDNs`, given their DNS rules in `dns`.
     fn lacks_dns(&self, dns: &[&DnsRule]) -> Option<String> {
-        // Two patterns have a name in common only if the suffix of one ends with that of the other.
-        let overlap = |wanted: &DnsPattern, allowed: &DnsPattern| match (
-            wanted.as_str().contains('*'),
+        // Two wildcard patterns can only match the same name if one suffix ends with the other suffix.
+        let overlap = |fqdn: &DnsPattern, allowed: &DnsPattern| match (
+            fqdn.as_str().contains('*'),
             allowed.as_str().contains('*'),
         ) {
-            (false, _) => allowed.matches(wanted.as_str()),
-            (true, false) => wanted.matches(allowed.as_str()),
+            (false, _) => allowed.matches(fqdn.as_str()),
+            (true, false) => fqdn.matches(allowed.as_str()),
             (true, true) => {
-                wanted.suffix().ends_with(allowed.suffix())
-                    || allowed.suffix().ends_with(wanted.suffix())
+                fqdn.suffix().ends_with(allowed.suffix())
+                    || allowed.suffix().ends_with(fqdn.suffix())
             }
         };
         self.rule.rules.iter().flat_map(|rule| &rule.names).find_map(|name| {
@@ -169,7 +181,7 @@ impl Candidate {
         let denies = self.rule.denies();
         let covered_by = |deny: bool| {
             let others = || others().filter(move |other| other.rule.denies() == deny);
-            let mut first = None;
+            let mut first_cover = None;
             // A part without ports could not be read, and has its own finding.
             let has_ports = |rule: &&PolicyRule| {
                 !rule.ports.as_ref().is_some_and(Vec::is_empty)
@@ -185,12 +197,13 @@ impl Candidate {
                 .flat_map(single_peers)
                 .collect::<Vec<_>>();
             let is_covered = parts.iter().all(|part| {
-                let found = others().find(|other| other.covers(part, self));
-                first = first.or(found);
-                found.is_some()
+                let cover = others().find(|other| other.covers(part, self));
+                first_cover = first_cover.or(cover);
+                cover.is_some()
             });
-            first.filter(|_| is_covered)
+            if is_covered { first_cover } else { None }
         };
+
         let place = |other: &Self| {
             let path = &other.rule.path;
             if other.id == self.id {
@@ -199,6 +212,7 @@ impl Candidate {
                 format!("{path} of {}", other.id)
             }
         };
+
         if let Some(other) = covered_by(true) {
             let what = if denies {
                 "the same traffic is denied by"
@@ -220,7 +234,8 @@ impl Candidate {
             ports_cover(rule, part) && peers_cover(rule, part) && keeps_mtls(rule)
         };
         let covers = implies(&other.subject, &self.subject) && self.rule.rules.iter().any(has_part);
-        // Two rules can cover each other. Then one of them has to stay.
+
+        // If two rules cover each other, only the later rule is redundant.
         let is_equal = || {
             let mut parts = self.rule.rules.iter().flat_map(single_peers);
             implies(&self.subject, &other.subject)
@@ -234,11 +249,11 @@ impl Candidate {
                         .any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
                 })
         };
-        covers && (self.at < other.at || !is_equal())
+        covers && (self.position < other.position || !is_equal())
     }
 }
 
-/// Returns a rule for each of its peers.
+/// Splits a rule into one rule per peer.
 fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
     match rule.own_peers() {
         Some(peers)
@@ -309,6 +324,7 @@ fn peers_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
             .iter()
             .all(|service| wide.services.contains(service));
     }
+
     let Some(peers) = narrow.own_peers() else {
         return false;
     };
@@ -334,31 +350,32 @@ fn peer_covers(wide: &PolicyPeer, narrow: &PolicyPeer) -> bool {
             },
             PolicyPeer::Addresses {
                 range: inner,
-                mesh: of_inner,
+                mesh: inner_mesh,
                 ..
             },
-        ) => except.is_empty() && (*mesh || !of_inner) && contains(range, inner),
+        ) => except.is_empty() && (*mesh || !inner_mesh) && contains(range, inner),
         _ => false,
     }
 }
 
-/// Whether a range has all addresses of another one.
+/// Whether `range` contains every address of `inner`.
 pub(super) fn contains(range: &IpPrefix, inner: &IpPrefix) -> bool {
     range.len() <= inner.len() && range.contains(inner.network())
 }
 
 fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
-    // A rule for requests allows less than its ports, and gives flows even where all are allowed.
+    // An L7 rule allows less than its ports do, and produces L7 flows even if all requests are allowed.
     if wide.layer7 != narrow.layer7 && !wide.deny {
         return false;
     }
-    // Also where all queries are allowed, a rule for DNS lets the node see the answers.
+    // Even if all queries are already allowed, a DNS rule is what lets the node see the answers.
     if narrow.dns.is_some() && !wide.deny {
         return wide.dns == narrow.dns;
     }
     if narrow.dns.is_some() {
         return wide.ports.is_none();
     }
+
     if wide.ports.is_none() && wide.port_names.is_empty() && wide.icmp_types.is_empty() {
         return true;
     }

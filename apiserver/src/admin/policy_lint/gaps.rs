@@ -1,6 +1,6 @@
-//! The parts of a policy that cannot be evaluated, and who loses which traffic by them.
+//! Finds gaps (the parts of a policy that cannot be evaluated) and describes the traffic they block.
 //!
-//! It describes the manifest itself, because the parsed policy no longer has these parts.
+//! This module works on the raw manifest, because the parsed policy no longer contains these parts.
 
 use serde_json::Value;
 
@@ -8,12 +8,15 @@ use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{Effect, FieldError, FieldPath, Warnings};
 use crate::source::PolicyManifest;
 
-/// How many gaps may hide behind each other.
+/// Maximum number of times a policy is parsed again to find gaps that earlier gaps have hidden.
 const MAX_ROUNDS: usize = 16;
 
 /// Returns all gaps. `first` are the warnings of the parser, which stops at the first gap of each part.
 pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
-    let (mut object, mut gaps, mut checked) = (policy.object.clone(), first, 0);
+    let mut object = policy.object.clone();
+    let mut gaps = first;
+    let mut checked = 0;
+
     for _ in 0..MAX_ROUNDS {
         let mut has_changed = false;
         for gap in gaps[checked..]
@@ -23,18 +26,19 @@ pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
             has_changed |= remove(&mut object, &gap.path).is_some();
         }
         checked = gaps.len();
-        let mut more = Warnings::new();
-        if !has_changed || policy.read(&object, &mut more).is_err() {
+
+        let mut new_gaps = Warnings::new();
+        if !has_changed || policy.read(&object, &mut new_gaps).is_err() {
             break;
         }
-        // What is wrong with the rest of a part may come from the removal.
-        more.retain(|new| !gaps.iter().any(|known| known.path.starts_with(&new.path)));
-        gaps.extend(more);
+        // Ignore warnings about the parent of a removed field, which the removal may have caused.
+        new_gaps.retain(|new| !gaps.iter().any(|known| known.path.starts_with(&new.path)));
+        gaps.extend(new_gaps);
     }
     gaps
 }
 
-/// Removes a field. Elements of lists stay, so that the others keep their paths.
+/// Removes a field. List elements are never removed, so that their siblings keep their paths.
 fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
     let segments: Vec<_> = path.segments().collect();
     let (field, parents) = segments.split_last()?;
@@ -47,14 +51,17 @@ fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
     parent.as_object_mut()?.remove(*field)
 }
 
-/// Says who loses what; `None` if nobody does.
+/// Describes which workloads lose which traffic because of `gap`. Returns `None` if none is lost.
 pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> {
     let segments: Vec<_> = gap.path.segments().collect();
     let (spec, rest) = match segments[..] {
         ["spec", ref rest @ ..] => (&policy.object["spec"], rest),
-        ["specs", at, ref rest @ ..] => (&policy.object["specs"][at.parse::<usize>().ok()?], rest),
+        ["specs", index, ref rest @ ..] => {
+            (&policy.object["specs"][index.parse::<usize>().ok()?], rest)
+        }
         _ => return None,
     };
+
     let namespace = policy.object["metadata"]["namespace"]
         .as_str()
         .unwrap_or("default");
@@ -67,6 +74,7 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
         (None, Some(nodes)) => selected("nodes", nodes, None),
         (pods, _) => selected("pods", pods.unwrap_or(&Value::Null), namespace),
     };
+
     let field = rest.first().copied().unwrap_or_default();
     let direction = field.trim_end_matches("Deny");
     match Effect::of(gap)? {
@@ -78,7 +86,8 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
             if field == direction && spec["enableDefaultDeny"][direction] != false =>
         {
             let rule = &spec[field][rest.get(1)?.parse::<usize>().ok()?];
-            let (peers, ports) = (peers(rule, &rest[2..], namespace), ports(rule, &rest[2..]));
+            let peers = peers(rule, &rest[2..], namespace);
+            let ports = ports(rule, &rest[2..]);
             let (clients, servers) = if direction == "ingress" {
                 (peers, subject)
             } else {
@@ -92,7 +101,8 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
     }
 }
 
-/// Returns the elements of a list, or the one that `gap` is in, with the path of the gap in them.
+/// Returns the element of the list `field` that contains `gap`, with the rest of the gap's path. If
+/// the gap is not in the list, returns all elements.
 fn concerned<'a>(
     parent: &'a Value,
     field: &str,
@@ -100,10 +110,10 @@ fn concerned<'a>(
 ) -> Vec<(&'a Value, &'a [&'a str])> {
     let list = parent[field].as_array().map_or(&[][..], Vec::as_slice);
     match gap {
-        [first, at, rest @ ..] if *first == field => at
+        [first, index, rest @ ..] if *first == field => index
             .parse()
             .ok()
-            .and_then(|at: usize| list.get(at))
+            .and_then(|index: usize| list.get(index))
             .map(|element| (element, rest))
             .into_iter()
             .collect(),
@@ -126,33 +136,44 @@ fn peers(rule: &Value, gap: &[&str], namespace: Option<&str>) -> String {
         .flat_map(|(field, kind)| {
             concerned(rule, field, gap)
                 .into_iter()
-                .map(move |(peer, _)| match kind {
-                    "Endpoints" => selected("pods", peer, namespace),
-                    "Nodes" => selected("nodes", peer, None),
-                    "" if peer.get("ipBlock").is_none() => selected(
-                        "pods",
-                        &peer["podSelector"],
-                        namespace.filter(|_| peer.get("namespaceSelector").is_none()),
-                    ),
-                    "Entities" => format!("the entity {}", text(peer)),
-                    _ => [
-                        "/cidr",
-                        "/ipBlock/cidr",
-                        "/matchName",
-                        "/matchPattern",
-                        "/k8sService/serviceName",
-                    ]
-                    .into_iter()
-                    .find_map(|pointer| peer.pointer(pointer))
-                    .or(peer.is_string().then_some(peer))
-                    .map_or_else(|| format!("the peers in {field}"), text),
-                })
+                .map(move |(peer, _)| describe_peer(field, kind, peer, namespace))
         });
+
     let peers = listed(peers.collect());
     if peers.is_empty() {
         "all peers".to_owned()
     } else {
         peers
+    }
+}
+
+/// Describes one peer in `field`. `kind` is the field name without its `from` or `to` prefix.
+fn describe_peer(field: &str, kind: &str, peer: &Value, namespace: Option<&str>) -> String {
+    const NAME_POINTERS: [&str; 5] = [
+        "/cidr",
+        "/ipBlock/cidr",
+        "/matchName",
+        "/matchPattern",
+        "/k8sService/serviceName",
+    ];
+
+    match kind {
+        "Endpoints" => selected("pods", peer, namespace),
+        "Nodes" => selected("nodes", peer, None),
+        "" if peer.get("ipBlock").is_none() => {
+            let namespace = if peer.get("namespaceSelector").is_none() {
+                namespace
+            } else {
+                None
+            };
+            selected("pods", &peer["podSelector"], namespace)
+        }
+        "Entities" => format!("the entity {}", text(peer)),
+        _ => NAME_POINTERS
+            .into_iter()
+            .find_map(|pointer| peer.pointer(pointer))
+            .or(peer.is_string().then_some(peer))
+            .map_or_else(|| format!("the peers in {field}"), text),
     }
 }
 
@@ -173,6 +194,7 @@ fn ports(rule: &Value, gap: &[&str]) -> String {
                 if number == "53" { " (DNS)" } else { "" }
             )
         });
+
     let ports = listed(ports.collect());
     if ports.is_empty() {
         ports
@@ -181,32 +203,35 @@ fn ports(rule: &Value, gap: &[&str]) -> String {
     }
 }
 
-/// Such as `pods with app=web in namespace shop`.
+/// Describes a selector, for example as `pods with app=web in namespace shop`.
 fn selected(noun: &str, selector: &Value, mut namespace: Option<&str>) -> String {
-    let (mut conditions, mut named) = (Vec::new(), None);
+    let mut conditions = Vec::new();
+    let mut selected_namespace = None;
     for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
         match key.rsplit(':').next().unwrap_or(key) {
-            NAMESPACE_LABEL => named = Some(text(value)),
+            NAMESPACE_LABEL => selected_namespace = Some(text(value)),
             key => conditions.push(format!("{key}={}", text(value))),
         }
     }
+
     for expression in selector["matchExpressions"]
         .as_array()
         .into_iter()
         .flatten()
     {
-        let (key, values) = (
-            text(&expression["key"]),
-            expression["values"].as_array().into_iter().flatten(),
-        );
-        namespace = namespace.filter(|_| !key.ends_with(NAMESPACE_LABEL));
+        let key = text(&expression["key"]);
+        let values = expression["values"].as_array().into_iter().flatten();
+        if key.ends_with(NAMESPACE_LABEL) {
+            namespace = None;
+        }
         let words: Vec<_> = [key, text(&expression["operator"])]
             .into_iter()
             .chain(values.map(text))
             .collect();
         conditions.push(words.join(" "));
     }
-    let place = named
+
+    let place = selected_namespace
         .as_deref()
         .or(namespace)
         .map(|name| format!(" in namespace {name}"))
@@ -218,15 +243,15 @@ fn selected(noun: &str, selector: &Value, mut namespace: Option<&str>) -> String
     }
 }
 
-/// Names a few, and counts the others.
-fn listed(mut all: Vec<String>) -> String {
-    const FEW: usize = 4;
-    all.dedup();
-    if all.len() > FEW {
-        let more = all.split_off(FEW - 1).len();
-        all.push(format!("{more} more"));
+/// Joins the first few items with "and", and replaces the remaining items with their count.
+fn listed(mut items: Vec<String>) -> String {
+    const MAX_ITEMS: usize = 4;
+    items.dedup();
+    if items.len() > MAX_ITEMS {
+        let more = items.split_off(MAX_ITEMS - 1).len();
+        items.push(format!("{more} more"));
     }
-    all.join(" and ")
+    items.join(" and ")
 }
 
 fn text(value: &Value) -> String {

@@ -35,7 +35,7 @@ pub struct Workloads {
 }
 
 impl Workloads {
-    /// For files without a cluster, whose selectors cannot be checked.
+    /// Returns a placeholder for linting files without a cluster, where selectors cannot be checked.
     pub fn unknown() -> Self {
         Self {
             are_unknown: true,
@@ -47,14 +47,17 @@ impl Workloads {
     pub fn add_own(&mut self, objects: &Objects, cluster: &ClusterName, filter: &LabelFilter) {
         self.nodes
             .extend(objects.nodes.values().map(|node| node.labels.clone()));
+
         let mut labels_of_namespaces = BTreeMap::new();
         // A Gateway has the same labels on each node.
-        let (plan, node) = (Plan::new(objects, true), ObjectName::new("any").ok());
+        let plan = Plan::new(objects, true);
+        let node = ObjectName::new("any").ok();
         let gateways = plan
             .gateways
             .values()
             .filter_map(|gateway| gateway.pod(node.as_ref()?, &[], true));
         let gateways: Vec<_> = gateways.collect();
+
         for pod in objects
             .pods
             .values()
@@ -63,26 +66,27 @@ impl Workloads {
             .chain(&gateways)
         {
             let namespace = &pod.name.namespace;
-            let of_namespace = labels_of_namespaces
+            let namespace_labels = labels_of_namespaces
                 .entry(namespace.clone())
                 .or_insert_with(|| objects.namespace_labels(namespace));
-            let Ok(labels) = identity_labels(pod, of_namespace, cluster, filter) else {
+            let Ok(labels) = identity_labels(pod, namespace_labels, cluster, filter) else {
                 continue;
             };
+
             let workload = Workload {
                 cluster: cluster.clone(),
                 labels,
                 host_network: pod.host_network,
                 global_service: global_service(objects, pod),
             };
-            let others = pod
+            let other_labels = pod
                 .labels
                 .iter()
                 .filter(|(key, _)| !filter.is_relevant(key));
             self.add(
                 workload,
                 Some(
-                    others
+                    other_labels
                         .map(|(key, value)| (key.to_owned(), value.to_owned()))
                         .collect(),
                 ),
@@ -90,17 +94,17 @@ impl Workloads {
         }
     }
 
-    /// Adds a pod. Of those in connected clusters, only the labels of identities are known.
-    pub fn add(&mut self, workload: Workload, others: Option<OtherLabels>) {
+    /// Adds a pod. For pods in connected clusters, only the identity labels are known.
+    pub fn add(&mut self, workload: Workload, other_labels: Option<OtherLabels>) {
         let namespace = workload
             .labels
             .get(NAMESPACE_LABEL)
             .map(|label| label.value().to_owned());
-        let of_namespace = self
+        let workloads = self
             .by_namespace
             .entry(namespace.unwrap_or_default())
             .or_default();
-        of_namespace.entry(workload).or_default().extend(others);
+        workloads.entry(workload).or_default().extend(other_labels);
     }
 
     /// Returns the workloads with pods that a selector selects.
@@ -139,6 +143,7 @@ impl Workloads {
             limited_to("namespace", NAMESPACE_LABEL),
             limited_to("cluster", CLUSTER_LABEL)
         );
+
         let is_place = |expression: &LabelExpression| {
             matches!(expression.key.key.as_str(), NAMESPACE_LABEL | CLUSTER_LABEL)
         };
@@ -146,18 +151,19 @@ impl Workloads {
             expressions: selector
                 .expressions
                 .iter()
-                .filter(|one| is_place(one))
+                .filter(|expression| is_place(expression))
                 .cloned()
                 .collect(),
         };
         if self.selected_by(&in_place).next().is_none() {
             return format!("there are no pods in {place}");
         }
+
         let elsewhere = Selector {
             expressions: selector
                 .expressions
                 .iter()
-                .filter(|one| one.key.key != NAMESPACE_LABEL)
+                .filter(|expression| expression.key.key != NAMESPACE_LABEL)
                 .cloned()
                 .collect(),
         };
@@ -168,6 +174,7 @@ impl Workloads {
             let namespace = namespace.value();
             return format!("such pods are not in {place}, but in namespace {namespace}");
         }
+
         let mut conditions = selector
             .expressions
             .iter()
@@ -195,8 +202,9 @@ fn holds(expression: &LabelExpression, workload: &Workload, pods: &BTreeSet<Othe
 /// Returns the values of a label that a selector is limited to.
 fn values<'a>(selector: &'a Selector, key: &str) -> Option<&'a [String]> {
     let mut expressions = selector.expressions.iter();
-    let found = expressions.find(|one| one.key.key == key && one.operator == LabelOperator::In);
-    found.map(|expression| expression.values.as_slice())
+    let condition = expressions
+        .find(|expression| expression.key.key == key && expression.operator == LabelOperator::In);
+    condition.map(|expression| expression.values.as_slice())
 }
 
 /// Returns a condition as kubectl writes it.

@@ -1,6 +1,7 @@
 //! The rules of a policy, each with its place in the manifest.
 //!
-//! The source merges and splits rules. So that each keeps its place, it reads them here one by one.
+//! The policy parser merges and splits rules. This module parses one rule at a time, so that each
+//! rule keeps its position in the manifest.
 
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ObjectName, Policy, PolicyPeer, PolicyRule, Selector,
@@ -31,9 +32,9 @@ pub(super) struct WrittenSpec {
 pub(super) struct WrittenRule {
     pub(super) path: FieldPath,
     pub(super) direction: Direction,
-    /// What agents evaluate.
+    /// The normalized rules that agents evaluate.
     pub(super) rules: Vec<PolicyRule>,
-    /// Its selectors for pods.
+    /// The rule's pod selectors.
     pub(super) peers: Vec<WrittenPeer>,
     /// Whether it selects pods of other clusters by labels that identities leave out. Only agents know these.
     pub(super) has_unknown_labels: bool,
@@ -43,7 +44,7 @@ pub(super) struct WrittenRule {
 #[derive(Debug)]
 pub(super) struct WrittenPeer {
     pub(super) path: FieldPath,
-    /// With the namespace and cluster that a missing condition stands for.
+    /// The selector, with the default namespace and cluster filled in.
     pub(super) selector: Selector,
     pub(super) names_clusters: bool,
 }
@@ -98,7 +99,8 @@ pub(super) fn written_specs(policy: &PolicyManifest, facts: &Facts<'_>) -> Vec<W
         .into_iter()
         .flatten()
         .enumerate();
-    let list = list.map(|(at, spec)| (FieldPath::of(&["specs"]).index(at), spec));
+    let list = list.map(|(index, spec)| (FieldPath::of(&["specs"]).index(index), spec));
+
     let specs = single.into_iter().chain(list);
     specs
         .filter_map(|(path, spec)| {
@@ -143,11 +145,12 @@ impl Reader<'_> {
                 .and_then(Value::as_array)
                 .into_iter()
                 .flatten();
-            for (at, rule) in written.enumerate() {
-                let path = self.path.field(field).index(at);
-                rules.extend(self.rule(path, (field, direction), rule));
+            for (index, rule) in written.enumerate() {
+                let path = self.path.field(field).index(index);
+                rules.extend(self.rule(path, field, direction, rule));
             }
         }
+
         let selector = match policy.subject.on_nodes() {
             Some(_) => "nodeSelector",
             None if self.policy.is_cilium() => "endpointSelector",
@@ -163,7 +166,8 @@ impl Reader<'_> {
     fn rule(
         &self,
         path: FieldPath,
-        (field, direction): (&str, Direction),
+        field: &str,
+        direction: Direction,
         rule: &Value,
     ) -> Option<WrittenRule> {
         let read = |rule: &Value| {
@@ -179,6 +183,7 @@ impl Reader<'_> {
             Some((rules.unwrap_or_default(), has_unknown_labels))
         };
         let (rules, has_unknown_labels) = read(rule)?;
+
         let lists = PEERS
             .iter()
             .filter_map(|field| Some((*field, rule.get(field)?.as_array()?)));
@@ -186,12 +191,12 @@ impl Reader<'_> {
             let path = path.field(field);
             list.iter()
                 .enumerate()
-                .map(move |(at, peer)| (field, path.index(at), peer))
+                .map(move |(index, peer)| (field, path.index(index), peer))
         });
         let peers = selectors.filter_map(|(field, path, peer)| {
-            let mut alone = rule.clone();
-            alone[field] = json!([peer]);
-            let (rules, _) = read(&alone)?;
+            let mut single_peer_rule = rule.clone();
+            single_peer_rule[field] = json!([peer]);
+            let (rules, _) = read(&single_peer_rule)?;
             let peer_of_rule = rules
                 .into_iter()
                 .flat_map(|rule| rule.peers.unwrap_or_default())
@@ -206,6 +211,7 @@ impl Reader<'_> {
             })
         });
         let peers = peers.collect();
+
         Some(WrittenRule {
             path,
             direction,
