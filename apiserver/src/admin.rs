@@ -15,7 +15,8 @@
 //! publish_store_endpoints: where peers reach the store, and its CA
 //! ```
 //!
-//! `access` keeps readers from changes, and logs those of administrators. The API only writes records. Other parts of the apiserver watch these records and act on them.
+//! `access` rejects changes from readers and logs the changes that administrators make. The API
+//! only writes records. Other parts of the apiserver watch these records and act on them.
 
 mod access;
 mod agent_calls;
@@ -81,10 +82,10 @@ use crate::peers::shared_keys::SharedKeys;
 use crate::pki::Pki;
 use crate::store::{LocalRecords, StoreMembers, StoreSpace};
 
-/// Time for calls to end when the apiserver stops.
+/// How long running calls may take to finish when the apiserver stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the key files are compared with the peers, besides after a change of those.
+/// How often the key files are compared with the peers. A change of the peers also triggers a check.
 const KEYS_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const ENDPOINTS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -93,7 +94,8 @@ pub struct AdminContext {
     pub pki: Arc<Pki>,
     /// Client of the local store.
     pub store: KvClient,
-    /// Likewise, for what only the publisher writes. The store refuses it after the lock was lost.
+    /// Client for records that only the publisher writes. The store rejects its writes once this
+    /// replica has lost the publisher lock.
     pub publishers_store: KvClient,
     /// The stores of all replicas.
     pub members: StoreMembers,
@@ -134,7 +136,8 @@ pub async fn serve(
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let routes = routes(&context, &relay, &stop).await;
-    let at_socket = async |listener: Option<UnixListener>, role| {
+
+    let serve_socket = async |listener: Option<UnixListener>, role| {
         let Some(listener) = listener else {
             return Ok(());
         };
@@ -145,7 +148,8 @@ pub async fn serve(
             .await;
         served.context("cannot serve the admin API")
     };
-    let at_port = async {
+
+    let port_server = async {
         let config = &context.config;
         if let (ObjectSource::Kubernetes { namespace, .. }, Some(kubernetes), Some(port)) =
             (&config.source, kubernetes, config.admin_port)
@@ -161,13 +165,12 @@ pub async fn serve(
         }
         Ok(())
     };
-    let (admin, reader) = (
-        at_socket(Some(sockets.admin), Role::Administrator),
-        at_socket(sockets.reader, Role::Reader),
-    );
+    let admin = serve_socket(Some(sockets.admin), Role::Administrator);
+    let reader = serve_socket(sockets.reader, Role::Reader);
+
     tokio::select! {
-        served = async { tokio::try_join!(admin, reader, at_port) } => served.map(drop),
-        // Clients that do not read flows would keep the server.
+        served = async { tokio::try_join!(admin, reader, port_server) } => served.map(drop),
+        // A client that has stopped reading its flow stream would otherwise block the shutdown.
         () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
     }
 }
@@ -194,18 +197,20 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
     let mut ticks = interval(ENDPOINTS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let key = StoreEndpoints::key().to_string();
+
     loop {
         ticks.tick().await;
         if !*context.is_publisher.borrow() {
             continue;
         }
-        let (urls, ca_certificates) = (context.store_endpoints(), context.pki.trusted_cas());
+
         let record = StoreEndpoints {
-            urls,
-            ca_certificates,
+            urls: context.store_endpoints(),
+            ca_certificates: context.pki.trusted_cas(),
             flow_relay: context.flow_relay(),
         }
         .encode();
+
         let published = async {
             if context
                 .store
@@ -228,16 +233,19 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
 
 /// Deletes peers and readers that were not confirmed in time, and completes shifts of traffic, until the future is dropped.
 pub async fn remove_expired(context: Arc<AdminContext>) {
-    let [mut ticks, mut key_checks] = [EXPIRY_CHECK_INTERVAL, KEYS_CHECK_INTERVAL].map(interval);
+    let mut ticks = interval(EXPIRY_CHECK_INTERVAL);
+    let mut key_checks = interval(KEYS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     key_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut peers = context.records.peers.clone();
+
     loop {
         let checks_keys = tokio::select! {
             _ = ticks.tick() => false,
             _ = key_checks.tick() => true,
             Ok(()) = peers.changed() => true,
         };
+
         let now = SystemTime::now();
         if *context.is_publisher.borrow()
             && let Err(error) = context.remove_expired(now).await
@@ -259,7 +267,8 @@ pub async fn remove_expired(context: Arc<AdminContext>) {
         {
             warn!(error = chain(&error), "cannot set the node CIDRs of a peer");
         }
-        // Each replica has its own files.
+
+        // Every replica does this, because each replica has its own key files.
         if checks_keys && let Err(error) = context.remove_abandoned_keys(now) {
             warn!(error = chain(&error), "cannot remove keys of former peers");
         }

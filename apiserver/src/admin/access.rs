@@ -1,11 +1,11 @@
-//! Who may call what, and the log of who has changed what.
+//! Authorization and audit logging for the admin API.
 //!
 //! | way in | role | caller in the log |
 //! |---|---|---|
 //! | `--admin-socket`, `--reader-socket` | administrator, reader | user and process ID, from the kernel |
 //! | `--admin-port` | that of the token's service account | the account and the ID of the token, from Kubernetes |
 //!
-//! A call that is not listed as reading counts as a change.
+//! Every call that is not listed as read-only counts as a change.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 /// Services and calls that change nothing, and return no secret.
-const READING: [&str; 12] = [
+const READ_ONLY_CALLS: [&str; 12] = [
     "/landbridge.admin.v1.Admin/DescribeCluster",
     "/landbridge.admin.v1.Admin/GetStatus",
     "/landbridge.faults.v1.Faults/List",
@@ -36,7 +36,7 @@ const READING: [&str; 12] = [
     "/peer.Peer/",
     "/grpc.",
 ];
-/// gRPC's default limit, and the header of a message.
+/// The default gRPC message size limit, plus the message header.
 const MAX_REQUEST_BYTES: usize = (4 << 20) + HEADER_BYTES;
 const HEADER_BYTES: usize = 5;
 const MAX_LOGGED_CHARS: usize = 500;
@@ -51,11 +51,11 @@ pub(super) enum Role {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Caller {
     pub(super) role: Role,
-    /// Its login. `None` on a Unix socket, where the kernel names it.
+    /// The client's login. `None` on a Unix socket, where the kernel identifies the client.
     pub(super) login: Option<Arc<str>>,
 }
 
-/// Returns `routes` as `caller` may use them.
+/// Wraps `routes` with authorization and audit logging for `caller`.
 pub(super) fn for_caller(routes: Routes, caller: Caller) -> Routes {
     routes
         .into_axum_router()
@@ -71,20 +71,22 @@ async fn check(
     if is_reading(request.uri().path()) {
         return next.run(request).await;
     }
+
     let (head, body) = request.into_parts();
     let call = shortened(head.uri.path().trim_start_matches('/'));
-    let local = || {
+    let local_client = || {
         head.extensions
             .get::<LocalClient>()
             .map(ToString::to_string)
     };
-    let caller = login.as_deref().map(str::to_owned).or_else(local);
-    // The client chooses this text.
+    let caller = login.as_deref().map(str::to_owned).or_else(local_client);
+    // The client chooses its user agent, so the length is limited.
     let client = head
         .headers
         .get(USER_AGENT)
         .and_then(|text| text.to_str().ok())
         .map(shortened);
+
     if role == Role::Reader {
         warn!(caller, client, call, "refused a change by a reader");
         let account = login::ADMIN_ACCOUNT;
@@ -93,13 +95,15 @@ async fn check(
         );
         return Status::permission_denied(message).into_http();
     }
+
     let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES).await else {
         return Status::invalid_argument("the request is incomplete, or too large").into_http();
     };
     let request = shortened(
         &describe(&call, body.get(HEADER_BYTES..).unwrap_or_default()).unwrap_or_default(),
     );
-    // Before the call, because a client that goes away ends it half way.
+
+    // Log before the call, because a client that disconnects cancels the call halfway.
     info!(caller, client, call, request, "change requested");
     let response = next.run(Request::from_parts(head, Body::from(body))).await;
     if let Some(status) =
@@ -111,20 +115,22 @@ async fn check(
 }
 
 fn is_reading(path: &str) -> bool {
-    READING
+    READ_ONLY_CALLS
         .iter()
         .any(|known| *known == path || known.ends_with(['/', '.']) && path.starts_with(known))
 }
 
-/// Describes the request of a call, without certificates and tokens. `None` if it has nothing else.
+/// Describes a request for the audit log, leaving out certificates and tokens. Returns `None` if
+/// there is nothing to log.
 fn describe(call: &str, message: &[u8]) -> Option<String> {
-    fn whole<T: Message + Default + std::fmt::Debug>(message: &[u8]) -> Option<String> {
+    fn all_fields<T: Message + Default + std::fmt::Debug>(message: &[u8]) -> Option<String> {
         T::decode(message)
             .ok()
             .map(|request| format!("{request:?}"))
     }
+
     match call.rsplit('.').next()? {
-        "Admin/RequestCertificate" => whole::<admin::RequestCertificateRequest>(message),
+        "Admin/RequestCertificate" => all_fields::<admin::RequestCertificateRequest>(message),
         "Admin/SignCertificate" => Some(format!(
             "peer {}",
             admin::SignCertificateRequest::decode(message).ok()?.peer
@@ -140,20 +146,20 @@ fn describe(call: &str, message: &[u8]) -> Option<String> {
                 peer.name, peer.pod_cidrs
             ))
         }
-        "Admin/ChangeNodeCidrs" => whole::<admin::ChangeNodeCidrsRequest>(message),
-        "Admin/SetEncryption" => whole::<admin::SetEncryptionRequest>(message),
-        "Admin/RotateKeys" => whole::<admin::RotateKeysRequest>(message),
-        "Admin/ConfirmPeer" => whole::<admin::ConfirmPeerRequest>(message),
-        "Admin/RemovePeer" => whole::<admin::RemovePeerRequest>(message),
-        "Admin/FinishCaReplacement" => whole::<admin::FinishCaReplacementRequest>(message),
-        "Admin/Drain" => whole::<admin::DrainRequest>(message),
-        "Admin/SetWeights" => whole::<admin::SetWeightsRequest>(message),
-        "Faults/Inject" => whole::<faults::InjectRequest>(message),
-        "Faults/Remove" => whole::<faults::RemoveRequest>(message),
-        "Invites/Create" => whole::<invites::CreateRequest>(message),
-        "Invites/Revoke" => whole::<invites::RevokeRequest>(message),
-        "Load/Run" => whole::<load::RunRequest>(message),
-        "Manifests/Annotate" => whole::<manifests::AnnotateRequest>(message),
+        "Admin/ChangeNodeCidrs" => all_fields::<admin::ChangeNodeCidrsRequest>(message),
+        "Admin/SetEncryption" => all_fields::<admin::SetEncryptionRequest>(message),
+        "Admin/RotateKeys" => all_fields::<admin::RotateKeysRequest>(message),
+        "Admin/ConfirmPeer" => all_fields::<admin::ConfirmPeerRequest>(message),
+        "Admin/RemovePeer" => all_fields::<admin::RemovePeerRequest>(message),
+        "Admin/FinishCaReplacement" => all_fields::<admin::FinishCaReplacementRequest>(message),
+        "Admin/Drain" => all_fields::<admin::DrainRequest>(message),
+        "Admin/SetWeights" => all_fields::<admin::SetWeightsRequest>(message),
+        "Faults/Inject" => all_fields::<faults::InjectRequest>(message),
+        "Faults/Remove" => all_fields::<faults::RemoveRequest>(message),
+        "Invites/Create" => all_fields::<invites::CreateRequest>(message),
+        "Invites/Revoke" => all_fields::<invites::RevokeRequest>(message),
+        "Load/Run" => all_fields::<load::RunRequest>(message),
+        "Manifests/Annotate" => all_fields::<manifests::AnnotateRequest>(message),
         _ => None,
     }
 }

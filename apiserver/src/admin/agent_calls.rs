@@ -9,11 +9,11 @@ use tonic::{Code, Response, Status};
 
 use super::AdminContext;
 
-/// Time for an agent to answer. It answers from memory.
+/// Timeout for a call to an agent. It is short because agents answer from memory.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl AdminContext {
-    /// Calls the agent of a node, and says what to do if it does not respond.
+    /// Calls the agent of a node. If the agent does not respond, the error tells the user what to check.
     pub(super) async fn call_agent<T>(
         &self,
         node: &str,
@@ -23,14 +23,18 @@ impl AdminContext {
             ObjectName::new(node).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let channel = self.agents.channel(&name);
         let channel = channel.map_err(|error| Status::not_found(error.to_string()))?;
+
         let called = timeout(AGENT_TIMEOUT, call(channel)).await;
-        let silent = |reason: String| {
+        let no_response = |reason: String| {
             Status::unavailable(format!(
                 "the agent of node {node} does not respond at port 4244{reason}; check that it runs"
             ))
         };
         match called {
-            Err(_) => Err(silent(format!(" within {} s", AGENT_TIMEOUT.as_secs()))),
+            Err(_) => Err(no_response(format!(
+                " within {} s",
+                AGENT_TIMEOUT.as_secs()
+            ))),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 let advice = "does not know this command yet; upgrade it";
                 Err(Status::unimplemented(format!(
@@ -38,7 +42,7 @@ impl AdminContext {
                 )))
             }
             Ok(Err(status)) if matches!(status.code(), Code::Unavailable | Code::Unknown) => {
-                Err(silent(format!(" ({})", status.message())))
+                Err(no_response(format!(" ({})", status.message())))
             }
             Ok(outcome) => outcome,
         }

@@ -13,11 +13,11 @@ use super::AdminContext;
 use super::error::AdminError;
 use crate::store::backends::{Backends, UnreachableNodes};
 
-/// Peers whose records are read at the same time.
+/// Maximum number of peers whose records are read concurrently.
 const CONCURRENT_PEERS: usize = 16;
 
 impl AdminContext {
-    /// Reads the backends that peers have for the global services of this cluster, and adds those of this cluster.
+    /// Returns this cluster's backends, together with the peers' backends for its global services.
     pub(super) async fn backends(
         &self,
         peers: &BTreeMap<ClusterName, Peer>,
@@ -31,6 +31,7 @@ impl AdminContext {
         let global = &global
             .map(|(name, _)| (name.shared_name().into_owned(), name))
             .collect();
+
         let mut reads = Vec::new();
         for (name, peer) in peers {
             let max = self.config.origin.cluster_id.max_clusters();
@@ -41,7 +42,7 @@ impl AdminContext {
                 keyspace: Keyspace::cache(name.clone()),
                 cluster_id,
             };
-            // The nodes of all peers would be the largest part of a status.
+            // Read nodes only if needed: the nodes of all peers would be most of a status request's data.
             let needs_nodes = unreachable.has_any_of(name)
                 || traffic
                     .drains
@@ -56,6 +57,7 @@ impl AdminContext {
                 Ok::<_, AdminError>((name, self.services_of(&origin, global).await?, nodes))
             });
         }
+
         let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_PEERS);
         while let Some((name, services, nodes)) = reads.try_next().await? {
             backends.add_peer(name, services, &nodes, &unreachable);
@@ -63,9 +65,10 @@ impl AdminContext {
         Ok(backends)
     }
 
-    /// Reads the addresses of a peer's backends. Admission has checked these records. Agents skip unreadable ones, too.
+    /// Reads the backend addresses of a peer. The records have already passed admission. Unreadable
+    /// records are skipped, as they are by agents.
     ///
-    /// `global` has the services of this cluster by the names of these records.
+    /// `global` maps the shared name of each global service to its name in this cluster.
     async fn services_of(
         &self,
         origin: &Origin,
@@ -76,12 +79,13 @@ impl AdminContext {
             .list(origin.keyspace.watch_prefix(Kind::Services).as_str())
             .await?
             .key_values;
+
         let services = records.iter().filter_map(|record| {
             match origin.keyspace.parse(record.key.as_bytes()) {
                 Ok(RecordName::Service(name)) => {
-                    let own = *global.get(&name)?;
+                    let local_name = *global.get(&name)?;
                     let service = ClusterService::decode(origin, &name, &record.value).ok()?;
-                    Some((own.clone(), service.backends.into_keys().collect()))
+                    Some((local_name.clone(), service.backends.into_keys().collect()))
                 }
                 _ => None,
             }
@@ -95,6 +99,7 @@ impl AdminContext {
             .list(origin.keyspace.watch_prefix(Kind::Nodes).as_str())
             .await?
             .key_values;
+
         let nodes = records.iter().filter_map(|record| {
             match origin.keyspace.parse(record.key.as_bytes()) {
                 Ok(RecordName::Node(name)) => Node::decode(origin, &name, &record.value).ok(),

@@ -45,6 +45,7 @@ const CONFIRM_TIMEOUT_SECONDS: u32 = 120;
 const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
 /// `RemovePeer` waits this long for the peer's records to be purged.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+const PURGE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// `DescribeCluster` waits this long for the nodes of a new cluster. Its callers give up after 10 s.
 const FIRST_NODES_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -73,6 +74,7 @@ impl AdminContext {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
             .as_micros();
+
         Ok(DescribeClusterResponse {
             name: self.config.cluster().to_string(),
             id: self.config.origin.cluster_id.get().into(),
@@ -120,7 +122,8 @@ impl AdminContext {
 
     /// Waits until the store has nodes, unless the cluster has none.
     ///
-    /// A peer accepts nodes only in the CIDRs of the description, so it would refuse all nodes that a new apiserver publishes later.
+    /// A peer only accepts nodes within the CIDRs of the cluster description. If the description had no
+    /// nodes yet, the peer would reject every node that the apiserver publishes later.
     async fn wait_for_first_nodes(&self) -> Result<(), AdminError> {
         let mut published = self.records.nodes.clone();
         let mut declared = self.objects.clone();
@@ -130,7 +133,7 @@ impl AdminContext {
                 .as_ref()
                 .is_some_and(|nodes| !nodes.records.is_empty())
         });
-        let needs_none = declared.wait_for(|objects| {
+        let declares_no_nodes = declared.wait_for(|objects| {
             objects
                 .as_ref()
                 .is_some_and(|objects| objects.nodes.is_empty())
@@ -138,7 +141,7 @@ impl AdminContext {
 
         tokio::select! {
             Ok(_) = has_nodes => Ok(()),
-            Ok(_) = needs_none => Ok(()),
+            Ok(_) = declares_no_nodes => Ok(()),
             () = sleep(FIRST_NODES_TIMEOUT) => Err(AdminError::Starting),
         }
     }
@@ -164,12 +167,14 @@ impl AdminContext {
     ) -> Result<String, AdminError> {
         let peer = self.parse_peer(peer)?;
         self.check_ca()?;
+
         let sign = if is_lasting {
             Pki::sign_lasting_request
         } else {
             Pki::sign_request
         };
         let certificate = sign(&self.pki, &peer, request, now)?;
+
         let _lock = self.connect_lock.lock().await;
         let key = Grantee::key(&peer).to_string();
         let existing = self
@@ -188,6 +193,7 @@ impl AdminContext {
                     ..Grantee::default()
                 }
             });
+
         let client_key = Certificate::from_pem(&certificate)
             .expect("the CA has just signed it")
             .client_key();
@@ -209,44 +215,37 @@ impl AdminContext {
             .as_ref()
             .ok_or(AdminError::Missing { field: "peer" })?;
         self.check_ca()?;
-        let timeout_seconds = match request.confirm_within_seconds {
-            0 => CONFIRM_TIMEOUT_SECONDS,
-            seconds if seconds > MAX_CONFIRM_TIMEOUT_SECONDS => {
-                return Err(AdminError::Deadline {
-                    seconds,
-                    max: MAX_CONFIRM_TIMEOUT_SECONDS,
-                });
-            }
-            seconds => seconds,
-        };
+        let timeout_seconds = confirm_timeout_seconds(request.confirm_within_seconds)?;
         if request.encrypt && self.is_chained() {
             return Err(AdminError::Chained);
         }
         let peer = ClusterDescription::parse(description, now)?;
+
         let _lock = self.connect_lock.lock().await;
-        let mut known = self.list_records::<Peer>(&Peer::prefix()).await?;
-        self.update_node_addresses(&mut known).await?;
-        let mut found = conflicts(&self.local_cluster()?, &known, &peer);
+        let mut known_peers = self.list_records::<Peer>(&Peer::prefix()).await?;
+        self.update_node_addresses(&mut known_peers).await?;
+        let mut peer_conflicts = conflicts(&self.local_cluster()?, &known_peers, &peer);
 
-        let needs_replacement =
-            request.dry_run && request.may_replace && found.iter().any(Conflict::is_other_cluster);
+        let needs_replacement = request.dry_run
+            && request.may_replace
+            && peer_conflicts.iter().any(Conflict::is_other_cluster);
         if needs_replacement {
-            known.remove(&peer.name);
-            found.retain(|conflict| !conflict.is_other_cluster());
+            known_peers.remove(&peer.name);
+            peer_conflicts.retain(|conflict| !conflict.is_other_cluster());
         }
 
-        found.extend(network_conflict([&self.describe(now).await?, description]));
-        if !found.is_empty() {
-            return Err(AdminError::Conflicts(found));
+        peer_conflicts.extend(network_conflict([&self.describe(now).await?, description]));
+        if !peer_conflicts.is_empty() {
+            return Err(AdminError::Conflicts(peer_conflicts));
         }
-        // A renewal does not widen them: the peer may list any address by now.
-        let kept = known
-            .get(&peer.name)
-            .filter(|known| known.unconfirmed_until.is_none());
-        let kept = kept
-            .and_then(|known| known.node_cidrs.clone())
-            .filter(|cidrs| !cidrs.is_empty());
-        let node_cidrs = kept.map_or_else(|| trust.node_cidrs(&peer), Ok)?;
+
+        // A renewal must not widen the node CIDRs, because the peer may list any address by now.
+        let existing_peer = known_peers.get(&peer.name);
+        let confirmed_peer = existing_peer.filter(|record| record.unconfirmed_until.is_none());
+        let node_cidrs = match confirmed_peer.and_then(|record| record.node_cidrs.as_ref()) {
+            Some(cidrs) if !cidrs.is_empty() => cidrs.clone(),
+            _ => trust.node_cidrs(&peer)?,
+        };
         let response = AddPeerResponse {
             revision: 0,
             needs_replacement,
@@ -255,23 +254,17 @@ impl AdminContext {
         if request.dry_run {
             return Ok(response);
         }
+
         let user = User::Remote(self.config.cluster().clone()).common_name(&peer.name);
         self.keys
             .install(&peer.name, &user, &request.certificate, &peer.ca, now)
             .await?;
-        let confirmed = known
-            .get(&peer.name)
-            .filter(|known| known.unconfirmed_until.is_none());
-        let requested = if request.encrypt {
-            EncryptionMode::On
+
+        let encryption = if request.encrypt {
+            confirmed_peer.map_or(EncryptionMode::On, |record| record.encryption)
         } else {
-            EncryptionMode::Off
-        };
-        // A command that repeats an interrupted one asks for nothing. That must not end the encryption.
-        let kept = if request.encrypt {
-            confirmed
-        } else {
-            known.get(&peer.name)
+            // A rerun of an interrupted command does not ask for encryption, and must not disable it.
+            existing_peer.map_or(EncryptionMode::Off, |record| record.encryption)
         };
         let record = Peer {
             id: u16::try_from(peer.id).expect("`conflicts` has checked the ID"),
@@ -280,19 +273,22 @@ impl AdminContext {
             pod_cidrs: peer.addresses.pod_cidrs,
             node_cidrs: Some(node_cidrs),
             node_addresses: peer.addresses.nodes.into_iter().collect(),
-            unconfirmed_until: confirmed.is_none().then(|| deadline(now, timeout_seconds)),
-            encryption: kept.map_or(requested, |known| known.encryption),
+            unconfirmed_until: confirmed_peer
+                .is_none()
+                .then(|| deadline(now, timeout_seconds)),
+            encryption,
             is_cilium: description.is_cilium,
             given_urls: if description.is_cilium {
                 self.store_endpoints()
             } else {
                 Vec::new()
             },
-            flow_relays: known
+            flow_relays: known_peers
                 .remove(&peer.name)
                 .map(|known| known.flow_relays)
                 .unwrap_or_default(),
         };
+
         self.extend_reader(&peer.name, deadline(now, timeout_seconds))
             .await?;
         let revision = self
@@ -306,7 +302,7 @@ impl AdminContext {
         })
     }
 
-    /// Replaces the node addresses of peers by those that they publish now.
+    /// Updates the node IPs of each peer to the addresses that the peer currently publishes.
     async fn update_node_addresses(
         &self,
         peers: &mut BTreeMap<ClusterName, Peer>,
@@ -353,7 +349,8 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Removes the deadlines of a peer and a reader. `allow_flows`: whether the reader may read flows, if that changes.
+    /// Confirms a cluster as a peer and as a reader by removing both deadlines. If `allow_flows` is
+    /// set, it grants or revokes the reader's access to flows.
     pub(super) async fn confirm_peer(
         &self,
         peer: &str,
@@ -365,11 +362,13 @@ impl AdminContext {
                 cluster: self.config.cluster().clone(),
             });
         }
+
         let _lock = self.connect_lock.lock().await;
         let confirm_peer = |peer: &mut Peer| peer.unconfirmed_until = None;
         let as_peer = self
             .change_record(&name, &Peer::key(&name).to_string(), confirm_peer)
             .await?;
+
         let confirm_reader = |reader: &mut Grantee| {
             reader.unconfirmed_until = None;
             reader.reads_flows = allow_flows.unwrap_or(reader.reads_flows);
@@ -377,6 +376,7 @@ impl AdminContext {
         let as_reader = self
             .change_record(&name, &Grantee::key(&name).to_string(), confirm_reader)
             .await?;
+
         if as_peer || as_reader {
             Ok(())
         } else {
@@ -391,12 +391,13 @@ impl AdminContext {
             let _lock = self.connect_lock.lock().await;
             self.delete_records(&self.store, &name).await?
         };
+
         let deadline = Instant::now() + PURGE_TIMEOUT;
         while removed && *self.is_publisher.borrow() && Instant::now() < deadline {
             if !mirrored_clusters(&self.store).await?.contains(&name) {
                 break;
             }
-            sleep(Duration::from_millis(50)).await;
+            sleep(PURGE_CHECK_INTERVAL).await;
         }
         Ok(removed)
     }
@@ -406,7 +407,9 @@ impl AdminContext {
         let now_seconds = deadline(now, 0);
         let is_expired =
             |deadline: Option<i64>| deadline.is_some_and(|deadline| deadline <= now_seconds);
-        // The watched records cost no request. Only the store decides, because they may be outdated.
+
+        // Check the watched records first, which needs no request. They may be stale, so the decision to
+        // delete is based on a fresh read from the store.
         let watched = self
             .records
             .peers
@@ -426,6 +429,7 @@ impl AdminContext {
         if !is_due {
             return Ok(());
         }
+
         let _lock = self.connect_lock.lock().await;
         let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
         for (name, _) in peers
@@ -435,6 +439,7 @@ impl AdminContext {
             info!(cluster = %name, "removed a peer that was not confirmed in time");
             self.delete_records(&self.publishers_store, name).await?;
         }
+
         for (name, reader) in self.list_records::<Grantee>(&Grantee::prefix()).await? {
             if is_expired(reader.unconfirmed_until) {
                 info!(cluster = %name, "removed a reader that was not confirmed in time");
@@ -490,6 +495,7 @@ impl AdminContext {
         let Some(stored) = self.store.get(key).await? else {
             return Ok(false);
         };
+
         let mut record = T::decode(key, &stored.value)?;
         change(&mut record);
         let changed = record.encode();
@@ -551,7 +557,7 @@ impl AdminContext {
         }
     }
 
-    /// Returns where other clusters reach the flow relay, and which may use it.
+    /// Returns the URLs of the flow relay and the clusters that may use it.
     pub(super) fn flow_relay(&self) -> Option<FlowRelay> {
         let port = self.config.hubble_relay_listen?.port();
         let readers = self.records.readers.borrow().clone()?;
@@ -560,14 +566,19 @@ impl AdminContext {
             .iter()
             .filter(|(_, reader)| reader.reads_flows);
         let readers = readers.map(|(name, _)| name.clone()).collect();
+
         let urls = self.service_urls(port);
-        let at_hosts = || {
+        let store_host_urls = || {
             let stores = self.store_endpoints();
             let hosts = stores.iter().filter_map(|url| url_host(url));
             hosts.map(|host| url_of(host, port)).collect()
         };
         Some(FlowRelay {
-            urls: if urls.is_empty() { at_hosts() } else { urls },
+            urls: if urls.is_empty() {
+                store_host_urls()
+            } else {
+                urls
+            },
             readers,
         })
     }
@@ -589,7 +600,7 @@ impl AdminContext {
         local_addresses(&self.config.cidrs, objects.as_deref(), nodes.values())
     }
 
-    /// Checks that this cluster has one CA only: a new peer would trust the wrong one.
+    /// Fails while the CA is being replaced, because a new peer would trust the wrong CA.
     fn check_ca(&self) -> Result<(), AdminError> {
         let cluster = self.config.cluster();
         if self.pki.is_being_replaced() {
@@ -609,6 +620,18 @@ impl AdminContext {
         } else {
             Ok(name)
         }
+    }
+}
+
+/// Validates the requested confirmation timeout. Zero selects the default.
+fn confirm_timeout_seconds(requested_seconds: u32) -> Result<u32, AdminError> {
+    match requested_seconds {
+        0 => Ok(CONFIRM_TIMEOUT_SECONDS),
+        seconds if seconds > MAX_CONFIRM_TIMEOUT_SECONDS => Err(AdminError::Deadline {
+            seconds,
+            max: MAX_CONFIRM_TIMEOUT_SECONDS,
+        }),
+        seconds => Ok(seconds),
     }
 }
 

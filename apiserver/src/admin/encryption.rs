@@ -10,8 +10,8 @@ use super::AdminContext;
 use super::error::AdminError;
 use crate::objects::addresses::comma_separated;
 
-/// Nodes that an error names.
-const FEW: usize = 10;
+/// Maximum number of nodes listed in an error message.
+const MAX_LISTED_NODES: usize = 10;
 
 impl AdminContext {
     pub(super) async fn set_encryption(
@@ -23,6 +23,7 @@ impl AdminContext {
         if mode != EncryptionMode::Off && self.is_chained() {
             return Err(AdminError::Chained);
         }
+
         let _lock = self.connect_lock.lock().await;
         if !self
             .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| {
@@ -36,7 +37,8 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Retires the current keys of nodes. So a node that is down replaces its key when it is back, and only once.
+    /// Marks the current WireGuard keys of nodes as retired. Because the keys themselves are recorded,
+    /// a node that is down replaces its key exactly once when it comes back.
     pub(super) async fn rotate_keys(
         &self,
         request: &RotateKeysRequest,
@@ -47,47 +49,47 @@ impl AdminContext {
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
-        let current = nodes.records.iter().map(|(name, node)| {
+        let node_keys = nodes.records.iter().map(|(name, node)| {
             (
                 name.as_str(),
                 node.wireguard_keys().map(|keys| keys.current),
             )
         });
-        let mut current: BTreeMap<_, _> = current.collect();
+        let mut node_keys: BTreeMap<_, _> = node_keys.collect();
         if let Some(name) = request
             .nodes
             .iter()
-            .find(|name| !current.contains_key(name.as_str()))
+            .find(|name| !node_keys.contains_key(name.as_str()))
         {
-            let nodes = comma_separated(current.keys().take(FEW));
+            let nodes = comma_separated(node_keys.keys().take(MAX_LISTED_NODES));
             return Err(AdminError::NoNode {
                 name: name.clone(),
                 cluster: self.config.cluster().clone(),
                 nodes,
             });
         }
-        let in_use: BTreeSet<_> = current.values().flatten().copied().collect();
-        current.retain(|name, _| {
-            request.nodes.is_empty() || request.nodes.iter().any(|wanted| wanted == name)
+
+        let in_use: BTreeSet<_> = node_keys.values().flatten().copied().collect();
+        node_keys.retain(|name, _| {
+            request.nodes.is_empty() || request.nodes.iter().any(|node| node == name)
         });
 
-        let (_lock, key) = (
-            self.connect_lock.lock().await,
-            RetiredKeys::key().to_string(),
-        );
+        let _lock = self.connect_lock.lock().await;
+        let key = RetiredKeys::key().to_string();
         let stored = self.store.get(&key).await?;
-        let earlier = stored
+        let old_record = stored
             .as_ref()
             .and_then(|stored| RetiredKeys::decode(&key, &stored.value).ok())
             .unwrap_or_default();
         let mut retired = RetiredKeys {
-            keys: &earlier.keys & &in_use,
-            forced: &earlier.forced & &in_use,
+            keys: &old_record.keys & &in_use,
+            forced: &old_record.forced & &in_use,
         };
-        retired.keys.extend(current.values().flatten());
-        retired
-            .forced
-            .extend(current.values().flatten().filter(|_| request.force));
+        retired.keys.extend(node_keys.values().flatten());
+        if request.force {
+            retired.forced.extend(node_keys.values().flatten());
+        }
+
         if !self
             .store
             .replace(
@@ -99,7 +101,8 @@ impl AdminContext {
         {
             return Err(AdminError::Contended { key });
         }
-        let retired = current
+
+        let retired = node_keys
             .into_iter()
             .map(|(name, key)| (name.to_owned(), key.map(String::from).unwrap_or_default()));
         Ok(RotateKeysResponse {

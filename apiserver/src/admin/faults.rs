@@ -44,7 +44,8 @@ impl Faults for FaultService {
     ) -> Result<Response<InjectResponse>, Status> {
         let request = request.into_inner();
         let fault = request.checked().map_err(Status::invalid_argument)?;
-        // The fault may be that the store does not respond.
+
+        // Use a short timeout, because the injected fault may be an unresponsive store.
         let stopped = timeout(
             STORE_TIMEOUT,
             self.0.store.get(&stopped_fault_key(&fault.id).to_string()),
@@ -53,6 +54,7 @@ impl Faults for FaultService {
         if matches!(stopped, Ok(Ok(Some(_)))) {
             return Err(Status::aborted("somebody has stopped the drill"));
         }
+
         let Some(Target::Remote(target)) = &fault.target else {
             let lease = (!request.dry_run).then_some(request.lease_millis);
             self.0
@@ -60,6 +62,7 @@ impl Faults for FaultService {
                 .await?;
             return Ok(Response::new(InjectResponse::default()));
         };
+
         self.0.check_target(target).await?;
         if !request.dry_run {
             // Callers repeat the request to extend the lease.
@@ -70,6 +73,7 @@ impl Faults for FaultService {
                 "fault of a drill requested"
             );
         }
+
         let responses = self
             .call_all(&request, |mut agent, request| {
                 Box::pin(async move { agent.inject(request).await })
@@ -94,7 +98,7 @@ impl Faults for FaultService {
         if request.stop {
             let name = ObjectName::new(&request.id)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            // Nothing renews the lease.
+            // The lease is never renewed, so the stop marker expires after `STOP_TTL`.
             let lease = self
                 .0
                 .store
@@ -108,18 +112,20 @@ impl Faults for FaultService {
                 .await
                 .map_err(AdminError::from)?;
         }
+
         if self.0.end_isolation(&request.id, SystemTime::now()).await? {
             return Ok(Response::new(RemoveResponse { removed: true }));
         }
+
         let responses = self
             .call_all(&request, |mut agent, request| {
                 Box::pin(async move { agent.remove(request).await })
             })
             .await?;
-        // On silent nodes, the fault ends with its lease.
+        // On nodes that did not respond, the fault ends when its lease expires.
         let removed = responses
             .iter()
-            .any(|(_, response)| response.as_ref().is_ok_and(|found| found.removed));
+            .any(|(_, response)| response.as_ref().is_ok_and(|reply| reply.removed));
         Ok(Response::new(RemoveResponse { removed }))
     }
 
@@ -130,13 +136,13 @@ impl Faults for FaultService {
                 Box::pin(async move { agent.list(request).await })
             })
             .await?;
-        let found = responses
+        let active_faults = responses
             .into_iter()
             .filter_map(|(_, response)| response.ok())
-            .flat_map(|found| found.faults);
+            .flat_map(|reply| reply.faults);
         let isolation = self.0.isolation_fault(SystemTime::now());
         Ok(Response::new(ListResponse {
-            faults: merge(found.chain(isolation)),
+            faults: merge(active_faults.chain(isolation)),
         }))
     }
 }
@@ -165,19 +171,20 @@ impl FaultService {
     }
 }
 
-/// A call of an agent.
+/// An RPC to the fault service of an agent.
 type Call<R, T> = fn(FaultsClient<Channel>, R) -> BoxFuture<'static, Result<Response<T>, Status>>;
 
 impl AdminContext {
     /// Checks that the target of a fault exists.
     async fn check_target(&self, target: &Remote) -> Result<(), AdminError> {
-        let own = self.config.cluster();
+        let local_cluster = self.config.cluster();
         let cluster = ClusterName::new(&target.cluster)?;
-        let keyspace = if cluster == *own {
-            Keyspace::state(own.clone())
+        let keyspace = if cluster == *local_cluster {
+            Keyspace::state(local_cluster.clone())
         } else {
             Keyspace::cache(self.parse_known_peer(&target.cluster)?)
         };
+
         if !target.node.is_empty() {
             let prefix = keyspace.watch_prefix(Kind::Nodes);
             let records = self.store.list(prefix.as_str()).await?.key_values;
@@ -190,17 +197,17 @@ impl AdminContext {
                     });
             let names: Vec<ObjectName> = names.collect();
             if !names.iter().any(|name| name.as_str() == target.node) {
-                let (name, nodes) = (target.node.clone(), comma_separated(&names));
                 return Err(AdminError::NoNode {
-                    name,
+                    name: target.node.clone(),
                     cluster,
-                    nodes,
+                    nodes: comma_separated(&names),
                 });
             }
         }
+
         if !target.service.is_empty() {
             let name: NamespacedName = super::traffic::parse_service(&target.service)?;
-            let key = if cluster == *own {
+            let key = if cluster == *local_cluster {
                 LocalService::key(&name).to_string()
             } else {
                 keyspace.key(&RecordName::Service(name.shared_name().into_owned()))
@@ -213,10 +220,10 @@ impl AdminContext {
     }
 }
 
-/// Merges the faults of all nodes. The latest end of a lease counts.
-fn merge(found: impl Iterator<Item = ActiveFault>) -> Vec<ActiveFault> {
+/// Merges the faults of all nodes by ID, keeping the longest remaining lease of each fault.
+fn merge(active_faults: impl Iterator<Item = ActiveFault>) -> Vec<ActiveFault> {
     let mut faults: BTreeMap<String, ActiveFault> = BTreeMap::new();
-    for fault in found {
+    for fault in active_faults {
         let id = fault
             .fault
             .as_ref()

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! - A token has 256 random bits, and the CA certificate of its cluster, so that no other server can answer.
-//! - It expires. The first cluster that changes something with it is the only one from then on. The end of a successful join
-//!   deletes it.
+//! - An invite expires. It is bound to the first cluster that uses it to make a change, and is
+//!   deleted after a successful join.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -35,9 +35,9 @@ use crate::pki::checksum::sha256;
 use crate::store::has_record;
 use landbridge_kvstore_peers::node_cidrs::merged;
 
-/// Says what a token is, for people who find one.
+/// Makes an invite token recognizable to someone who comes across it.
 const TOKEN_PREFIX: &str = "landbridge-invite-";
-/// A token has a CA certificate and a few addresses.
+/// Size limit of a token, which contains a CA certificate and a few addresses.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 const SECRET_BYTES: usize = 32;
 const DEFAULT_VALID_SECONDS: u32 = 15 * 60;
@@ -49,9 +49,9 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The content of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Token {
-    /// The cluster that has created it.
+    /// The inviting cluster.
     pub(super) cluster: ClusterName,
-    /// Where its `Join` service may be.
+    /// Candidate URLs of the inviting cluster's `Join` service.
     pub(super) urls: Vec<String>,
     /// CA certificate of the cluster, PEM.
     pub(super) ca: String,
@@ -65,7 +65,7 @@ impl Token {
         format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(content))
     }
 
-    /// Parses text from anywhere.
+    /// Parses an untrusted token. Returns `None` if it is malformed or too large.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let text = text
             .trim()
@@ -98,10 +98,12 @@ impl AdminContext {
             seconds if seconds > MAX_VALID_SECONDS => return Err(AdminError::InviteValidity),
             seconds => seconds,
         };
-        let cluster = &request.for_cluster;
-        let cluster = (!cluster.is_empty())
-            .then(|| self.parse_peer(cluster))
-            .transpose()?;
+        let cluster = if request.for_cluster.is_empty() {
+            None
+        } else {
+            Some(self.parse_peer(&request.for_cluster)?)
+        };
+
         let id = format!("{:08x}", u32::from_be_bytes(random()?));
         let id = ObjectName::new(&id).expect("digits and letters are a name");
         let token = Token {
@@ -118,6 +120,7 @@ impl AdminContext {
             certificates: 0,
             node_cidrs: merged(node_cidrs::parse(&request.node_cidrs)?),
         };
+
         self.store
             .put(&Invite::key(&id).to_string(), invite.encode(), None)
             .await?;
@@ -141,7 +144,7 @@ impl AdminContext {
         }
     }
 
-    /// Returns where other clusters reach the `Join` service of this one.
+    /// Returns the URLs at which other clusters reach this cluster's `Join` service.
     fn join_urls(&self) -> Vec<String> {
         let port = self.config.join_listen.port();
         let urls = self.service_urls(port);
@@ -161,7 +164,8 @@ impl AdminContext {
         &self,
         now: SystemTime,
     ) -> Result<Vec<(ObjectName, Invite)>, AdminError> {
-        let (prefix, now) = (Invite::prefix(), deadline(now, 0));
+        let prefix = Invite::prefix();
+        let now = deadline(now, 0);
         let records = self.store.list(prefix.as_str()).await?.key_values;
         let invites = records.iter().filter_map(|record| {
             let id = ObjectName::new(record.key.strip_prefix(prefix.as_str())?).ok()?;
@@ -177,6 +181,7 @@ impl AdminContext {
         }) {
             return Ok(());
         }
+
         let prefix = Invite::prefix();
         for record in self.store.list(prefix.as_str()).await?.key_values {
             let invite = Invite::decode(&record.key, &record.value);

@@ -4,7 +4,7 @@
 //! clusterctl ─► ForwardedJoin (admin API of the invited cluster) ── TLS ──► port 2391 ─► InvitedJoin ─► AdminContext
 //! ```
 //!
-//! - Each call needs the token. It is about the invited cluster only, whatever the request says.
+//! - Each call needs the token, and only affects the invited cluster, whichever peer it names.
 //! - A cluster that is connected already is refused: a token must not replace the CA or the addresses of a peer.
 //! - The port is open only while there are invites.
 
@@ -42,7 +42,8 @@ const TOKEN: &str = "landbridge-invite";
 const CLUSTER: &str = "landbridge-cluster";
 /// The invited cluster has to confirm the connection within this time.
 const MAX_CONFIRM_SECONDS: u32 = 1800;
-/// Certificates for one invite. The key of each failed attempt is revoked, and its record stays.
+/// Maximum number of certificates per invite. Each failed attempt leaves a permanent record of its
+/// revoked key.
 const MAX_CERTIFICATES: u32 = 16;
 
 /// Serves invited clusters.
@@ -52,7 +53,7 @@ struct InvitedJoin(Arc<AdminContext>);
 struct Guest {
     name: ClusterName,
     invite: ObjectName,
-    /// Those of the invite.
+    /// The node CIDRs that the invite allows.
     node_cidrs: Vec<IpPrefix>,
 }
 
@@ -76,6 +77,7 @@ impl InvitedJoin {
                 context.config.cluster()
             ))
         };
+
         let token = Token::parse(header(metadata, TOKEN)).ok_or_else(refused)?;
         let key = Invite::key(&token.id).to_string();
         let stored = context
@@ -90,6 +92,7 @@ impl InvitedJoin {
         {
             return Err(refused());
         }
+
         match &invite.cluster {
             Some(invited) if *invited != name => {
                 return Err(Status::permission_denied(format!(
@@ -113,6 +116,7 @@ impl InvitedJoin {
             }
             _ => {}
         }
+
         self.check_unconnected(&name).await?;
         Ok(Guest {
             name,
@@ -122,7 +126,8 @@ impl InvitedJoin {
     }
 
     async fn count_certificate(&self, guest: &Guest) -> Result<(), AdminError> {
-        let (key, name) = (Invite::key(&guest.invite).to_string(), guest.name.clone());
+        let key = Invite::key(&guest.invite).to_string();
+        let name = guest.name.clone();
         let Some(stored) = self.0.store.get(&key).await? else {
             return Err(AdminError::Changed { name });
         };
@@ -130,6 +135,7 @@ impl InvitedJoin {
         if invite.certificates >= MAX_CERTIFICATES {
             return Err(AdminError::Attempts { name });
         }
+
         invite.certificates += 1;
         let is_counted = self
             .0
@@ -143,20 +149,22 @@ impl InvitedJoin {
         }
     }
 
-    /// Refuses a cluster that is connected already, or that has the name of one.
+    /// Fails if a confirmed peer or reader already has this name.
     async fn check_unconnected(&self, name: &ClusterName) -> Result<(), AdminError> {
         let store = &self.0.store;
-        let (peer, reader) = (Peer::key(name).to_string(), Grantee::key(name).to_string());
+        let peer_key = Peer::key(name).to_string();
+        let reader_key = Grantee::key(name).to_string();
         let peer = store
-            .get(&peer)
+            .get(&peer_key)
             .await?
-            .map(|record| Peer::decode(&peer, &record.value))
+            .map(|record| Peer::decode(&peer_key, &record.value))
             .transpose()?;
         let reader = store
-            .get(&reader)
+            .get(&reader_key)
             .await?
-            .map(|record| Grantee::decode(&reader, &record.value))
+            .map(|record| Grantee::decode(&reader_key, &record.value))
             .transpose()?;
+
         let is_connected = peer.is_some_and(|peer| peer.unconfirmed_until.is_none())
             || reader.is_some_and(|reader| reader.unconfirmed_until.is_none());
         if is_connected {
@@ -166,8 +174,8 @@ impl InvitedJoin {
         }
     }
 
-    /// Refuses a name with any record: an administrator may be connecting a cluster with it. The caller holds
-    /// `connect_lock`.
+    /// Fails if any peer or reader has this name, even if unconfirmed, because an administrator may be
+    /// connecting that cluster right now. The caller holds `connect_lock`.
     async fn check_unknown(&self, name: &ClusterName) -> Result<(), AdminError> {
         for key in [Peer::key(name), Grantee::key(name)] {
             if self.0.store.get(&key.to_string()).await?.is_some() {
@@ -192,7 +200,7 @@ impl Join for InvitedJoin {
         request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
         self.admit(request.metadata(), false).await?;
-        // Other peers are no business of the guest.
+        // The invited cluster must not learn about the other peers.
         let description = self.0.describe(SystemTime::now()).await?;
         Ok(Response::new(DescribeClusterResponse {
             peers: Vec::new(),
@@ -205,13 +213,13 @@ impl Join for InvitedJoin {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
         let guest = self.admit(request.metadata(), false).await?;
-        let all = GetStatusRequest {
+        let status_request = GetStatusRequest {
             without_paths: false,
             without_services: true,
         };
         let status = self
             .0
-            .status(SystemTime::now(), Instant::now(), all)
+            .status(SystemTime::now(), Instant::now(), status_request)
             .await?;
         Ok(Response::new(visible_to(&guest.name, status)))
     }
@@ -266,6 +274,7 @@ impl Join for InvitedJoin {
                 guest.name
             )));
         }
+
         request.confirm_within_seconds = request.confirm_within_seconds.min(MAX_CONFIRM_SECONDS);
         Ok(Response::new(
             self.0
@@ -300,7 +309,7 @@ impl Join for InvitedJoin {
     }
 }
 
-/// Keeps what proves the connection with a cluster.
+/// Reduces the status to the fields that the invited cluster needs to verify its connection.
 fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusResponse {
     let guest = guest.as_str();
     let nodes = status.nodes.into_iter().map(|node| NodeStatus {
@@ -329,6 +338,7 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
             .collect(),
         ..NodeStatus::default()
     });
+
     GetStatusResponse {
         cluster: status.cluster,
         id: status.id,

@@ -34,7 +34,7 @@ impl Load for LoadService {
 impl LoadService {
     /// Returns the first node whose agent runs.
     async fn reporting_node(&self) -> Result<String, Status> {
-        // Unreadable reports are in the status.
+        // Unreadable reports are ignored here, because the cluster status lists them.
         let reports = reports(&self.0.store, &mut Vec::new()).await?;
         let node = reports.into_keys().next().ok_or_else(|| {
             let cluster = self.0.config.cluster();

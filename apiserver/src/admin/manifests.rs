@@ -33,25 +33,23 @@ impl Manifests for ManifestService {
                 "this cluster has no manifests; use kubectl annotate",
             ));
         };
+
         let id = ObjectId::new(&kind, Some(&namespace), &name);
-        let found = spawn_blocking(move || annotate(&dir, &id, &annotation, &value)).await;
-        let found = found.map_err(|error| Status::internal(chain(&error)))?;
+        let result = spawn_blocking(move || annotate(&dir, &id, &annotation, &value)).await;
+        let result = result.map_err(|error| Status::internal(chain(&error)))?;
         let AnnotatedFile {
             path,
             line,
             before,
             after,
-        } = found.map_err(|error| match error {
+        } = result.map_err(|error| match error {
             AnnotationError::Missing { .. } => Status::not_found(error.to_string()),
             _ => Status::failed_precondition(chain(&error)),
         })?;
-        let (file, line) = (
-            path.display().to_string(),
-            u32::try_from(line).unwrap_or(u32::MAX),
-        );
+
         Ok(Response::new(AnnotateResponse {
-            file,
-            line,
+            file: path.display().to_string(),
+            line: u32::try_from(line).unwrap_or(u32::MAX),
             before,
             after,
         }))

@@ -11,7 +11,7 @@ use super::AdminContext;
 use super::error::AdminError;
 use super::trace::find;
 
-/// Largest response, with the maximum number of entries.
+/// Response size limit, large enough for the maximum number of map entries.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 pub(super) struct MapService(pub(super) Arc<AdminContext>);
@@ -47,6 +47,7 @@ impl Maps for MapService {
             }
             request.node = pod.node;
         }
+
         let node = request.node.clone();
         let list = async |agent| {
             let mut agent = MapsClient::new(agent).max_decoding_message_size(MAX_RESPONSE_BYTES);

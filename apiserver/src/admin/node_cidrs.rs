@@ -17,18 +17,20 @@ use landbridge_kvstore_peers::node_cidrs::{
 /// Who vouches for the description of a new peer.
 #[derive(Clone, Copy)]
 pub(super) enum Trust<'a> {
-    /// An administrator of this cluster, who sees it.
+    /// An administrator of this cluster, who can review the description.
     Administrator,
-    /// Nobody: the peer has an invite, perhaps with node CIDRs.
+    /// Nobody reviews the description. The peer has an invite, which may list the allowed node CIDRs.
     Invite(&'a [IpPrefix]),
 }
 
 impl Trust<'_> {
-    /// Returns the node CIDRs of a new peer. An invited cluster must not get the traffic to the internet.
+    /// Returns the node CIDRs of a new peer. An invited cluster must not be able to attract internet
+    /// traffic by claiming public ranges.
     pub(super) fn node_cidrs(self, peer: &ClusterDescription) -> Result<Vec<IpPrefix>, AdminError> {
-        let Self::Invite(of_invite) = self else {
+        let Self::Invite(invite_cidrs) = self else {
             return Ok(peer.node_cidrs.clone());
         };
+
         let name = peer.name.clone();
         if let Some(cidr) = peer
             .addresses
@@ -38,8 +40,9 @@ impl Trust<'_> {
         {
             return Err(AdminError::PublicPods { name, cidr: *cidr });
         }
-        if !of_invite.is_empty() {
-            return Ok(of_invite.to_vec());
+
+        if !invite_cidrs.is_empty() {
+            return Ok(invite_cidrs.to_vec());
         }
         if peer.node_cidrs.len() > MAX_INVITED_CIDRS || !peer.node_cidrs.iter().all(is_private) {
             let cidrs = comma_separated(peer.node_cidrs.iter().take(MAX_INVITED_CIDRS));
@@ -76,13 +79,16 @@ impl AdminContext {
         request: &ChangeNodeCidrsRequest,
     ) -> Result<ChangeNodeCidrsResponse, AdminError> {
         let name = self.parse_peer(&request.peer)?;
-        let (added, removed) = (parse(&request.add)?, parse(&request.remove)?);
+        let added = parse(&request.add)?;
+        let removed = parse(&request.remove)?;
+
         let _lock = self.connect_lock.lock().await;
         let key = Peer::key(&name).to_string();
         let Some(stored) = self.store.get(&key).await? else {
             return Err(AdminError::NoPeer { name });
         };
         let peer = Peer::decode(&key, &stored.value)?;
+
         let nodes = self.copied_nodes(&name, &peer).await?;
         let derived = || {
             nodes
@@ -90,16 +96,17 @@ impl AdminContext {
                 .chain(&peer.node_addresses)
                 .map(|node| default_cidr(*node, &[]))
         };
-        let before = peer.node_cidrs.clone().unwrap_or_else(|| merged(derived()));
-        if let Some(cidr) = removed.iter().find(|cidr| !before.contains(cidr)) {
+        let old_cidrs = peer.node_cidrs.clone().unwrap_or_else(|| merged(derived()));
+        if let Some(cidr) = removed.iter().find(|cidr| !old_cidrs.contains(cidr)) {
             return Err(AdminError::NoNodeCidr {
                 name,
                 cidr: *cidr,
-                cidrs: comma_separated(before),
+                cidrs: comma_separated(old_cidrs),
             });
         }
-        let after = merged(
-            before
+
+        let new_cidrs = merged(
+            old_cidrs
                 .iter()
                 .copied()
                 .filter(|cidr| !removed.contains(cidr))
@@ -107,14 +114,15 @@ impl AdminContext {
         );
         let refused_nodes: Vec<_> = nodes
             .iter()
-            .filter(|node| !allows(&after, **node))
+            .filter(|node| !allows(&new_cidrs, **node))
             .map(ToString::to_string)
             .collect();
         let cidrs = if refused_nodes.is_empty() || request.force {
-            after
+            new_cidrs
         } else {
-            before
+            old_cidrs
         };
+
         let node_cidrs = cidrs.iter().map(ToString::to_string).collect();
         if peer.node_cidrs.as_ref() != Some(&cidrs) {
             let changed = Peer {
@@ -130,13 +138,14 @@ impl AdminContext {
             }
             info!(cluster = %name, ?node_cidrs, "set the node CIDRs of a peer");
         }
+
         Ok(ChangeNodeCidrsResponse {
             node_cidrs,
             refused_nodes,
         })
     }
 
-    /// Gives the peers of an older version the CIDRs of the nodes that they have now.
+    /// Derives node CIDRs from the current nodes for peers that an older version added without them.
     pub(super) async fn derive_node_cidrs(&self) -> Result<(), AdminError> {
         let Some(peers) = self.records.peers.borrow().clone() else {
             return Ok(());
@@ -146,7 +155,7 @@ impl AdminContext {
             .iter()
             .filter(|(_, peer)| peer.node_cidrs.is_none())
         {
-            // A rebuilt store has no copies at first.
+            // Right after a rebuild, the store has no copy of the peer's nodes yet.
             if !self.copied_nodes(name, peer).await?.is_empty() {
                 self.change_node_cidrs(&ChangeNodeCidrsRequest {
                     peer: name.to_string(),

@@ -33,9 +33,9 @@ use super::AdminContext;
 use super::access::{Caller, Role, for_caller};
 use crate::agents::token_review;
 
-/// Connections at the same time. Each command needs one.
+/// Maximum number of concurrent connections. Each `clusterctl` command needs one connection.
 const MAX_CONNECTIONS: usize = 256;
-/// Tokens that are reviewed at the same time. Further clients wait.
+/// Maximum number of concurrent token reviews. Further clients wait.
 const MAX_REVIEWS: usize = 4;
 /// The ID of a token. The audit log of Kubernetes names the user who has created it (1.30 and newer).
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
@@ -73,6 +73,7 @@ pub(super) async fn serve_port(
         }
         sleep(backoff.failed()).await;
     };
+
     let files = context
         .pki
         .server(&context.config.hosts(), SystemTime::now())?;
@@ -81,6 +82,7 @@ pub(super) async fn serve_port(
         certificate: files.certificate,
         key: files.key,
     };
+
     let login = Login { namespace, routes };
     let (sender, mut connections) = mpsc::channel(1);
     let mut accepting = std::pin::pin!(accept(
@@ -90,12 +92,15 @@ pub(super) async fn serve_port(
         MAX_CONNECTIONS,
         sender
     ));
-    let (mut clients, reviews) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_REVIEWS)));
+    let mut clients = JoinSet::new();
+    let reviews = Arc::new(Semaphore::new(MAX_REVIEWS));
+
     loop {
         tokio::select! {
             never = &mut accepting => never,
             Some(Ok(client)) = connections.recv() => {
-                let (kubernetes, reviews) = (kubernetes.clone(), Arc::clone(&reviews));
+                let kubernetes = kubernetes.clone();
+                let reviews = Arc::clone(&reviews);
                 let review = move |token| async move {
                     let _permit = reviews.acquire().await;
                     token_review::review(&kubernetes, token).await
@@ -127,6 +132,7 @@ impl Login {
         let caller = timeout(LOGIN_TIMEOUT, login).await;
         let caller =
             caller.unwrap_or_else(|_| Err("the token was not reviewed in time".to_owned()));
+
         let answer = caller.as_ref().map_or_else(
             |reason| reason.replace('\n', " "),
             |_| login::ACCEPTED.to_owned(),
@@ -139,7 +145,9 @@ impl Login {
         else {
             return;
         };
-        // The server has a task for the connection. It ends with this one, because the pipe does.
+
+        // The server spawns its own task for the connection. The pipe closes when this task ends, which
+        // also ends the server's task.
         let (mut near, far) = duplex(BUFFER_BYTES);
         let server = Server::builder().add_routes(for_caller(self.routes, caller));
         let served = server.serve_with_incoming(stream::iter([std::io::Result::Ok(far)]));
@@ -150,7 +158,7 @@ impl Login {
     }
 }
 
-/// Returns the client with a reviewed token.
+/// Returns the caller that a token review has identified.
 ///
 /// # Errors
 /// If it is not a token of either service account, with the reason.
@@ -209,7 +217,8 @@ mod tests {
         let (client, server) = duplex(1024);
         let _server =
             tokio_util::task::AbortOnDropHandle::new(tokio::spawn(login.serve(server, review)));
-        let (mut client, mut answer) = (BufReader::new(client), String::new());
+        let mut client = BufReader::new(client);
+        let mut answer = String::new();
         client
             .write_all(format!("{token}\n").as_bytes())
             .await

@@ -20,14 +20,14 @@ use crate::pki::{CertificateFiles, store_name};
 use crate::store::ca_replacement::{receive, share};
 use crate::store::client_files;
 
-/// A peer that takes longer does not respond.
+/// A peer that does not answer within this time counts as unresponsive.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AdminContext {
     /// Creates a new CA, unless the last replacement is not finished. Returns the fingerprint of the new one.
     pub(super) async fn start_ca_replacement(&self, now: SystemTime) -> Result<String, AdminError> {
         let _lock = self.connect_lock.lock().await;
-        let known = receive(&self.pki, &self.store, now).await?;
+        let stored_ca = receive(&self.pki, &self.store, now).await?;
         if !self.pki.is_being_replaced() {
             let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
             if let Some((peer, _)) = peers.into_iter().find(|(_, peer)| peer.is_cilium) {
@@ -39,7 +39,7 @@ impl AdminContext {
             share(
                 &self.pki,
                 &self.store,
-                known,
+                stored_ca,
                 self.pki.start_replacement(now)?,
                 now,
             )
@@ -52,14 +52,15 @@ impl AdminContext {
         Ok(self.pki.ca().fingerprint())
     }
 
-    /// Ends the trust in the former CA. Returns who still needs it: then it stays trusted.
+    /// Stops trusting the former CA. If anyone still needs that CA, it stays trusted and the result
+    /// lists who needs it.
     pub(super) async fn finish_ca_replacement(
         &self,
         request: &FinishCaReplacementRequest,
         now: SystemTime,
     ) -> Result<Vec<String>, AdminError> {
         let _lock = self.connect_lock.lock().await;
-        let known = receive(&self.pki, &self.store, now).await?;
+        let stored_ca = receive(&self.pki, &self.store, now).await?;
         if self.pki.ca().fingerprint() != request.ca_fingerprint {
             return Err(AdminError::OtherCa {
                 fingerprint: request.ca_fingerprint.chars().take(100).collect(),
@@ -68,36 +69,45 @@ impl AdminContext {
         if !self.pki.is_being_replaced() {
             return Ok(Vec::new());
         }
-        let silent = self.replicas_without(self.pki.admin(now)?).await;
-        let mut waiting_for = [silent.clone(), self.users_of_former_ca().await?].concat();
+
+        let unresponsive_replicas = self.replicas_without(self.pki.admin(now)?).await;
+        let mut waiting_for = [
+            unresponsive_replicas.clone(),
+            self.users_of_former_ca().await?,
+        ]
+        .concat();
         if request.dry_run || !(waiting_for.is_empty() || request.force) {
             return Ok(waiting_for);
         }
+
         if !self.pki.signs_servers() {
             share(
                 &self.pki,
                 &self.store,
-                known,
+                stored_ca,
                 self.pki.switch_servers(),
                 now,
             )
             .await?;
         }
-        // They may be encrypted with the former CA's key, which is gone now.
+
+        // Share the peer keys again. They may be encrypted with the former CA's key, which is gone now.
         for peer in self.list_records::<Peer>(&Peer::prefix()).await?.keys() {
             self.keys.share(peer).await?;
         }
+
         waiting_for = self
             .replicas_without(self.pki.admin_of_ca_in_use(now)?)
             .await;
-        // The others need a moment for their new certificates.
-        waiting_for.retain(|replica| !(request.force && silent.contains(replica)));
+        // `force` only skips replicas that were already unresponsive. The other replicas just need a
+        // moment to get their new certificates.
+        waiting_for.retain(|replica| !(request.force && unresponsive_replicas.contains(replica)));
         if waiting_for.is_empty() {
-            let known = receive(&self.pki, &self.store, now).await?;
+            let stored_ca = receive(&self.pki, &self.store, now).await?;
             share(
                 &self.pki,
                 &self.store,
-                known,
+                stored_ca,
                 self.pki.complete_replacement(),
                 now,
             )
@@ -125,6 +135,7 @@ impl AdminContext {
         let mut users: Vec<_> = agents
             .map(|node| format!("the agent of node {node}"))
             .collect();
+
         let readers = self
             .records
             .readers

@@ -1,4 +1,4 @@
-//! The Unix sockets of the admin API. Only its owner can open that of administrators.
+//! The Unix sockets of the admin API. Only the socket's owner can open the admin socket.
 
 use std::fs::{DirBuilder, Permissions};
 use std::io::ErrorKind;
@@ -29,19 +29,19 @@ impl Listeners {
         reader.map_or(Ok(()), |reader| AdminSocket::check(READER, reader))
     }
 
-    /// Creates the sockets. That of readers is open to its group.
+    /// Creates the sockets. The reader socket is also accessible to its group.
     ///
     /// # Errors
     /// As for [`Listeners::check`], and if a socket cannot be created.
     pub fn bind(admin: &Path, reader: Option<&Path>) -> anyhow::Result<(Vec<AdminSocket>, Self)> {
-        let (more, reader) = reader
+        let (reader_file, reader) = reader
             .map(|reader| AdminSocket::bind(READER, reader, 0o660))
             .transpose()?
             .unzip();
-        // Last, because scripts wait for this one.
+        // The admin socket is created last, because scripts wait for it to appear.
         let (file, admin) = AdminSocket::bind(ADMIN, admin, 0o600)?;
         Ok((
-            [file].into_iter().chain(more).collect(),
+            [file].into_iter().chain(reader_file).collect(),
             Self { admin, reader },
         ))
     }
@@ -67,11 +67,12 @@ impl AdminSocket {
         if !file.file_type().is_socket() {
             bail!("{flag}: {shown} is not a socket; delete it, or use another path");
         }
+
         match UnixStream::connect(path) {
             Ok(_) => {
                 bail!("{flag}: another process listens at {shown}; stop it, or use another path")
             }
-            // The process that created it has ended.
+            // The socket is stale: the process that created it has exited.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
             Err(error) => Err(error).with_context(|| format!("{flag}: cannot check {shown}")),
         }
@@ -88,6 +89,7 @@ impl AdminSocket {
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).with_context(failed)?;
         }
+
         // Create the socket in a private directory, set its mode, then move it to `path`. No other user can
         // open it before.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -102,6 +104,7 @@ impl AdminSocket {
             std::fs::rename(&temporary, path)?;
             Ok::<_, std::io::Error>(listener)
         };
+
         let created = create();
         let _ = std::fs::remove_dir_all(&private_dir);
         let listener = created.with_context(failed)?;

@@ -1,4 +1,4 @@
-//! Where other clusters reach the store on Kubernetes. Pure.
+//! Computes the URLs at which other clusters reach the store on Kubernetes.
 
 use std::net::SocketAddr;
 
@@ -27,6 +27,7 @@ pub(super) fn service_urls(objects: &Objects, namespace: &str, port: u16) -> Vec
     let Some(port) = service.ports.iter().find(|known| known.port.get() == port) else {
         return Vec::new();
     };
+
     if !service.load_balancers.is_empty() {
         return service
             .load_balancers
@@ -34,6 +35,7 @@ pub(super) fn service_urls(objects: &Objects, namespace: &str, port: u16) -> Vec
             .map(|host| url_of(host, port.port.get()))
             .collect();
     }
+
     let Some(port) = port.node_port.given() else {
         return Vec::new();
     };
@@ -68,10 +70,8 @@ mod tests {
             "metadata": {"name": "a1"},
             "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]},
         });
-        let (service, node) = (
-            serde_json::from_value(service).unwrap(),
-            serde_json::from_value(node).unwrap(),
-        );
+        let service = serde_json::from_value(service).unwrap();
+        let node = serde_json::from_value(node).unwrap();
         let warnings = &mut Vec::new();
         let objects = Objects::from_iter([
             Object::Service(

@@ -63,16 +63,17 @@ impl TraceService {
         self.0.objects.borrow().clone().ok_or(AdminError::Starting)
     }
 
-    /// Imports, and the pods and Services of Gateways, need not be objects of the source.
+    /// Looks up a pod, Service or node by name. Falls back to the store, because imports and the pods
+    /// and Services of Gateways may not exist in the object source.
     async fn look_up(&self, text: &str) -> Result<FindResponse, AdminError> {
-        let found = find(&*self.objects()?, text);
-        let Some(name) = text
-            .parse::<NamespacedName>()
-            .ok()
-            .filter(|_| !found.is_service && found.pod.is_none())
-        else {
-            return Ok(found);
+        let response = find(&*self.objects()?, text);
+        if response.is_service || response.pod.is_some() {
+            return Ok(response);
+        }
+        let Ok(name) = text.parse::<NamespacedName>() else {
+            return Ok(response);
         };
+
         if let Some(record) = self.0.store.get(&LocalPod::key(&name).to_string()).await? {
             let node = LocalPod::decode(&record.key, &record.value)?
                 .node
@@ -82,23 +83,24 @@ impl TraceService {
                     node,
                     ..Pod::default()
                 }),
-                ..found
+                ..response
             });
         }
+
         let Some(record) = self
             .0
             .store
             .get(&LocalService::key(&name).to_string())
             .await?
         else {
-            return Ok(found);
+            return Ok(response);
         };
         let ports = LocalService::decode(&record.key, &record.value)?.ports;
         let service_ports = ports.iter().map(|port| port.port.get().into()).collect();
         Ok(FindResponse {
             is_service: true,
             service_ports,
-            ..found
+            ..response
         })
     }
 
@@ -135,6 +137,7 @@ pub(super) fn find(objects: &Objects, name: &str) -> FindResponse {
             ..FindResponse::default()
         };
     };
+
     let pod = objects.pods.get(&name).map(|pod| state(pod));
     let service = objects.services.get(&name);
     let ports = service

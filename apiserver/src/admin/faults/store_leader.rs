@@ -12,13 +12,14 @@ use super::super::traffic::unix_millis;
 use crate::pki::store_name;
 use crate::store::{ISOLATION, Isolation, client_files};
 
-/// Without its leader, a store of fewer members has no majority.
+/// The smallest store that still has a quorum without its leader.
 const MIN_MEMBERS: usize = 3;
 /// The store needs about a second to elect another leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl AdminContext {
-    /// Isolates the present leader, or extends the lease. `lease`: `None` to check only whether it is possible.
+    /// Isolates the current leader, or extends a running isolation, for `lease` milliseconds. If
+    /// `lease` is `None`, only checks that an isolation is possible.
     pub(super) async fn isolate_store_leader(
         &self,
         fault: &str,
@@ -37,19 +38,24 @@ impl AdminContext {
         if members < MIN_MEMBERS {
             return Err(AdminError::FewMembers { members });
         }
-        let present = self.isolation(now);
-        if let Some(other) = present.as_ref().filter(|present| present.fault != fault) {
+
+        let isolation = self.isolation(now);
+        if let Some(other) = isolation
+            .as_ref()
+            .filter(|isolation| isolation.fault != fault)
+        {
             return Err(AdminError::Isolated {
                 fault: other.fault.clone(),
             });
         }
-        let member = present
-            .map(|present| present.member)
+        let member = isolation
+            .map(|isolation| isolation.member)
             .or_else(|| self.members.leader());
         let member = member.ok_or(AdminError::NoLeader)?;
         let Some(lease_millis) = lease else {
             return Ok(());
         };
+
         let end = unix_millis(now) + i64::from(lease_millis);
         let isolation = Isolation {
             fault: fault.to_owned(),
@@ -68,39 +74,42 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Ends the isolation. Returns whether there was one with this ID.
+    /// Ends the isolation with the ID `fault`. Returns whether it existed.
     pub(super) async fn end_isolation(
         &self,
         fault: &str,
         now: SystemTime,
     ) -> Result<bool, AdminError> {
-        let Some(present) = self.isolation(now).filter(|present| present.fault == fault) else {
+        let Some(isolation) = self
+            .isolation(now)
+            .filter(|isolation| isolation.fault == fault)
+        else {
             return Ok(false);
         };
         Ok(self
-            .connected_members(&present, now)?
+            .connected_members(&isolation, now)?
             .delete(ISOLATION)
             .await?)
     }
 
     /// Returns the isolation as a fault.
     pub(super) fn isolation_fault(&self, now: SystemTime) -> Option<ActiveFault> {
-        let fault = |present: Isolation| ActiveFault {
+        let fault = |isolation: Isolation| ActiveFault {
             fault: Some(Fault {
-                id: present.fault,
+                id: isolation.fault,
                 target: Some(Target::StoreLeader(StoreLeader {})),
                 effect: None,
             }),
-            remaining_millis: u32::try_from(present.end - unix_millis(now)).unwrap_or_default(),
+            remaining_millis: u32::try_from(isolation.end - unix_millis(now)).unwrap_or_default(),
         };
         self.isolation(now).map(fault)
     }
 
-    /// Returns the present isolation. The isolated member itself knows it, too.
+    /// Returns the running isolation, if any. This also works on the isolated member.
     fn isolation(&self, now: SystemTime) -> Option<Isolation> {
         self.members
             .isolation()
-            .filter(|present| present.end > unix_millis(now))
+            .filter(|isolation| isolation.end > unix_millis(now))
     }
 
     /// Returns a client of the members that are not isolated.

@@ -21,7 +21,8 @@ use crate::objects::addresses::{url_host, url_port};
 use crate::pki::mutual_tls;
 use crate::pki::store_name;
 
-/// The last connection, which the calls of one `clusterctl join` share.
+/// Forwards `Join` calls to the inviting cluster. Caches the most recent connection, so that the
+/// calls of one `clusterctl join` share it.
 #[derive(Default)]
 pub(in super::super) struct ForwardedJoin(Mutex<Option<(Token, Channel)>>);
 
@@ -33,13 +34,14 @@ impl ForwardedJoin {
                 "this is no invite; use the text that `clusterctl invite` has printed",
             )
         })?;
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = last
+
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = cache
             .as_ref()
             .filter(|(known, _)| *known == token)
             .map(|(_, channel)| channel.clone());
         let channel = known.unwrap_or_else(|| open(&token));
-        *last = Some((token.clone(), channel.clone()));
+        *cache = Some((token.clone(), channel.clone()));
         Ok((JoinClient::new(channel), token))
     }
 
@@ -56,6 +58,7 @@ impl ForwardedJoin {
                 forwarded.metadata_mut().insert(name, value.clone());
             }
         }
+
         match call(client, forwarded).await {
             Err(status) if matches!(status.code(), Code::Unavailable | Code::Unknown) => {
                 let Token { cluster, urls, .. } = token;
@@ -74,9 +77,13 @@ impl ForwardedJoin {
 fn open(token: &Token) -> Channel {
     let address = |url: &String| Some((url_host(url)?.to_owned(), url_port(url)?));
     let addresses: Vec<_> = token.urls.iter().filter_map(address).collect();
-    let (ca, name) = (token.ca.clone(), store_name(&token.cluster));
+    let ca = token.ca.clone();
+    let name = store_name(&token.cluster);
+
     mutual_tls::channel(move || {
-        let (addresses, ca, name) = (addresses.clone(), ca.clone(), name.clone());
+        let addresses = addresses.clone();
+        let ca = ca.clone();
+        let name = name.clone();
         async move {
             let config = mutual_tls::anonymous_config(&ca).map_err(io::Error::other)?;
             mutual_tls::connect(&addresses, &name, Arc::new(config)).await
@@ -96,12 +103,13 @@ impl Join for ForwardedJoin {
                 join.describe(request).await
             })
             .await?;
+
         let DescribeClusterResponse {
             name,
             ca_certificate,
             ..
         } = described.get_ref();
-        // The handshake has proved that the server has a certificate of the token's CA, but of no other one.
+        // The TLS handshake only authenticated the token's CA, so no other CA can be accepted.
         if token.is_none_or(|token| token.cluster.as_str() != name || token.ca != *ca_certificate) {
             return Err(Status::permission_denied(
                 "the inviting cluster has another name or another CA than its invite; ask for another one",

@@ -18,9 +18,9 @@ use crate::store::has_record;
 
 /// How often invites are checked for their expiry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A description of a cluster has a few addresses for each node.
+/// Request size limit. A cluster description contains a few addresses per node.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
-/// Connections at the same time. An invited cluster needs one.
+/// Maximum number of concurrent connections. An invited cluster needs only one connection.
 const MAX_CONNECTIONS: usize = 16;
 
 /// Serves invited clusters until the future is dropped.
@@ -42,7 +42,7 @@ pub async fn serve_invited(context: Arc<AdminContext>) {
     }
 }
 
-/// Waits until there are invites, or none.
+/// Waits until a valid invite exists or, if `exist` is false, until no valid invite is left.
 async fn wait_for_invites(context: &AdminContext, exist: bool) {
     let mut invites = context.records.invites.clone();
     loop {
@@ -67,6 +67,7 @@ async fn serve(context: &Arc<AdminContext>) -> anyhow::Result<()> {
         .pki
         .server(&context.config.hosts(), SystemTime::now())?;
     info!(%address, "invited clusters can connect");
+
     let files = ServerFiles {
         ca: None,
         certificate: files.certificate,
