@@ -48,7 +48,7 @@ struct AgentChannel {
 }
 
 impl AgentConnections {
-    /// `port`: [`AGENT_PORT`].
+    /// Creates an empty connection pool. `port` is the agents' port, normally [`AGENT_PORT`].
     pub fn new(
         cluster: ClusterName,
         nodes: RecordView<ObjectName, Node>,
@@ -102,6 +102,7 @@ impl AgentConnections {
         if channels.len() > nodes.records.len() {
             channels.retain(|name, _| nodes.records.contains_key(name));
         }
+
         let unknown = || AgentError::NoNode {
             node: node.clone(),
             cluster: inner.cluster.clone(),
@@ -110,12 +111,14 @@ impl AgentConnections {
         if addresses.is_empty() {
             return Err(AgentError::NoAddress { node: node.clone() });
         }
-        if let Some(known) = channels
+
+        if let Some(entry) = channels
             .get(node)
-            .filter(|known| known.addresses == addresses)
+            .filter(|entry| entry.addresses == addresses)
         {
-            return Ok(known.channel.clone());
+            return Ok(entry.channel.clone());
         }
+
         let channel = inner.open(node, addresses.clone());
         channels.insert(
             node.clone(),
@@ -133,27 +136,28 @@ impl Inner {
         let [_, name] = hubble_names(node.as_str(), self.cluster.as_str());
         let credentials = Arc::clone(&self.credentials);
         mutual_tls::channel(move || {
-            let (addresses, name) = (addresses.clone(), name.clone());
+            let addresses = addresses.clone();
+            let name = name.clone();
             let config = credentials.config(SystemTime::now());
             async move { mutual_tls::connect(&addresses, &name, config?).await }
         })
     }
 }
 
-/// Returns where the agent of a node listens: at its internal addresses, or at the external ones if it has no others.
+/// Returns the addresses of a node's agent: the internal node IPs or, failing that, the external IPs.
 fn addresses(node: &Node, port: u16) -> Vec<SocketAddr> {
-    let of_type = |wanted: AddressType| {
-        let found = node
+    let addresses_of_type = |address_type: AddressType| {
+        let node_addresses = node
             .addresses
             .iter()
-            .filter(move |address| address.address_type == wanted);
-        found
+            .filter(move |address| address.address_type == address_type);
+        node_addresses
             .map(|NodeAddress { ip, .. }| SocketAddr::new(*ip, port))
             .collect::<Vec<_>>()
     };
-    let internal = of_type(AddressType::InternalIp);
+    let internal = addresses_of_type(AddressType::InternalIp);
     if internal.is_empty() {
-        of_type(AddressType::ExternalIp)
+        addresses_of_type(AddressType::ExternalIp)
     } else {
         internal
     }

@@ -51,11 +51,11 @@ const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// How often the server certificate is read again. It is renewed months before it expires.
 const RELOAD_INTERVAL: Duration = Duration::from_hours(24);
-/// Connections at the same time. An agent needs one for a moment, and tries again.
+/// Maximum number of concurrent connections. Agents connect only briefly, and retry on failure.
 const MAX_CONNECTIONS: usize = 256;
-/// A token and a request have about 2 KiB.
+/// Request size limit. A token and a certificate request take about 2 KiB.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
-/// Tokens that are reviewed at the same time. Further requests wait.
+/// Maximum number of concurrent token reviews. Further requests wait.
 const MAX_REVIEWS: usize = 16;
 
 /// Signs certificates for the agents of one cluster.
@@ -79,9 +79,11 @@ impl AgentCertificates {
             issuer: self,
             reviews: Semaphore::new(MAX_REVIEWS),
         });
+
         loop {
             authority.mark_unchanged();
             service.issuer.publish_ca().await;
+
             let files = service
                 .issuer
                 .pki
@@ -96,6 +98,7 @@ impl AgentCertificates {
                 .with_context(|| format!("--certificate-listen: cannot listen at {listen}"))?;
             let service = CertificatesServer::from_arc(Arc::clone(&service));
             let routes = Routes::new(service.max_decoding_message_size(MAX_REQUEST_BYTES));
+
             tokio::select! {
                 ended = serve_anonymous(listener, files, MAX_CONNECTIONS, routes) => ended?,
                 () = sleep(RELOAD_INTERVAL) => {}
@@ -114,12 +117,14 @@ impl AgentCertificates {
         });
         let config_maps = Api::<ConfigMap>::namespaced(self.kubernetes.clone(), &self.namespace);
         let params = PatchParams::apply("landbridge-apiserver").force();
+
         let mut backoff = Backoff::default();
         while let Err(error) = config_maps
             .patch(CA_CONFIG_MAP, &params, &Patch::Apply(&config_map))
             .await
         {
-            let (name, namespace) = (CA_CONFIG_MAP, &self.namespace);
+            let name = CA_CONFIG_MAP;
+            let namespace = &self.namespace;
             warn!(
                 name,
                 namespace,
@@ -168,6 +173,7 @@ impl Certificates for Service {
             token,
             certificate_request,
         } = request.into_inner();
+
         let permit = self
             .reviews
             .acquire()
@@ -182,6 +188,7 @@ impl Certificates for Service {
                 "refused a certificate for an agent"
             );
         })?;
+
         let signed = self.issuer.pki.sign_agent_request(
             &node,
             &certificate_request,

@@ -45,6 +45,7 @@ impl AgentCredentials {
         if let Some(issued) = issued.as_ref().filter(is_current) {
             return Ok(Arc::clone(&issued.config));
         }
+
         // Only administrators may follow and open connections.
         let credentials = self
             .pki
@@ -53,6 +54,7 @@ impl AgentCredentials {
         let certificate =
             Certificate::from_pem(&credentials.certificate).map_err(io::Error::other)?;
         let config = Arc::new(client_config(&credentials)?);
+
         *issued = Some(Issued {
             certificate,
             trusted_cas,

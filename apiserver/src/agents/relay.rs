@@ -9,7 +9,7 @@
 //!
 //! - A peer reads flows only while its record allows it (`reads_flows`), and only those of this cluster's nodes.
 //! - Responses of peers are checked: a peer speaks for its own nodes only.
-//! - Flows wait in the agents while a client does not read.
+//! - If a client stops reading, flows are buffered in the agents.
 
 mod access;
 mod limits;
@@ -51,13 +51,13 @@ use crate::store::LocalRecords;
 
 /// The name by which Hubble's clients ask for the health of the observer.
 const HEALTH_SERVICE: &str = "hubble.server.Observer";
-/// Largest request, most of which are filters.
+/// Request size limit. Requests consist mostly of flow filters.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// Calls at the same time on one connection.
+/// Maximum number of concurrent calls per connection.
 const MAX_CALLS: u32 = 128;
-/// Connections of connected clusters, and of clients that may not read flows.
+/// Maximum number of connections from connected clusters and from clients that may not read flows.
 const MAX_OTHER_CONNECTIONS: usize = 32;
-/// A connection without an answer to a ping ends after the sum of both.
+/// A connection that does not answer pings is closed after `PING_INTERVAL` plus `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for clients to get the end of their streams when the apiserver stops.
@@ -113,6 +113,7 @@ impl Relay {
             readers: self.records.readers.clone(),
         };
         let routes = self.routes(access, &stop).await.routes();
+
         let users = [User::Hubble, User::Admin].map(|user| user.common_name(&self.cluster));
         let preferred = move |name: &str| users.iter().any(|user| user == name);
         let (sender, connections) = mpsc::channel(1);
@@ -130,13 +131,14 @@ impl Relay {
                     .is_none_or(|revoked| revoked.records.contains_key(&key))
             },
         );
+
         let served = server()
             .add_routes(routes)
             .serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
         tokio::select! {
             served = served => served.context("cannot serve the flow relay"),
             never = accepting => never,
-            // Clients that do not read would keep the server.
+            // A client that has stopped reading would otherwise block the shutdown.
             () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
         }
     }
@@ -148,10 +150,12 @@ impl Relay {
             limits: Arc::clone(&self.limits),
             stop: stop.clone(),
         };
+
         let (health, health_service) = tonic_health::server::health_reporter();
         health
             .set_service_status(HEALTH_SERVICE, ServingStatus::Serving)
             .await;
+
         let mut routes = RoutesBuilder::default();
         let traffic = TrafficServer::new(service.clone());
         routes.add_service(traffic.max_decoding_message_size(MAX_REQUEST_BYTES));
@@ -169,7 +173,7 @@ fn server() -> Server {
         .max_concurrent_streams(MAX_CALLS)
 }
 
-/// Opens the port of the relay. Its certificate is that of the store.
+/// Opens the relay port, which uses the store's server certificate.
 ///
 /// # Errors
 /// If the port is in use, or there is no certificate.

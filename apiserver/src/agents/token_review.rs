@@ -8,6 +8,8 @@ use kube::{Api, Client};
 use landbridge_api::certificates::AUDIENCE;
 use landbridge_daemon::chain;
 
+/// Asks Kubernetes to review `token` for the Landbridge audience.
+///
 /// # Errors
 /// If Kubernetes does not answer, with the reason.
 pub(crate) async fn review(
@@ -22,6 +24,7 @@ pub(crate) async fn review(
         spec,
         ..TokenReview::default()
     };
+
     let reviewed = Api::<TokenReview>::all(kubernetes.clone())
         .create(&PostParams::default(), &review)
         .await;
@@ -52,11 +55,10 @@ pub(crate) fn user_of(
             .unwrap_or("expired, or for another audience");
         return Err(format!("the token is not valid for {AUDIENCE}: {reason}"));
     }
+
     let user = review.user.clone().unwrap_or_default();
-    let (name, expected) = (
-        user.username.as_deref().unwrap_or_default(),
-        format!("system:serviceaccount:{namespace}:{account}"),
-    );
+    let name = user.username.as_deref().unwrap_or_default();
+    let expected = format!("system:serviceaccount:{namespace}:{account}");
     if name != expected {
         return Err(format!("the token is of {name}, not of {expected}"));
     }

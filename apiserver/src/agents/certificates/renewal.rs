@@ -18,7 +18,7 @@ use crate::store::revocation;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long an agent can read its new certificate.
 const ANSWER_TTL: Duration = Duration::from_hours(1);
-/// Keys of one agent that have a record. It keeps its key unless it is installed again.
+/// Maximum number of keys recorded per agent. An agent keeps its key unless it is reinstalled.
 const MAX_KEYS: usize = 16;
 
 /// Signs requests until the future is dropped.
@@ -31,14 +31,17 @@ pub(crate) async fn renew_agent_certificates(
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut failing = BTreeSet::new();
+
     loop {
         ticks.tick().await;
-        let nodes = records
-            .nodes
-            .borrow()
-            .clone()
-            .filter(|_| *is_publisher.borrow());
-        for node in nodes.iter().flat_map(|nodes| nodes.records.keys()) {
+        let Some(nodes) = records.nodes.borrow().clone() else {
+            continue;
+        };
+        if !*is_publisher.borrow() {
+            continue;
+        }
+
+        for node in nodes.records.keys() {
             match answer(&pki, &store, node, SystemTime::now()).await {
                 Ok(()) => drop(failing.remove(node)),
                 Err(error) if failing.insert(node.clone()) => {
@@ -64,6 +67,7 @@ async fn answer(
     if request.is_empty() {
         return Ok(());
     }
+
     let key = agent_certificate_key(node).to_string();
     if let Some(signed) = store.get(&key).await? {
         let signed = Certificate::from_pem(std::str::from_utf8(&signed.value)?)?;
@@ -71,14 +75,18 @@ async fn answer(
             return Ok(());
         }
     }
-    // The agent may be off for months, and has no other way to get a certificate.
+
+    // Use a long validity: the agent may be off for months, and has no other way to get a certificate.
     let certificate = pki.sign_agent_request(node, &request, ADMIN_VALIDITY, now)?;
-    // A thief of the agent's key can request a certificate for another one. A revocation has to cover that.
+
+    // Someone who has stolen the agent's key can request a certificate for a different key. Record
+    // every key, so that a revocation covers them all.
     let client_key = Certificate::from_pem(&certificate)?.client_key();
     ensure!(
         revocation::add_issued_within(store, &client_key, MAX_KEYS).await?,
         "it has had {MAX_KEYS} keys: revoke its certificate, and issue a new one"
     );
+
     let lease = store.keep_lease(ANSWER_TTL).await?;
     store.put(&key, certificate, Some(lease.id())).await?;
     info!(%node, "renewed the certificate of an agent");

@@ -4,7 +4,7 @@
 //! agent ─► landbridge/workloads/<node>/requests ─► is the pod on this node, with this identity? ─► …/<node>/certificates
 //! ```
 //!
-//! Only the agent of a node can write its requests, so the key proves who asks.
+//! Only a node's agent can write that node's requests, so the store key identifies the requester.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -22,9 +22,9 @@ use tracing::{debug, warn};
 
 use crate::pki::Pki;
 
-/// How long an agent can read an answer. It asks again sooner.
+/// How long an answer stays in the store. Agents retry their requests sooner than that.
 const ANSWER_TTL: Duration = Duration::from_mins(1);
-/// A replaced CA stays trusted for so long, so that agents can get new certificates.
+/// How long a replaced CA stays trusted, so that agents can get new certificates.
 const RETIREMENT: Duration = Duration::from_mins(1);
 /// How often the bundle is compared with the store, which may have lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,8 +52,10 @@ impl WorkloadIssuer {
     }
 
     async fn publish_cas(&self) {
-        let (mut authority, mut backoff) = (self.pki.authority(), Backoff::default());
+        let mut authority = self.pki.authority();
+        let mut backoff = Backoff::default();
         let mut retired_at = Instant::now() + RETIREMENT;
+
         loop {
             if let Err(error) = self.write_bundle(Instant::now() < retired_at).await {
                 warn!(
@@ -63,6 +65,7 @@ impl WorkloadIssuer {
                 sleep(backoff.failed()).await;
                 continue;
             }
+
             backoff = Backoff::default();
             tokio::select! {
                 Ok(()) = authority.changed() => retired_at = Instant::now() + RETIREMENT,
@@ -77,11 +80,10 @@ impl WorkloadIssuer {
             .store
             .get(&key)
             .await?
-            .and_then(|found| TrustBundle::decode(&key, &found.value).ok());
-        let (stored, mut certificates) = (
-            stored.unwrap_or_default().certificates,
-            self.pki.workload_cas(),
-        );
+            .and_then(|record| TrustBundle::decode(&key, &record.value).ok());
+        let stored = stored.unwrap_or_default().certificates;
+
+        let mut certificates = self.pki.workload_cas();
         let former: Vec<_> = stored
             .iter()
             .filter(|ca| keeps_former && !certificates.contains(ca))
@@ -89,6 +91,7 @@ impl WorkloadIssuer {
             .collect();
         certificates.extend(former);
         certificates.truncate(TrustBundle::MAX_CERTIFICATES);
+
         if certificates != stored {
             self.store
                 .put(&key, TrustBundle { certificates }.encode(), None)
@@ -104,7 +107,7 @@ impl WorkloadIssuer {
                 && let Some(node) = WorkloadRequests::node_of(&record.key)
                 && let Err(error) = self.answer(&node, &record).await
             {
-                // The agent asks again.
+                // No retry is needed here, because the agent repeats its request.
                 warn!(%node, error = chain(&error), "cannot answer a request for certificates of pods");
             }
         }
@@ -118,13 +121,15 @@ impl WorkloadIssuer {
             revision: record.mod_revision,
             ..WorkloadCertificates::default()
         };
+
         for (identity, WorkloadRequest { pod, request }) in
             requests.iter().take(WorkloadRequests::MAX_REQUESTS)
         {
-            let found = self.store.get(&LocalPod::key(pod).to_string()).await?;
-            let found = found.and_then(|found| LocalPod::decode(&found.key, &found.value).ok());
+            let stored_pod = self.store.get(&LocalPod::key(pod).to_string()).await?;
+            let stored_pod = stored_pod
+                .and_then(|stored_pod| LocalPod::decode(&stored_pod.key, &stored_pod.value).ok());
             let labels = self.labels(NumericIdentity(*identity)).await?;
-            let signed = entitlement(node, *identity, found.as_ref(), labels.as_ref())
+            let signed = entitlement(node, *identity, stored_pod.as_ref(), labels.as_ref())
                 .map_err(str::to_owned)
                 .and_then(|id| {
                     self.pki
@@ -134,6 +139,7 @@ impl WorkloadIssuer {
             debug!(%node, %pod, identity, refusal = signed.as_ref().err(), "request for the certificate of a pod");
             answer.certificates.insert(*identity, signed);
         }
+
         let lease = self.store.keep_lease(ANSWER_TTL).await?;
         self.store
             .put(
@@ -151,7 +157,7 @@ impl WorkloadIssuer {
             cluster_id,
         } = self.origin.clone();
         for keyspace in [keyspace.clone(), Keyspace::private(keyspace.cluster)] {
-            if let Some(found) = self
+            if let Some(record) = self
                 .store
                 .get(&keyspace.key(&RecordName::Identity(identity)))
                 .await?
@@ -162,7 +168,7 @@ impl WorkloadIssuer {
                         cluster_id,
                     },
                     identity,
-                    &found.value,
+                    &record.value,
                 );
                 return Ok(decoded.ok().map(|identity| identity.labels().clone()));
             }
@@ -171,7 +177,8 @@ impl WorkloadIssuer {
     }
 }
 
-/// Returns the ID that a node may have for an identity, or why it may have none. `pod` is the one that it names.
+/// Returns the SPIFFE ID that `node` is entitled to for `identity`, or the reason for refusing it.
+/// `pod` is the pod named in the request.
 fn entitlement(
     node: &ObjectName,
     identity: u32,
@@ -181,9 +188,10 @@ fn entitlement(
     let pod = pod
         .filter(|pod| pod.node == *node)
         .ok_or("the node has no such pod")?;
-    let labels = labels
-        .filter(|_| pod.identity == identity)
-        .ok_or("the pod has another identity")?;
+    let labels = match labels {
+        Some(labels) if pod.identity == identity => labels,
+        _ => return Err("the pod has another identity"),
+    };
     SpiffeId::of(labels).ok_or(
         "identities leave out the service account: let --identity-labels include io.cilium.k8s.policy.serviceaccount",
     )

@@ -7,7 +7,7 @@ use tonic::{Extensions, Status};
 use crate::pki::user::User;
 use crate::store::RecordView;
 
-/// How a server decides about its clients.
+/// How the relay authorizes its clients.
 #[derive(Clone)]
 pub(super) enum Access {
     /// For a Unix socket that only administrators can open.
@@ -21,7 +21,7 @@ pub(super) enum Access {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Client {
-    /// Of this cluster.
+    /// A client that belongs to this cluster.
     Own,
     /// Another cluster. It may read the flows of this cluster's nodes.
     Peer(ClusterName),
@@ -36,6 +36,7 @@ impl Access {
         let Self::ByCertificate { cluster, readers } = self else {
             return Ok(Client::Own);
         };
+
         let name = request
             .get()
             .map(mutual_tls::User::name)

@@ -9,15 +9,16 @@ use tonic::Status;
 
 use super::access::Client;
 
-/// Clients of this cluster that read flows at the same time.
+/// Maximum number of this cluster's clients that read flows concurrently.
 const MAX_CLIENTS: usize = 64;
-/// Calls of one connected cluster.
+/// Maximum number of concurrent calls per connected cluster.
 const MAX_CALLS_OF_PEER: usize = 8;
-/// Calls of all connected clusters. An agent has room for these and for the clients of this cluster.
+/// Maximum number of concurrent calls from all connected clusters. An agent can serve this many
+/// calls in addition to this cluster's clients.
 const MAX_CALLS_OF_PEERS: usize = 32;
-/// Streams from servers, for all clients together. If no client reads, they need 128 MiB.
+/// Maximum number of upstream streams for all clients. If no client reads, they buffer 128 MiB.
 const MAX_STREAMS: usize = 8192;
-/// How many of them connected clusters can use.
+/// The share of `MAX_STREAMS` that connected clusters may use.
 const MAX_STREAMS_OF_PEERS: usize = MAX_STREAMS / 2;
 
 pub(super) struct Limits {
@@ -28,7 +29,7 @@ pub(super) struct Limits {
     streams_of_peers: Arc<Semaphore>,
 }
 
-/// The place of a call. It is free again when this is dropped.
+/// The capacity reserved for a call. Dropping the permits releases it.
 pub(super) type Permits = Vec<OwnedSemaphorePermit>;
 
 impl Limits {
@@ -71,7 +72,8 @@ impl Limits {
         Ok(permits)
     }
 
-    /// Admits a call with one response. Those of this cluster always pass, so that `hubble status` works on a full relay.
+    /// Admits a unary call. This cluster's clients are always admitted, so that `hubble status` works
+    /// when the relay is at its limit.
     pub(super) fn admit_short(&self, client: &Client) -> Result<Permits, Status> {
         if *client == Client::Own {
             Ok(Permits::new())
@@ -85,7 +87,7 @@ impl Limits {
             .each_peer
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        // Each permit has a reference to its limit.
+        // Remove unused semaphores. Each outstanding permit holds a reference to its semaphore.
         limits.retain(|_, limit| Arc::strong_count(limit) > 1);
         Arc::clone(
             limits

@@ -65,6 +65,7 @@ impl Observer for RelayService {
     ) -> Result<Response<Self::GetFlowsStream>, Status> {
         let (client, servers) = self.servers(&request)?;
         let permits = self.limits.admit(&client, servers().len())?;
+
         let flows = merged_flows(servers, request.into_inner(), MetadataMap::new());
         let flows = flows.map(move |response| {
             let _until_the_end = &permits;
@@ -98,6 +99,7 @@ impl Observer for RelayService {
     ) -> Result<Response<GetNodesResponse>, Status> {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
+
         let (peers, agents) = servers()
             .into_iter()
             .partition(|server| server.check.is_some());
@@ -108,6 +110,7 @@ impl Observer for RelayService {
             server.get_nodes(GetNodesRequest {}).await
         });
         let (agents, peers) = tokio::join!(agents, peers);
+
         let agents = agents
             .into_iter()
             .map(|(server, status)| self.node(server.name, status));
@@ -125,19 +128,21 @@ impl Observer for RelayService {
     ) -> Result<Response<GetNamespacesResponse>, Status> {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
+
         let call =
             async |mut server: ObserverClient| server.get_namespaces(GetNamespacesRequest {}).await;
         let responses = call_all(servers(), call).await;
-        let all = responses
+        let all_namespaces = responses
             .into_iter()
             .filter_map(|(_, response)| response.ok());
-        let all = all.flat_map(|response| response.namespaces);
+        let all_namespaces = all_namespaces.flat_map(|response| response.namespaces);
+
         let is_valid = |(cluster, namespace): &(String, String)| {
             (cluster.is_empty() || ClusterName::new(cluster).is_ok())
                 && ObjectName::new(namespace).is_ok()
         };
-        let sorted: BTreeSet<_> = all
-            .map(|found| (found.cluster, found.namespace))
+        let sorted: BTreeSet<_> = all_namespaces
+            .map(|entry| (entry.cluster, entry.namespace))
             .filter(is_valid)
             .collect();
         let namespaces = sorted
@@ -177,6 +182,7 @@ impl RelayService {
                 server_name,
             }
         });
+
         let state = if status.is_ok() {
             NodeState::NodeConnected
         } else {
@@ -209,6 +215,7 @@ fn nodes_of_peer(server: &FlowServer, response: Result<GetNodesResponse, Status>
             ..Node::default()
         }];
     };
+
     let is_text = |text: &str| !text.contains(char::is_control);
     let is_valid = |node: &Node| {
         let server_name = node.tls.as_ref().map_or("", |tls| &tls.server_name);

@@ -7,17 +7,19 @@ use landbridge_api::hubble::relay::NodeStatusEvent;
 use landbridge_kvstore_schema::ClusterName;
 use prost::Message;
 
-/// Checks that `peer` speaks for its own nodes only, and escapes characters that control the terminals of clients.
+/// Checks that `peer` only reports its own nodes, and escapes terminal control characters.
 ///
 /// # Errors
 /// The reason to refuse the response.
 pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Result<(), String> {
     let malformed = |_| format!("cluster {peer} has sent a malformed response");
-    let is_own = |name: &str| {
+    let belongs_to_peer = |name: &str| {
         name.split_once('/')
             .is_some_and(|(cluster, _)| cluster == peer.as_str())
     };
-    let foreign = |name: &str| format!("cluster {peer} has sent a flow of the node {name:?}");
+    let foreign_node_error =
+        |name: &str| format!("cluster {peer} has sent a flow of the node {name:?}");
+
     escape(&mut response.node_name);
     match &mut response.response_types {
         Some(ResponseTypes::Flow(encoded)) => {
@@ -25,23 +27,24 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
             // A field mask can remove the name from the flow, but not from the response.
             let inner = Some(&flow.node_name).filter(|name| !name.is_empty());
             for name in inner.into_iter().chain([&response.node_name]) {
-                if !is_own(name) {
-                    return Err(foreign(name));
+                if !belongs_to_peer(name) {
+                    return Err(foreign_node_error(name));
                 }
             }
+
             texts(&mut flow).into_iter().for_each(escape);
             *encoded = flow.encode_to_vec();
         }
         Some(ResponseTypes::NodeStatus(encoded)) => {
             let mut event = NodeStatusEvent::decode(&encoded[..]).map_err(malformed)?;
-            event.node_names.retain(|name| is_own(name));
+            event.node_names.retain(|name| belongs_to_peer(name));
             event.node_names.iter_mut().for_each(escape);
             escape(&mut event.message);
             *encoded = event.encode_to_vec();
         }
         Some(ResponseTypes::LostEvents(encoded)) => {
-            if !is_own(&response.node_name) {
-                return Err(foreign(&response.node_name));
+            if !belongs_to_peer(&response.node_name) {
+                return Err(foreign_node_error(&response.node_name));
             }
             *encoded = LostEvent::decode(&encoded[..])
                 .map_err(malformed)?
@@ -90,6 +93,7 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
                 .flat_map(|workload| [&mut workload.name, &mut workload.kind]),
         );
     }
+
     for Service { name, namespace } in [&mut flow.source_service, &mut flow.destination_service]
         .into_iter()
         .flatten()
@@ -100,6 +104,7 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
     if let Some(emitter) = &mut flow.emitter {
         texts.extend([&mut emitter.name, &mut emitter.version]);
     }
+
     let policies = [
         &mut flow.egress_allowed_by,
         &mut flow.ingress_allowed_by,

@@ -18,9 +18,9 @@ use crate::store::RecordView;
 
 pub(super) struct PeerRelays {
     peers: RecordView<ClusterName, Peer>,
-    /// The certificates with which this cluster reads the stores of peers are also for their relays.
+    /// The client certificates for the peers' stores, which their relays also accept.
     keys: KeyFiles,
-    /// With the URLs that they connect to.
+    /// The channel to each peer's relay, with the URLs that it connects to.
     channels: Mutex<BTreeMap<ClusterName, (Vec<String>, Channel)>>,
 }
 
@@ -41,6 +41,7 @@ impl PeerRelays {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |name: &ClusterName| peers.records.get(name).map(|peer| &peer.flow_relays);
         channels.retain(|name, (urls, _)| current(name) == Some(urls));
+
         let readable = peers
             .records
             .iter()
@@ -66,9 +67,13 @@ impl PeerRelays {
     fn open(&self, peer: &ClusterName, urls: &[String]) -> Channel {
         let address = |url: &String| Some((url_host(url)?.to_owned(), url_port(url)?));
         let addresses: Vec<_> = urls.iter().filter_map(address).collect();
-        let (keys, peer) = (self.keys.clone(), peer.clone());
+        let keys = self.keys.clone();
+        let peer = peer.clone();
+
         mutual_tls::channel(move || {
-            let (addresses, keys, peer) = (addresses.clone(), keys.clone(), peer.clone());
+            let addresses = addresses.clone();
+            let keys = keys.clone();
+            let peer = peer.clone();
             async move {
                 let config = mutual_tls::client_config(&credentials(&keys, &peer)?)?;
                 mutual_tls::connect(&addresses, &store_name(&peer), Arc::new(config)).await

@@ -14,9 +14,9 @@ use tonic::{Response, Status};
 use super::peers::PeerRelays;
 use crate::agents::AgentConnections;
 
-/// Longest time for a server that answers at once. Hubble's clients wait for 12 s.
+/// Timeout for a unary call to an agent or relay. Hubble clients wait for 12 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Calls at the same time.
+/// Maximum number of servers that are called concurrently.
 const MAX_CALLS: usize = 64;
 
 pub(super) type ObserverClient = observer_client::ObserverClient<Channel>;
@@ -31,7 +31,7 @@ pub(super) struct Servers {
 impl Servers {
     /// Returns the agents of this cluster.
     pub(super) fn agents(&self) -> Vec<FlowServer> {
-        // While the apiserver starts, there is none.
+        // The node list is empty while the apiserver starts.
         let nodes = self.agents.nodes().unwrap_or_default();
         nodes.iter().map(|node| self.agent(node)).collect()
     }
@@ -72,17 +72,18 @@ where
                 }
                 Err(reason) => Ok(Err(Status::unavailable(reason))),
             };
-            let late = || {
+            let timeout_error = || {
                 Err(Status::deadline_exceeded(format!(
                     "no response within {CALL_TIMEOUT:?}"
                 )))
             };
             let response = response
-                .unwrap_or_else(|_| late())
+                .unwrap_or_else(|_| timeout_error())
                 .map(Response::into_inner);
             (server, response)
         }
     });
+
     // Boxed, because the compiler cannot prove otherwise that the futures are `Send`.
     let calls: Vec<_> = calls.map(Box::pin).collect();
     stream::iter(calls).buffered(MAX_CALLS).collect().await

@@ -7,7 +7,8 @@ use tonic::Status;
 
 /// How many unavailable nodes a status names.
 const MAX_NAMES: usize = 10;
-/// No cluster has more nodes, flows, or flows per second. Sums of these values for all peers cannot overflow.
+/// Plausibility limits for a peer's nodes, flows and flows per second. They also keep the sums over
+/// all peers from overflowing.
 const MAX_NODES: u32 = 100_000;
 const MAX_FLOWS: u64 = 1 << 54;
 const MAX_RATE: f64 = 1e10;
@@ -20,7 +21,9 @@ pub(super) fn total(
         version: concat!("landbridge-apiserver ", env!("CARGO_PKG_VERSION")).to_owned(),
         ..ServerStatusResponse::default()
     };
-    let (mut connected, mut unavailable) = (0, 0);
+    let mut connected = 0;
+    let mut unavailable = 0;
+
     for (server, response) in responses {
         let is_trusted = server.check.is_none();
         let Some(status) = response
@@ -31,13 +34,15 @@ pub(super) fn total(
             total.unavailable_nodes.push(server.name);
             continue;
         };
-        // An agent does not count nodes.
+
+        // Agents report no node counts, so an agent counts as one connected node.
         connected += status.num_connected_nodes.unwrap_or(1);
         unavailable += status.num_unavailable_nodes.unwrap_or(0);
         let names = status.unavailable_nodes.into_iter();
         total
             .unavailable_nodes
             .extend(names.filter(|name| speaks_for(&server, name)));
+
         total.num_flows = total.num_flows.saturating_add(status.num_flows);
         total.max_flows = total.max_flows.saturating_add(status.max_flows);
         total.seen_flows = total.seen_flows.saturating_add(status.seen_flows);
@@ -46,8 +51,10 @@ pub(super) fn total(
             total.uptime_ns = total.uptime_ns.max(status.uptime_ns);
         }
     }
+
     total.unavailable_nodes.truncate(MAX_NAMES);
-    (total.num_connected_nodes, total.num_unavailable_nodes) = (Some(connected), Some(unavailable));
+    total.num_connected_nodes = Some(connected);
+    total.num_unavailable_nodes = Some(unavailable);
     total
 }
 
