@@ -7,8 +7,8 @@
 //! store that may be old ─► they are admitted when all records were compared (`catch_up`)
 //! ```
 //!
-//! - The store is always right: copies are only read if it has never been written. Only an external etcd also gets the revoked
-//!   keys at each start.
+//! - The store is the source of truth: copies are only restored into a store that has never been
+//!   written. As an exception, revoked keys are restored into an external etcd at each start.
 //! - A copy that cannot be read stops the start. Otherwise identities would get new numbers, and clusters
 //!   would be disconnected.
 //! - The copies are written some 100 ms after a change: files by each replica, objects by the publisher. If that
@@ -51,14 +51,16 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often all copies are compared with the store. Others may delete or change them.
 const AUDIT_INTERVAL: Duration = Duration::from_mins(10);
+/// Maximum number of errors that a failed backup reports.
+const MAX_REPORTED_ERRORS: usize = 3;
 
-/// Where the copies are.
+/// Where the backup copies are kept.
 #[derive(Clone, Debug)]
 pub enum Copies {
     Files(Folder),
     Kubernetes {
         objects: KubernetesObjects,
-        /// Its CA and keys are copied, too.
+        /// The data directory, whose CA and keys are also backed up.
         data_dir: PathBuf,
         has_replicas: bool,
     },
@@ -106,30 +108,13 @@ impl Backup {
         while !leads() && needs_restore().await? {
             sleep(RESTORE_CHECK_INTERVAL).await;
         }
+
         if leads() && needs_restore().await? {
-            let mut documents = copies
-                .read()
-                .await
-                .context("cannot rebuild the store, which is empty")?;
-            // Somebody may have created a MeshPeer for this cluster itself.
-            let cluster = &origin.keyspace.cluster;
-            for key in [Peer::key(cluster), Grantee::key(cluster)].map(|key| key.to_string()) {
-                for records in documents.values_mut() {
-                    records.remove(&key);
-                }
-            }
-            documents.retain(|_, records| !records.is_empty());
-            // Without its CA, the cluster cannot be restored. The copies may be the last ones.
-            ensure!(
-                !is_new_cluster || documents.is_empty(),
-                "there are copies of an earlier cluster, but not its CA: restore the Secret landbridge-ca, or \
-                 delete all MeshPeers and the ConfigMaps with the label landbridge.io/backup to begin anew"
-            );
-            if !is_new_cluster {
-                rebuild::restore(store, &origin, &documents).await?;
-            }
+            copies
+                .restore_records(store, &origin, is_new_cluster)
+                .await?;
         } else if is_external {
-            // Its operator may have restored a snapshot.
+            // The operator of the external etcd may have restored a snapshot that lacks recent revocations.
             match copies.read().await {
                 Ok(documents) => rebuild::revoke_again(store, &documents).await?,
                 Err(error) => warn!(
@@ -138,6 +123,7 @@ impl Backup {
                 ),
             }
         }
+
         let is_rebuilt = rebuild::is_incomplete(store).await?;
         let admission = if is_rebuilt || may_be_old {
             Admission::Administrators
@@ -166,11 +152,13 @@ impl Backup {
         is_publisher: watch::Receiver<bool>,
         tasks: &mut Tasks,
     ) -> BackupState {
-        let (copy_error, waiting_for) = (watch::Sender::new(None), watch::Sender::new(None));
+        let copy_error = watch::Sender::new(None);
+        let waiting_for = watch::Sender::new(None);
         let state = BackupState {
             copy_error: copy_error.subscribe(),
             waiting_for: waiting_for.subscribe(),
         };
+
         let Self {
             store,
             origin,
@@ -187,6 +175,7 @@ impl Backup {
             error: copy_error,
         };
         tasks.spawn_cancellable("backup", copier.run(is_publisher));
+
         tasks.spawn_cancellable("admission to the store", async move {
             if is_rebuilt {
                 Gate {
@@ -252,6 +241,7 @@ impl Copier {
             self.copy().await;
             return std::future::pending().await;
         }
+
         while is_publisher
             .wait_for(|is_publisher| *is_publisher)
             .await
@@ -270,16 +260,19 @@ impl Copier {
     async fn copy(&self) {
         let mut documents = Documents::new(&self.cluster);
         let mut lists_to_read = BTreeSet::from(documents.prefixes());
-        // A broken manifest must not open pods that its last version isolates. Kubernetes keeps all versions
-        // valid, and a ConfigMap may be too small.
+        // With manifests, also back up policies: a broken manifest must not expose pods that its last valid
+        // version isolated. Kubernetes only stores valid versions, and a `ConfigMap` may be too small.
         if matches!(self.copies, Copies::Files(_)) {
             lists_to_read.insert(Policy::prefix().to_string());
         }
+
         let feeds = lists_to_read.iter().cloned();
         let feeds = feeds.map(|prefix| events(self.store.feed(&prefix), prefix).boxed());
         let mut events = stream::select_all(feeds);
-        let (mut next_copy, mut next_audit) = (None, Instant::now());
+        let mut next_copy = None;
+        let mut next_audit = Instant::now();
         let mut backoff = Backoff::default();
+
         loop {
             // Copies of an incomplete list would lack records.
             let is_complete = lists_to_read.is_empty();
@@ -289,31 +282,11 @@ impl Copier {
                     if matches!(event, FeedEvent::Upsert(_) | FeedEvent::Delete { .. }) {
                         next_copy.get_or_insert_with(|| Instant::now() + DEBOUNCE);
                     }
-                    match event {
-                        FeedEvent::Upsert(record) => {
-                            if let Ok(value) = str::from_utf8(&record.value) {
-                                documents.set(&record.key, Some(value));
-                            } else {
-                                warn!(key = record.key, "not backed up, the record is not text");
-                            }
-                        }
-                        FeedEvent::Delete { key, .. } => documents.set(&key, None),
-                        FeedEvent::Synced { .. } => drop(lists_to_read.remove(&prefix)),
-                        FeedEvent::Progress { .. }
-                        | FeedEvent::Interrupted { .. }
-                        | FeedEvent::TooManyKeys { .. } => {}
-                    }
+                    apply_event(event, &prefix, &mut documents, &mut lists_to_read);
                 }
                 () = sleep_until(next_audit), if is_complete => {
                     next_audit = Instant::now() + AUDIT_INTERVAL;
-                    match self.copies.read().await {
-                        Ok(copies) => documents.compare(&copies),
-                        // The store is right, so a damaged copy is replaced.
-                        Err(error) => {
-                            warn!(error = format!("{error:#}"), "cannot read the backup, writing it again");
-                            documents.compare(&BTreeMap::new());
-                        }
-                    }
+                    self.audit(&mut documents).await;
                     next_copy = Some(Instant::now());
                 }
                 () = sleep_until(next_copy.unwrap_or(next_audit)), if is_complete && next_copy.is_some() => {
@@ -325,18 +298,57 @@ impl Copier {
         }
     }
 
+    /// Compares the documents with their copies, and marks the differing documents as outdated.
+    async fn audit(&self, documents: &mut Documents) {
+        match self.copies.read().await {
+            Ok(copies) => documents.compare(&copies),
+            // The store is the source of truth, so a damaged copy is replaced.
+            Err(error) => {
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot read the backup, writing it again"
+                );
+                documents.compare(&BTreeMap::new());
+            }
+        }
+    }
+
     fn report(&self, error: Option<String>) {
-        self.error.send_if_modified(|known| {
-            let is_new = *known != error;
+        self.error.send_if_modified(|last_error| {
+            let is_new = *last_error != error;
             if is_new && let Some(error) = &error {
                 warn!(
                     error,
                     "cannot back up identities, peers and keys, will retry"
                 );
             }
-            *known = error;
+            *last_error = error;
             is_new
         });
+    }
+}
+
+/// Applies an event from the feed for `prefix`. Once that feed has listed all of its records,
+/// `prefix` is removed from `lists_to_read`.
+fn apply_event(
+    event: FeedEvent,
+    prefix: &str,
+    documents: &mut Documents,
+    lists_to_read: &mut BTreeSet<String>,
+) {
+    match event {
+        FeedEvent::Upsert(record) => {
+            if let Ok(value) = str::from_utf8(&record.value) {
+                documents.set(&record.key, Some(value));
+            } else {
+                warn!(key = record.key, "not backed up, the record is not text");
+            }
+        }
+        FeedEvent::Delete { key, .. } => documents.set(&key, None),
+        FeedEvent::Synced { .. } => drop(lists_to_read.remove(prefix)),
+        FeedEvent::Progress { .. }
+        | FeedEvent::Interrupted { .. }
+        | FeedEvent::TooManyKeys { .. } => {}
     }
 }
 
@@ -349,8 +361,8 @@ fn events(feed: Feed, prefix: String) -> impl Stream<Item = (String, FeedEvent)>
 }
 
 impl Copies {
-    /// Restores the CA and keys if the data directory has lost them. Files are copies of records only. Returns whether
-    /// there is a copy, or it cannot be read.
+    /// Restores the CA and keys if the data directory has lost them. A file backup only contains
+    /// records, so it restores nothing. Returns `false` only if the CA Secret is known not to exist.
     ///
     /// # Errors
     /// See [`KubernetesObjects::restore_files`].
@@ -380,6 +392,40 @@ impl Copies {
         std::future::pending().await
     }
 
+    /// Fills an empty store from the copies. For a new cluster, only checks that there are no copies.
+    async fn restore_records(
+        &self,
+        store: &KvClient,
+        origin: &Origin,
+        is_new_cluster: bool,
+    ) -> anyhow::Result<()> {
+        let mut documents = self
+            .read()
+            .await
+            .context("cannot rebuild the store, which is empty")?;
+
+        // Somebody may have created a `MeshPeer` for this cluster itself.
+        let cluster = &origin.keyspace.cluster;
+        for key in [Peer::key(cluster), Grantee::key(cluster)].map(|key| key.to_string()) {
+            for records in documents.values_mut() {
+                records.remove(&key);
+            }
+        }
+        documents.retain(|_, records| !records.is_empty());
+
+        // A cluster cannot be restored without its CA. Stop rather than overwrite what may be the last
+        // copies of its records.
+        ensure!(
+            !is_new_cluster || documents.is_empty(),
+            "there are copies of an earlier cluster, but not its CA: restore the Secret landbridge-ca, or \
+             delete all MeshPeers and the ConfigMaps with the label landbridge.io/backup to begin anew"
+        );
+        if !is_new_cluster {
+            rebuild::restore(store, origin, &documents).await?;
+        }
+        Ok(())
+    }
+
     async fn read(&self) -> anyhow::Result<BTreeMap<String, Document>> {
         match self {
             Self::Files(folder) => {
@@ -393,7 +439,7 @@ impl Copies {
     /// Writes all outdated documents.
     ///
     /// # Errors
-    /// All errors. A document that cannot be written does not stop the others.
+    /// Returns the first few errors. A document that cannot be written does not block other documents.
     async fn write(&self, documents: &mut Documents) -> anyhow::Result<()> {
         let mut errors = Vec::new();
         for name in documents.outdated().clone() {
@@ -402,7 +448,8 @@ impl Copies {
                 Err(error) => errors.push(format!("{error:#}")),
             }
         }
-        // A new key comes with a write of the peer's record, even if that stays the same.
+
+        // Always check the key files: a new key rewrites the peer's record, but may not change its value.
         if let Self::Kubernetes {
             objects, data_dir, ..
         } = self
@@ -410,9 +457,10 @@ impl Copies {
         {
             errors.push(format!("{error:#}"));
         }
+
         // A full disk or a missing permission has the same error for many documents.
         errors.dedup();
-        errors.truncate(3);
+        errors.truncate(MAX_REPORTED_ERRORS);
         if errors.is_empty() {
             Ok(())
         } else {
@@ -423,7 +471,9 @@ impl Copies {
     async fn write_one(&self, name: &str, document: Option<&Document>) -> anyhow::Result<()> {
         match self {
             Self::Files(folder) => {
-                let (folder, name, document) = (folder.clone(), name.to_owned(), document.cloned());
+                let folder = folder.clone();
+                let name = name.to_owned();
+                let document = document.cloned();
                 Ok(spawn_blocking(move || folder.write(&name, document.as_ref())).await??)
             }
             Self::Kubernetes { objects, .. } => objects.write(name, document).await,

@@ -445,7 +445,7 @@ const MIN_VALIDITY: Duration = Duration::from_mins(10);
 pub const DEFAULT_ADMIN_SOCKET: &str = "/run/landbridge/admin.sock";
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/landbridge/apiserver";
 
-/// Returns the environment variable to read: the old one if only that is set.
+/// Returns the name of the environment variable to read: `old` if only `old` is set, else `new`.
 ///
 /// Old names of flags and variables are removed after one release.
 fn renamed(new: &'static str, old: &'static str) -> &'static str {
@@ -498,7 +498,8 @@ pub struct Config {
     pub advertise: Vec<String>,
     /// `None` if this is the only replica.
     pub replicas: Option<Replicas>,
-    /// Whether Kubernetes places the replicas. Then `replicas` has only this one until the start.
+    /// Whether Kubernetes places the replicas. If so, `replicas` only lists this replica until the other
+    /// replicas are discovered at startup.
     pub is_placed: bool,
     /// `None` if the store is embedded.
     pub etcd: Option<EtcdOptions>,
@@ -506,7 +507,7 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Where agents get certificates.
     pub certificate_listen: Option<SocketAddr>,
-    /// Limit for all certificates except for that of the CA.
+    /// The maximum validity of all certificates except the CA certificate.
     pub certificate_validity: Option<Duration>,
     pub admin_socket: PathBuf,
     pub reader_socket: Option<PathBuf>,
@@ -520,9 +521,9 @@ pub struct Config {
     pub cidrs: ClusterCidrs,
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
-    /// Where other clusters reach the store, if not where agents do.
+    /// The store URLs for other clusters, if they differ from the URLs that agents use.
     pub public_urls: Vec<String>,
-    /// Within the cluster.
+    /// The encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
     /// Whether agents may read the stores of peers.
     pub has_direct_peers: bool,
@@ -607,6 +608,7 @@ impl TryFrom<ServeArgs> for Config {
         let cluster = ClusterName::new(&args.cluster).context("--cluster")?;
         let max = max_clusters(args.max_clusters)?;
         let cluster_id = ClusterId::new(args.cluster_id, max).context("--cluster-id")?;
+
         if let Some((address, name)) = args.node_address.zip(args.name.as_ref()) {
             let port = args
                 .listen
@@ -616,25 +618,17 @@ impl TryFrom<ServeArgs> for Config {
             args.replicas = vec![format!("{name}=https://{}", SocketAddr::new(address, port))];
         }
         let replicas = Replicas::parse(&args.replicas, args.name.as_deref())?;
-        let default = replicas
+
+        let default_url = replicas
             .as_ref()
             .map(|replicas| replicas.own().url_with_port(args.listen.port()));
         let advertise = if args.advertise.is_empty() {
-            default.into_iter().collect()
+            default_url.into_iter().collect()
         } else {
             args.advertise
         };
-        ensure!(
-            !advertise.is_empty(),
-            "--advertise: missing URL, use https://<host>:<port>"
-        );
-        let urls = advertise.iter().map(|url| ("--advertise", url));
-        for (flag, url) in urls.chain(args.public_url.iter().map(|url| ("--public-url", url))) {
-            ensure!(
-                url_host(url).is_some(),
-                "{flag}: invalid URL {url:?}, use https://<host>:<port>"
-            );
-        }
+        check_store_urls(&advertise, &args.public_url)?;
+
         let source = match args.manifests {
             Some(dir) => {
                 ensure!(
@@ -650,6 +644,7 @@ impl TryFrom<ServeArgs> for Config {
                 namespace: args.namespace,
             },
         };
+
         let has_control_plane = matches!(source, ObjectSource::Kubernetes { .. });
         let pool = LoadBalancerPool {
             ranges: args.load_balancer_pool,
@@ -660,6 +655,7 @@ impl TryFrom<ServeArgs> for Config {
             !(args.encryption && args.ipam == Ipam::Chained),
             "--encryption: Landbridge cannot encrypt behind another CNI; leave it out"
         );
+
         let config = Self {
             origin: Origin {
                 keyspace: Keyspace::state(cluster),
@@ -708,6 +704,24 @@ impl TryFrom<ServeArgs> for Config {
         };
         Ok(config)
     }
+}
+
+/// Checks that the store advertises at least one URL, and that all of its URLs are valid.
+fn check_store_urls(advertise: &[String], public_urls: &[String]) -> anyhow::Result<()> {
+    ensure!(
+        !advertise.is_empty(),
+        "--advertise: missing URL, use https://<host>:<port>"
+    );
+
+    for (flag, urls) in [("--advertise", advertise), ("--public-url", public_urls)] {
+        for url in urls {
+            ensure!(
+                url_host(url).is_some(),
+                "{flag}: invalid URL {url:?}, use https://<host>:<port>"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Flags for an external etcd.
@@ -767,6 +781,7 @@ impl EtcdArgs {
                 "--kvstore-endpoints: invalid URL {url:?}, use https://<host>:<port>"
             );
         }
+
         let files = self.kvstore_ca.zip(self.kvstore_cert).zip(self.kvstore_key);
         let ((ca, certificate), key) = files.context(
             "--kvstore-endpoints: etcd needs mutual TLS; add --kvstore-ca, --kvstore-cert and --kvstore-key",
@@ -783,12 +798,15 @@ impl EtcdArgs {
 }
 
 fn max_clusters(number: u32) -> anyhow::Result<MaxClusters> {
-    let all = [MaxClusters::Of255, MaxClusters::Of511];
-    let found = all.into_iter().find(|max| u32::from(max.get()) == number);
-    found.with_context(|| format!("--max-clusters: invalid number {number}, use 255 or 511"))
+    let choices = [MaxClusters::Of255, MaxClusters::Of511];
+    let choice = choices
+        .into_iter()
+        .find(|max| u32::from(max.get()) == number);
+    choice.with_context(|| format!("--max-clusters: invalid number {number}, use 255 or 511"))
 }
 
-/// `has_control_plane`: Kubernetes assigns cluster IPs.
+/// Validates the cluster's address ranges. With `has_control_plane`, Kubernetes assigns cluster IPs,
+/// so the service CIDRs are optional.
 fn cluster_cidrs(
     pods: Vec<IpPrefix>,
     services: &[IpPrefix],
@@ -820,6 +838,7 @@ fn cluster_cidrs(
     {
         bail!("--load-balancer-pool: {range} contains addresses that hosts cannot have");
     }
+
     let flagged_pods = cidrs.pods.iter().map(|cidr| ("--pod-cidr", *cidr));
     let all: Vec<_> = flagged_pods
         .chain(cidrs.service_cidrs().map(|cidr| ("--service-cidr", cidr)))

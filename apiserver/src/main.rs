@@ -145,9 +145,11 @@ fn main() -> ExitCode {
 
 #[tokio::main]
 async fn serve(args: ServeArgs) -> anyhow::Result<()> {
-    // The store's limit of connections follows from the limit of open files.
+    // The store derives its connection limit from the open file limit.
     raise_open_files();
-    let (delay, config) = (*args.shutdown_delay, Config::try_from(args)?);
+    let delay = *args.shutdown_delay;
+    let config = Config::try_from(args)?;
+
     let signal = shutdown_signal()?;
     let shutdown = async {
         let signal = signal.await;
@@ -158,6 +160,7 @@ async fn serve(args: ServeArgs) -> anyhow::Result<()> {
         started = Apiserver::start(config) => started?,
         () = &mut shutdown => return Ok(()),
     };
+
     let delayed = async {
         shutdown.await;
         tokio::time::sleep(delay).await;
@@ -176,6 +179,7 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
             args.user
         );
     }
+
     let pki = pki.limit_validity(args.certificate_validity);
     let credentials = pki.issue_client(&user, now)?;
     create_dir_all(&args.out)
@@ -188,6 +192,7 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
 async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
     let now = SystemTime::now();
     let (cluster, pki) = args.pki.load(now)?;
+
     let file = format!("--certificate: {}", args.certificate.display());
     let certificate = read_certificate(&args.certificate).context(file.clone())?;
     ensure!(
@@ -201,6 +206,7 @@ async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
         read_certificate(&admin.certificate)?.client_key() != key,
         "{file} is the certificate of this apiserver, which cannot run without it; replace the CA instead"
     );
+
     let tls = Some(client_files(admin, Some(store_name(&cluster))));
     let options = ClientOptions {
         endpoints: vec![args.store],
@@ -211,6 +217,7 @@ async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
     revocation::revoke(&store, &user, &key)
         .await
         .context("cannot revoke the certificate; check --store, and that the apiserver runs")?;
+
     pki.forget_manual(&certificate)?;
     println!("revoked the certificate of {}", key.user);
     Ok(())

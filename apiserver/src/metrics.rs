@@ -28,7 +28,7 @@ use landbridge_kvstore_peers::state::PeerState;
 pub(crate) struct MetricSources {
     pub(crate) store: StoreMembers,
     pub(crate) store_space: watch::Receiver<StoreSpace>,
-    /// One sentence for each problem.
+    /// The problems of the published objects, one sentence each.
     pub(crate) invalid_objects: watch::Receiver<Vec<String>>,
     pub(crate) backup: BackupState,
     pub(crate) publisher: watch::Receiver<PublisherState>,
@@ -74,6 +74,7 @@ impl MetricSources {
         ] {
             encode_samples(encoder, name, help, None, [([], ConstGauge::new(value))])?;
         }
+
         let StoreSpace { used, limit, .. } = *self.store_space.borrow();
         for (name, help, bytes) in [
             (
@@ -90,6 +91,7 @@ impl MetricSources {
             let bytes = ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX));
             encode_samples(encoder, name, help, Some(&Unit::Bytes), [([], bytes)])?;
         }
+
         encode_certificates(encoder, &self.certificates())?;
         let help = "Duration of the passes that publish the cluster's objects";
         let duration = [([], self.publisher_pass_seconds.clone())];
@@ -100,6 +102,7 @@ impl MetricSources {
             Some(&Unit::Seconds),
             duration,
         )?;
+
         self.store.encode(encoder)?;
         self.encode_problems(encoder)?;
         self.encode_traffic(encoder, unix_millis(SystemTime::now()))?;
@@ -108,16 +111,18 @@ impl MetricSources {
 
     /// Returns the validity of all certificates that this replica uses, with the names that `clusterctl certs` prints.
     fn certificates(&self) -> Vec<(String, RangeInclusive<i64>)> {
-        let own = self.pki.certificates().into_iter();
-        let own = own.map(|(name, certificate)| (name, certificate.validity()));
+        let local_certificates = self.pki.certificates().into_iter();
+        let local_certificates =
+            local_certificates.map(|(name, certificate)| (name, certificate.validity()));
         let peers = self.peers.borrow().clone();
-        let of_peers = peers.keys().filter_map(|name| {
+        let peer_certificates = peers.keys().filter_map(|name| {
             Some((
                 format!("peer {name}"),
                 self.keys.certificate(name)?.validity(),
             ))
         });
-        own.chain(of_peers)
+        local_certificates
+            .chain(peer_certificates)
             .map(|(name, Validity { from, until })| (name, from..=until))
             .collect()
     }
@@ -153,32 +158,32 @@ impl MetricSources {
         reason = "a time in milliseconds has fewer than 52 bits"
     )]
     fn encode_traffic(&self, encoder: &mut DescriptorEncoder<'_>, now: i64) -> fmt::Result {
-        let (own, clients) = (
-            self.drains.borrow().clone(),
-            self.client_traffic.borrow().clone(),
-        );
+        let local_drains = self.drains.borrow().clone();
+        let clients = self.client_traffic.borrow().clone();
         let clients = || clients.iter().flat_map(|view| view.records.values());
-        let own = own
+        let local_drains = local_drains
             .iter()
             .flat_map(|view| view.records.values())
             .map(|drains| (String::new(), drains));
-        let of_peers = clients()
+        let peer_drains = clients()
             .flat_map(|clients| &clients.peers)
             .map(|(peer, drains)| (peer.to_string(), drains));
-        let all: Vec<_> = own.chain(of_peers).collect();
+        let all_drains: Vec<_> = local_drains.chain(peer_drains).collect();
+
         let labels = |peer: &String, part: &dyn fmt::Display| {
             [("peer", peer.clone()), ("part", part.to_string())]
         };
         let share = |ramp: &Ramp| ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL));
-        let shares = all.iter().flat_map(|(peer, drains)| {
+        let shares = all_drains.iter().flat_map(|(peer, drains)| {
             drains
                 .parts()
                 .map(|(part, ramp)| (labels(peer, &part), share(ramp)))
         });
         let help = "Share of its usual new connections that a drained part gets. The peer is empty for parts of this cluster";
         encode_samples(encoder, "landbridge_drain_share_ratio", help, None, shares)?;
+
         let age = |since: i64| ConstGauge::new(now.saturating_sub(since) as f64 / 1e3);
-        let ages = all.iter().flat_map(|(peer, drains)| {
+        let ages = all_drains.iter().flat_map(|(peer, drains)| {
             drains
                 .notes
                 .iter()
@@ -191,6 +196,7 @@ impl MetricSources {
             Some(&Unit::Seconds),
             ages,
         )?;
+
         let weights =
             clients()
                 .flat_map(|clients| &clients.weights)
@@ -317,7 +323,9 @@ mod tests {
     #[tokio::test]
     async fn metrics_cover_the_store_the_publisher_and_each_peer() {
         let mut lyon = PeerState::new();
-        (lyon.phase, lyon.revision, lyon.mirrored_revision) = (Phase::Synced, 42, 40);
+        lyon.phase = Phase::Synced;
+        lyon.revision = 42;
+        lyon.mirrored_revision = 40;
         lyon.last_response = Instant::now().checked_sub(Duration::from_secs(3));
         lyon.counts.refused = [("address_taken", 2)].into();
         let publisher = PublisherState {

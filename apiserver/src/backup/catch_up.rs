@@ -18,10 +18,10 @@ use crate::source::brake::HOLD_TIME;
 use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
 
-/// After this time, records that may be old are better than none: an agent may have lost its own. The publisher itself
-/// waits if many objects are missing.
+/// How long to wait for the publisher. After that, stale records are better than no records, because
+/// an agent may have lost its state. The publisher itself waits if many objects are missing.
 const PUBLISH_TIMEOUT: Duration = HOLD_TIME.saturating_mul(4);
-/// A peer that responds has sent its records after this time.
+/// How long to wait for the records of peers that are reachable.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -41,7 +41,7 @@ impl Writers {
         revision: i64,
         admission: &watch::Sender<Admission>,
     ) {
-        // Any replica may be the publisher.
+        // Check the store rather than local state, because any replica may be the publisher.
         let is_published = async || {
             let published = store.get(&published_key()).await.ok().flatten();
             published.is_some_and(|published| published.mod_revision > revision)
@@ -56,6 +56,7 @@ impl Writers {
                 "cannot compare the records with the objects of this cluster yet, agents get old ones"
             );
         }
+
         if wait_for_records(&mut self.peers).await.is_none() {
             return std::future::pending().await;
         }
@@ -74,6 +75,7 @@ impl Writers {
                 );
             }
         }
+
         admission.send_replace(Admission::Everyone);
     }
 

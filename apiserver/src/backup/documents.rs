@@ -41,21 +41,13 @@ impl Documents {
         let [public, private] = self
             .keyspaces
             .each_ref()
-            .map(|all| all.watch_prefix(Kind::Identities));
-        let [public, private, config, of_peers, revoked] = [
-            public,
-            private,
-            Area::Config.prefix(),
-            Drains::copies(),
-            ClientKey::revoked(),
-        ]
-        .map(|prefix| prefix.to_string());
+            .map(|keyspace| keyspace.watch_prefix(Kind::Identities));
         [
-            public,
-            private,
-            config,
-            of_peers,
-            revoked,
+            public.to_string(),
+            private.to_string(),
+            Area::Config.prefix().to_string(),
+            Drains::copies().to_string(),
+            ClientKey::revoked().to_string(),
             Drains::key().to_string(),
             ClientTraffic::key().to_string(),
         ]
@@ -67,14 +59,15 @@ impl Documents {
             return;
         };
         let document = self.by_name.entry(name.clone()).or_default();
-        let before = match value {
+        let old_value = match value {
             Some(value) => document.insert(key.to_owned(), value.to_owned()),
             None => document.remove(key),
         };
+
         if document.is_empty() {
             self.by_name.remove(&name);
         }
-        if before.as_deref() != value {
+        if old_value.as_deref() != value {
             self.outdated.insert(name);
         }
     }
@@ -113,6 +106,7 @@ impl Documents {
                 number.0 - number.0 % IDENTITIES_PER_DOCUMENT
             ));
         }
+
         let is_in = |prefix: landbridge_kvstore_schema::KeyPrefix| prefix.contains(key.as_bytes());
         if is_in(Policy::prefix()) {
             return Some("policies".to_owned());
@@ -126,7 +120,7 @@ impl Documents {
         if key == Drains::key().to_string() || is_local_traffic_key(key) {
             return Some("traffic".to_owned());
         }
-        // Each replica has them in files.
+        // Peer keys are not copied, because each replica already keeps them in files.
         if is_in(peer_keys_prefix()) || is_in(requested_peer_keys_prefix()) {
             return None;
         }

@@ -24,7 +24,7 @@ pub struct Folder(PathBuf);
 
 #[derive(Serialize, Deserialize)]
 struct Checked {
-    /// Of `records` as JSON without spaces, in lower-case hex.
+    /// The checksum of `records` as compact JSON, in lower-case hex.
     sha256: String,
     records: Document,
 }
@@ -46,6 +46,7 @@ impl Folder {
             }
             entries => entries.map_err(failed)?,
         };
+
         let mut documents = BTreeMap::new();
         for entry in entries {
             let path = entry.map_err(failed)?.path();
@@ -83,6 +84,7 @@ impl Folder {
                 _ => Ok(()),
             };
         };
+
         create_private_dir(&self.0)?;
         write_private(&path, encode(document).as_bytes())
     }

@@ -33,12 +33,13 @@ use super::documents::{Document, PEERS};
 const FIELD_MANAGER: &str = "landbridge-apiserver";
 /// Prefix of the names of `ConfigMap`s and Secrets.
 const PREFIX: &str = "landbridge-";
-/// Label of the `ConfigMap`s with copies, and its value.
-const LABEL: (&str, &str) = ("landbridge.io/backup", "records");
+/// The label that marks a `ConfigMap` as part of the backup.
+const LABEL_KEY: &str = "landbridge.io/backup";
+const LABEL_VALUE: &str = "records";
 /// The entry of a `ConfigMap` that has the records.
 const RECORDS: &str = "records.json";
 
-/// Reads and writes copies in one namespace. `MeshPeer` objects have none.
+/// Reads and writes backup copies in one namespace. `MeshPeer` objects are cluster-scoped.
 #[derive(Clone)]
 pub struct KubernetesObjects {
     client: Client,
@@ -67,14 +68,15 @@ impl KubernetesObjects {
     /// # Errors
     /// If Kubernetes does not respond, or an object is invalid.
     pub(super) async fn read(&self) -> anyhow::Result<BTreeMap<String, Document>> {
-        let copies = ListParams::default().labels(&format!("{}={}", LABEL.0, LABEL.1));
-        let found = self.config_maps().list(&copies).await;
-        let found = found
+        let copies = ListParams::default().labels(&format!("{LABEL_KEY}={LABEL_VALUE}"));
+        let config_maps = self.config_maps().list(&copies).await;
+        let config_maps = config_maps
             .with_context(|| format!("cannot list ConfigMaps in namespace {}", self.namespace))?;
+
         let mut documents = BTreeMap::new();
-        for found in found {
-            let name = found.name_any();
-            let records = found
+        for config_map in config_maps {
+            let name = config_map.name_any();
+            let records = config_map
                 .data
                 .as_ref()
                 .and_then(|data| data.get(RECORDS))
@@ -88,6 +90,16 @@ impl KubernetesObjects {
             })?;
             documents.insert(name.trim_start_matches(PREFIX).to_owned(), records);
         }
+
+        let peers = self.read_peers().await?;
+        if !peers.is_empty() {
+            documents.insert(PEERS.to_owned(), peers);
+        }
+        Ok(documents)
+    }
+
+    /// Reads all `MeshPeer` objects and converts them to store records.
+    async fn read_peers(&self) -> anyhow::Result<Document> {
         let mut peers = Document::new();
         for peer in self.list_peers().await?.unwrap_or_default() {
             let name = peer.name_any();
@@ -104,10 +116,7 @@ impl KubernetesObjects {
                     format!("MeshPeer {name} is invalid; correct or delete it")
                 })?);
         }
-        if !peers.is_empty() {
-            documents.insert(PEERS.to_owned(), peers);
-        }
-        Ok(documents)
+        Ok(peers)
     }
 
     /// Writes a document, or deletes it if there is no content.
@@ -122,6 +131,7 @@ impl KubernetesObjects {
         if name == PEERS {
             return self.write_peers(document.unwrap_or(&Document::new())).await;
         }
+
         let name = format!("{PREFIX}{name}");
         let Some(document) = document else {
             return delete(&self.config_maps(), &name).await;
@@ -129,16 +139,16 @@ impl KubernetesObjects {
         let config_map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
-            "metadata": { "name": name, "labels": { LABEL.0: LABEL.1 } },
+            "metadata": { "name": name, "labels": { LABEL_KEY: LABEL_VALUE } },
             "data": { RECORDS: serde_json::to_string_pretty(document)? },
         });
         apply(&self.config_maps(), &name, &config_map).await
     }
 
     async fn write_peers(&self, records: &Document) -> anyhow::Result<()> {
-        let wanted = mesh_peer::specs(records)?;
-        let Some(known) = self.list_peers().await? else {
-            if wanted.is_empty() {
+        let desired_specs = mesh_peer::specs(records)?;
+        let Some(existing_peers) = self.list_peers().await? else {
+            if desired_specs.is_empty() {
                 return Ok(());
             }
             bail!(
@@ -146,13 +156,14 @@ impl KubernetesObjects {
                  deploy/crds/landbridge.io_meshpeers.yaml"
             );
         };
-        let known: BTreeMap<_, _> = known
+
+        let existing_peers: BTreeMap<_, _> = existing_peers
             .into_iter()
             .map(|peer| (peer.name_any(), peer.spec))
             .collect();
-        for (name, spec) in wanted
+        for (name, spec) in desired_specs
             .iter()
-            .filter(|(name, spec)| known.get(name.as_str()) != Some(*spec))
+            .filter(|(name, spec)| existing_peers.get(name.as_str()) != Some(*spec))
         {
             let peer = json!({
                 "apiVersion": MeshPeer::api_version(&()),
@@ -162,10 +173,12 @@ impl KubernetesObjects {
             });
             apply(&self.mesh_peers(), name.as_str(), &peer).await?;
         }
-        for name in known
-            .keys()
-            .filter(|name| !wanted.keys().any(|wanted| wanted.as_str() == *name))
-        {
+
+        for name in existing_peers.keys().filter(|name| {
+            !desired_specs
+                .keys()
+                .any(|cluster| cluster.as_str() == *name)
+        }) {
             warn!(
                 cluster = name,
                 "deleting a MeshPeer of a cluster that is not connected"
@@ -175,7 +188,7 @@ impl KubernetesObjects {
         Ok(())
     }
 
-    /// `None` if the kind is not installed.
+    /// Lists the `MeshPeer` objects. Returns `None` if their CRD is not installed.
     async fn list_peers(&self) -> anyhow::Result<Option<Vec<MeshPeer>>> {
         match self.mesh_peers().list(&ListParams::default()).await {
             Ok(peers) => Ok(Some(peers.items)),

@@ -9,7 +9,8 @@
 //! - Agents and peers delete what a complete list lacks, so they are admitted only to complete records. Until
 //!   then, agents keep their maps and traffic goes on.
 //! - Agents do not wait long for a peer that does not respond. They keep its records (`lost_caches`).
-//! - Peers are admitted before agents: two clusters that are rebuilt at the same time wait for each other.
+//! - Peers are admitted before agents. Otherwise, two clusters that are rebuilt at the same time
+//!   would wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -52,7 +53,8 @@ fn mark() -> String {
 
 /// Whether a store has to be filled with copied records: it was never written, or a restore was interrupted.
 ///
-/// An external etcd has other writes, too. There, the config of `external` shows whether that cluster has written.
+/// An external etcd also has other writers, so its revision says nothing. For such an etcd,
+/// `external` names this cluster, and a missing cluster config shows that it has never written.
 pub(super) async fn needs_restore(
     store: &KvClient,
     external: Option<&ClusterName>,
@@ -79,6 +81,7 @@ pub(super) async fn restore(
     copies: &BTreeMap<String, Document>,
 ) -> Result<(), ClientError> {
     store.put(&mark(), RESTORING, None).await?;
+
     let records = copies.values().flatten();
     let records = records.map(|(key, value)| (key.clone(), value.clone()));
     let records: Vec<_> = records.chain(last_identity(origin, copies)).collect();
@@ -97,6 +100,7 @@ pub(super) async fn restore(
         )
         .await?;
     store.put(&mark(), PUBLISHING, None).await?;
+
     if count == 0 {
         warn!(
             "the store was empty, and there is no copy of its records: identities get new numbers, and \
@@ -125,6 +129,7 @@ pub(super) async fn revoke_again(
     for record in store.list(prefix.as_str()).await?.key_values {
         lost.remove(&record.key);
     }
+
     if !lost.is_empty() {
         warn!(
             keys = lost.len(),
@@ -171,10 +176,11 @@ fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Writ
         .collect()
 }
 
-/// An unused identity above all copied ones.
+/// Returns the record of a placeholder identity whose number is well above all restored identities.
 ///
-/// New identities continue after the highest one. Without a gap, a label set could get the number that
-/// another one had just before the data was lost, and agents could confuse both for some seconds.
+/// New identities are numbered after the highest existing identity. Without the gap, a label set
+/// could reuse a number allocated just before the data loss, and agents could briefly confuse the
+/// two identities.
 fn last_identity(origin: &Origin, copies: &BTreeMap<String, Document>) -> Option<(String, String)> {
     let keyspaces = [
         origin.keyspace.clone(),
@@ -189,6 +195,7 @@ fn last_identity(origin: &Origin, copies: &BTreeMap<String, Document>) -> Option
         RecordName::Identity(number) => Some(number),
         _ => None,
     });
+
     let number = NumericIdentity(identities.max()?.0 + SKIPPED_IDENTITIES);
     let number_text = number.to_string();
     let label = Label::new("landbridge", "restored", &number_text).ok()?;
@@ -203,7 +210,7 @@ pub(super) struct Gate {
     pub(super) cluster: ClusterName,
     pub(super) peers: RecordView<ClusterName, Peer>,
     pub(super) admission: watch::Sender<Admission>,
-    /// Gets what agents wait for, for the status.
+    /// Publishes a description of what agents are waiting for, which the status shows.
     pub(super) waiting_for: watch::Sender<Option<String>>,
 }
 
@@ -213,6 +220,7 @@ impl Gate {
         if wait_for_records(&mut self.peers).await.is_none() {
             return;
         }
+
         let mut published_at = None;
         loop {
             match self.check(&mut published_at).await {
@@ -222,6 +230,7 @@ impl Gate {
             }
             sleep(CHECK_INTERVAL).await;
         }
+
         info!("the rebuilt store is complete");
         self.admission.send_replace(Admission::Everyone);
         self.waiting_for.send_replace(None);
@@ -242,6 +251,7 @@ impl Gate {
             }
             Missing::Peers(missing) => missing,
         };
+
         self.admission.send_if_modified(|admission| {
             std::mem::replace(admission, Admission::Peers) != Admission::Peers
         });
@@ -257,6 +267,7 @@ impl Gate {
                 "the rebuilt store lacks the records of clusters that do not respond"
             );
         }
+
         self.store.delete(&mark()).await?;
         Ok(None)
     }

@@ -217,6 +217,7 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
     let name = ClusterName::new(name)?;
     let text = |value| String::from_utf8(value).expect("JSON is UTF-8");
     let mut records = Document::new();
+
     if let Some(connection) = spec.connection {
         let peer = Peer {
             id: connection.cluster_id,
@@ -246,6 +247,7 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
         };
         records.insert(Peer::key(&name).to_string(), text(peer.encode()));
     }
+
     if let Some(PeerAccess {
         unconfirmed_until,
         flows,
@@ -284,10 +286,8 @@ mod tests {
     #[test]
     fn records_survive_the_conversion() {
         let cidr: IpPrefix = "10.2.0.0/16".parse().unwrap();
-        let (lyon, nice) = (
-            ClusterName::new("lyon").unwrap(),
-            ClusterName::new("nice").unwrap(),
-        );
+        let lyon = ClusterName::new("lyon").unwrap();
+        let nice = ClusterName::new("nice").unwrap();
         let peer = Peer {
             id: 2,
             endpoints: vec!["https://192.0.2.2:2379".to_owned()],

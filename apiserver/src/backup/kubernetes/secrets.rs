@@ -41,8 +41,9 @@ const DIRECTORY: &str = "data-directory";
 type Entries = BTreeMap<String, Vec<u8>>;
 
 impl KubernetesObjects {
-    /// Restores the missing files of a data directory from Secrets. `has_replicas`: a replica without data gets them from
-    /// the others, and uses the CA in the Secret. Returns whether there is a Secret, or it cannot be read.
+    /// Restores the missing files of a data directory from Secrets. With `has_replicas`, a replica
+    /// without data gets it from the other replicas, and uses the CA in the Secret. Returns `false` only
+    /// if the CA Secret is known not to exist.
     ///
     /// # Errors
     /// If the Secrets cannot be read and the directory has no CA, or they belong to another cluster.
@@ -70,59 +71,60 @@ impl KubernetesObjects {
             // With a new CA, all agents and peers would lose access.
             Err(error) => return Err(error),
         };
+
         if let Some(ca) = &ca {
-            let cluster = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
-            check_copy(
-                &format!("Secret {}/{CA_SECRET}", self.namespace),
-                cluster,
-                origin,
-            )?;
-            let (copied, pki) = (authority_of(ca), data_dir.join("pki"));
-            if let (Ok(copied), Ok(local)) = (&copied, AuthorityFiles::read(&pki))
-                && copied.succeeds(&local)
-            {
-                copied.write(&pki)?;
-                info!(secret = CA_SECRET, "the CA of the cluster was replaced");
-            }
-            put_outdated_aside(data_dir, ca, copied.as_ref().ok(), has_replicas)?;
-            if !pki.join("ca.crt").exists() {
-                let copied = copied.with_context(|| {
-                    format!(
-                        "Secret {}/{CA_SECRET} is damaged; restore it from a backup",
-                        self.namespace
-                    )
-                })?;
-                create_private_dir(&pki)?;
-                write_private(&data_dir.join(CLUSTER), cluster)?;
-                copied.write(&pki)?;
-                info!(secret = CA_SECRET, "restored the CA of the cluster");
-            }
-            // A replica without a store gets the current data from the others.
-            if let Some(id) = ca
-                .get(DIRECTORY)
-                .filter(|_| has_replicas && !data_dir.join("store").exists())
-            {
-                write_private(&data_dir.join(ID), id)?;
-            }
+            self.restore_ca(ca, data_dir, origin, has_replicas)?;
         }
-        for (peer, files) in by_peer(&keys.unwrap_or_default()) {
-            let dir = data_dir.join("peers").join(peer);
-            if dir.exists() {
-                continue;
-            }
-            // Complete or not at all. Hidden directories are removed at the next start.
-            let new = data_dir.join("peers").join(format!(".{peer}.restored"));
-            create_private_dir(&new)?;
-            for (file, content) in files {
-                write_private(&new.join(file), content)?;
-            }
-            fs::rename(&new, &dir).with_context(|| format!("cannot create {}", dir.display()))?;
-            info!(
-                cluster = peer,
-                "restored the client key for a connected cluster"
-            );
-        }
+        restore_peer_keys(&keys.unwrap_or_default(), data_dir)?;
         Ok(ca.is_some())
+    }
+
+    /// Brings the data directory in line with the CA Secret, whose entries are `ca`.
+    fn restore_ca(
+        &self,
+        ca: &Entries,
+        data_dir: &Path,
+        origin: &Origin,
+        has_replicas: bool,
+    ) -> anyhow::Result<()> {
+        let cluster = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
+        check_copy(
+            &format!("Secret {}/{CA_SECRET}", self.namespace),
+            cluster,
+            origin,
+        )?;
+
+        let copied = authority_of(ca);
+        let pki = data_dir.join("pki");
+        if let (Ok(copied), Ok(local)) = (&copied, AuthorityFiles::read(&pki))
+            && copied.succeeds(&local)
+        {
+            copied.write(&pki)?;
+            info!(secret = CA_SECRET, "the CA of the cluster was replaced");
+        }
+
+        put_outdated_aside(data_dir, ca, copied.as_ref().ok(), has_replicas)?;
+        if !pki.join("ca.crt").exists() {
+            let copied = copied.with_context(|| {
+                format!(
+                    "Secret {}/{CA_SECRET} is damaged; restore it from a backup",
+                    self.namespace
+                )
+            })?;
+            create_private_dir(&pki)?;
+            write_private(&data_dir.join(CLUSTER), cluster)?;
+            copied.write(&pki)?;
+            info!(secret = CA_SECRET, "restored the CA of the cluster");
+        }
+
+        // A replica without a store gets the current data from the others.
+        if let Some(id) = ca.get(DIRECTORY)
+            && has_replicas
+            && !data_dir.join("store").exists()
+        {
+            write_private(&data_dir.join(ID), id)?;
+        }
+        Ok(())
     }
 
     /// Copies the CA and the client keys of a data directory to Secrets, if they have changed.
@@ -133,12 +135,12 @@ impl KubernetesObjects {
         let ca = AuthorityFiles::read(&data_dir.join("pki"))?;
         match self.secret(CA_SECRET).await? {
             None => {
-                let mut new = entries_of(&ca);
-                new.insert(CLUSTER.to_owned(), read(&data_dir.join(CLUSTER))?);
-                new.insert(DIRECTORY.to_owned(), directory_id(data_dir)?);
+                let mut entries = entries_of(&ca);
+                entries.insert(CLUSTER.to_owned(), read(&data_dir.join(CLUSTER))?);
+                entries.insert(DIRECTORY.to_owned(), directory_id(data_dir)?);
                 let created = self
                     .secrets()
-                    .create(&PostParams::default(), &secret(CA_SECRET, new))
+                    .create(&PostParams::default(), &secret(CA_SECRET, entries))
                     .await;
                 created.with_context(|| {
                     format!("cannot create Secret {}/{CA_SECRET}", self.namespace)
@@ -162,6 +164,7 @@ impl KubernetesObjects {
                 }
             }
         }
+
         let keys = local_keys(&data_dir.join("peers"))?;
         let copied = self.secret(KEYS_SECRET).await?;
         if copied.as_ref() != Some(&keys) && !(copied.is_none() && keys.is_empty()) {
@@ -183,16 +186,41 @@ impl KubernetesObjects {
     }
 
     async fn secret(&self, name: &str) -> anyhow::Result<Option<Entries>> {
-        let found = self.secrets().get_opt(name).await;
-        let found =
-            found.with_context(|| format!("cannot read Secret {}/{name}", self.namespace))?;
+        let response = self.secrets().get_opt(name).await;
+        let response =
+            response.with_context(|| format!("cannot read Secret {}/{name}", self.namespace))?;
         let entries = |secret: Secret| secret.data.unwrap_or_default().into_iter();
-        Ok(found.map(|secret| {
+        Ok(response.map(|secret| {
             entries(secret)
                 .map(|(entry, ByteString(content))| (entry, content))
                 .collect()
         }))
     }
+}
+
+/// Restores the client key of each peer that has no directory in `data_dir`.
+fn restore_peer_keys(keys: &Entries, data_dir: &Path) -> anyhow::Result<()> {
+    for (peer, files) in by_peer(keys) {
+        let dir = data_dir.join("peers").join(peer);
+        if dir.exists() {
+            continue;
+        }
+
+        // Write to a hidden directory and rename it, so that the restore is atomic. Leftover hidden
+        // directories are removed at the next start.
+        let staging_dir = data_dir.join("peers").join(format!(".{peer}.restored"));
+        create_private_dir(&staging_dir)?;
+        for (file, content) in files {
+            write_private(&staging_dir.join(file), content)?;
+        }
+        fs::rename(&staging_dir, &dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+        info!(
+            cluster = peer,
+            "restored the client key for a connected cluster"
+        );
+    }
+    Ok(())
 }
 
 /// Puts a store aside that does not have the current data, and a CA that other replicas do not trust.
@@ -205,11 +233,13 @@ fn put_outdated_aside(
     let ids = fs::read(data_dir.join(ID)).unwrap_or_default();
     let is_old = |current: &Vec<u8>| !ids.split(|byte| *byte == b'\n').any(|id| id == current);
     let has_old_store = data_dir.join("store").exists() && ca.get(DIRECTORY).is_some_and(is_old);
+
     let local = AuthorityFiles::read(&data_dir.join("pki")).ok();
     let is_other = |local: &AuthorityFiles| {
         copied.is_none_or(|copied| copied != local && !local.succeeds(copied))
     };
     let has_other_ca = has_replicas && local.as_ref().is_some_and(is_other);
+
     let outdated: &[&str] = match (has_other_ca, has_old_store) {
         (true, _) => &["pki", "store", "peers"],
         (false, true) => &["store", "peers"],
@@ -288,7 +318,7 @@ fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Returns the files of each peer. Omits peers without all of them, and those with an invalid name.
+/// Groups the key files by peer. Omits peers that lack a file or have an invalid name.
 fn by_peer(entries: &Entries) -> BTreeMap<&str, BTreeMap<&str, &[u8]>> {
     let mut peers: BTreeMap<&str, BTreeMap<&str, &[u8]>> = BTreeMap::new();
     for (entry, content) in entries {

@@ -20,7 +20,8 @@ use crate::source::event_note;
 use landbridge_kvstore_peers::state::PeerState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Message and revision can change every second. Without another reason, they are written this often.
+/// The message and revision can change every second. They are only written this often, unless the
+/// condition's reason changes.
 const DETAILS_INTERVAL: Duration = Duration::from_mins(1);
 /// How often the objects of a small mesh are compared with what was written. Their spec may have changed, or they may be new.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,7 +34,9 @@ impl KubernetesObjects {
         let mut written: BTreeMap<ClusterName, (PeerSummary, Instant)> = BTreeMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut existing, mut checked) = (BTreeSet::new(), Instant::now());
+        let mut existing = BTreeSet::new();
+        let mut last_check = Instant::now();
+
         loop {
             ticks.tick().await;
             let mut states = if *is_publisher.borrow() {
@@ -42,13 +45,14 @@ impl KubernetesObjects {
                 BTreeMap::new()
             };
             written.retain(|name, _| states.contains_key(name));
-            let is_due = checked.elapsed() >= interval_for(states.len(), CHECK_INTERVAL);
+
+            let is_due = last_check.elapsed() >= interval_for(states.len(), CHECK_INTERVAL);
             if states
                 .keys()
                 .any(|name| is_due || !existing.contains(name.as_str()))
             {
-                checked = Instant::now();
-                // The copy of the records reports why there are no objects.
+                last_check = Instant::now();
+                // The backup task already reports why the objects cannot be listed.
                 let Ok(Some(objects)) = self.list_peers().await else {
                     continue;
                 };
@@ -57,13 +61,14 @@ impl KubernetesObjects {
                 let current: BTreeSet<_> = current.map(ResourceExt::name_any).collect();
                 written.retain(|name, _| current.contains(name.as_str()));
             }
+
             states.retain(|name, _| existing.contains(name.as_str()));
             for (name, state) in states {
                 let now = Instant::now();
                 let summary = PeerSummary::new(&state.borrow(), now);
-                let is_current = written.get(&name).is_some_and(|(known, at)| {
-                    known.reason == summary.reason
-                        && (*known == summary || now - *at < DETAILS_INTERVAL)
+                let is_current = written.get(&name).is_some_and(|(old_summary, written_at)| {
+                    old_summary.reason == summary.reason
+                        && (*old_summary == summary || now - *written_at < DETAILS_INTERVAL)
                 });
                 if is_current {
                     continue;
@@ -87,12 +92,17 @@ impl KubernetesObjects {
             .get(peer.as_str())
             .await
             .context("cannot read a MeshPeer")?;
-        let known = ready_condition(&object);
+        let old_condition = ready_condition(&object);
         let now = Timestamp::from_second(Timestamp::now().as_second())?;
-        let condition =
-            summary.condition(known, object.metadata.generation.unwrap_or_default(), now);
-        let is_new_reason = known.is_none_or(|known| known.reason != condition.reason);
+        let condition = summary.condition(
+            old_condition,
+            object.metadata.generation.unwrap_or_default(),
+            now,
+        );
+        let is_new_reason =
+            old_condition.is_none_or(|old_condition| old_condition.reason != condition.reason);
         let event = summary.event();
+
         let status = MeshPeerStatus {
             conditions: vec![condition],
             revisions_behind: summary.revisions_behind,
@@ -103,6 +113,7 @@ impl KubernetesObjects {
             .patch_status(peer.as_str(), &PatchParams::default(), &patch)
             .await;
         written.context("cannot write the status of a MeshPeer")?;
+
         if is_new_reason {
             recorder
                 .publish(&event, &object.object_ref(&()))
@@ -154,7 +165,7 @@ impl PeerSummary {
         self.reason == "Synced"
     }
 
-    /// Returns the Event for a new reason. Steps of a connection that works are no warnings.
+    /// Returns the Event for a changed reason. Only an unreachable peer is a warning.
     fn event(&self) -> Event {
         Event {
             type_: if self.reason == "Unreachable" {
@@ -169,15 +180,15 @@ impl PeerSummary {
         }
     }
 
-    /// Returns the new condition. Without a change of `status`, it keeps the time of the known one.
+    /// Returns the new condition. The transition time is kept unless the condition's status changes.
     fn condition(
         &self,
-        known: Option<&PeerCondition>,
+        old_condition: Option<&PeerCondition>,
         generation: i64,
         now: Timestamp,
     ) -> PeerCondition {
         let status = if self.is_ready() { "True" } else { "False" };
-        let same = known.filter(|known| known.status == status);
+        let same = old_condition.filter(|old_condition| old_condition.status == status);
         PeerCondition {
             condition_type: READY.to_owned(),
             status: status.to_owned(),
@@ -185,7 +196,7 @@ impl PeerSummary {
             message: self.message.clone(),
             last_transition_time: same.map_or_else(
                 || now.to_string(),
-                |known| known.last_transition_time.clone(),
+                |old_condition| old_condition.last_transition_time.clone(),
             ),
             observed_generation: generation,
         }
