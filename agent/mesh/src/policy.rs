@@ -80,17 +80,18 @@ pub(crate) use rule_sets::{RuleMaps, hash};
 use rule_sets::{RuleSet, RuleSets};
 use selector_cache::SelectorCache;
 
-/// Addresses of another cluster that one selector or port name may need. Each has entries in the maps, which a peer must not
-/// fill.
+/// Maximum number of addresses in a remote cluster that one selector or port name may resolve to.
+/// Each address takes BPF map entries, and a remote cluster must not be able to fill the maps.
 const MAX_ADDRESSES: usize = 4096;
 
 /// All policies of this cluster, and their rule sets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
     records: BTreeMap<NamespacedName, Policy>,
-    /// Records with peers that need their addresses. In `records`, these take their place.
+    /// Policies with peers that must be matched by address. In the copy in `records`, these peers
+    /// are replaced by their addresses.
     by_address: BTreeMap<NamespacedName, Policy>,
-    /// Problems with their peers in other clusters, as of the last [`Policies::rule_sets_of`].
+    /// Problems with resolving peers in remote clusters, as of the last [`Policies::rule_sets_of`].
     peer_problems: Vec<Problem>,
     /// Policies that cannot be read, and the pods that they may select.
     unreadable: BTreeMap<NamespacedName, Selector>,
@@ -113,7 +114,7 @@ pub(crate) struct Policies {
     changed: BTreeSet<NamespacedName>,
     /// The pods of this node, as of the last [`Policies::rule_sets_of`].
     subjects: BTreeMap<NamespacedName, Subject>,
-    /// The policies that select them.
+    /// The policies that select each subject.
     active: BTreeMap<Subject, ActivePolicies>,
     /// Ports that egress rules name.
     receivers: Receivers,
@@ -121,7 +122,7 @@ pub(crate) struct Policies {
     pub(crate) cidr_identities: CidrIdentities,
     pub(crate) authentication: Authentication,
     rule_sets: RuleSets,
-    /// The identities in the map, of each cluster whose unknown pods a rule denies.
+    /// The identities listed in the policy map, for each cluster whose unknown pods a rule denies.
     known: BTreeMap<ClusterName, BTreeSet<u32>>,
 }
 
@@ -137,8 +138,10 @@ struct SelectedPolicies {
 struct ResolvedPolicy {
     ingress: Option<RuleSet>,
     egress: Option<RuleSet>,
-    /// [`Policy::ingress_default_allow`] and `egress_default_allow`.
-    default_allow: [bool; 2],
+    /// See [`Policy::ingress_default_allow`].
+    ingress_default_allow: bool,
+    /// See [`Policy::egress_default_allow`].
+    egress_default_allow: bool,
 }
 
 /// Clusters and identities that selectors can match.
@@ -209,6 +212,7 @@ impl Policies {
         let pods = pods.filter(|(_, pod)| {
             rule_sets.contains_key(&pod.ingress) || rule_sets.contains_key(&pod.egress)
         });
+
         ProxyRules {
             pods: pods.collect(),
             rule_sets,
@@ -222,7 +226,8 @@ impl Policies {
         self.rule_sets.find(set)?.for_proxy()
     }
 
-    /// Returns whether the rules for DNS of a rule set allow a name (`None` without any), and the selectors that match it.
+    /// Returns whether the DNS rules of a rule set allow a name (`None` if there are no DNS rules),
+    /// and the numbers of the `toFQDNs` selectors that match the name.
     pub(crate) fn about_name(&self, set: PolicySet, name: &str) -> (Option<bool>, Vec<u32>) {
         let Some(rules) = self.rule_sets.find(set) else {
             return (None, Vec::new());
@@ -237,7 +242,7 @@ impl Policies {
         )
     }
 
-    /// Returns the selector with a number, in a rule set.
+    /// Looks up a `toFQDNs` selector of a rule set by its number.
     pub(crate) fn selector(&self, set: PolicySet, number: u32) -> Option<&DnsPattern> {
         self.rule_sets
             .find(set)?
@@ -270,7 +275,7 @@ impl Policies {
             .any(|policy| peer_addresses::include(policy, labels, pod))
     }
 
-    /// Likewise for an address of another cluster.
+    /// Whether rules depend on an address in a remote cluster, given the labels of its identity.
     pub(crate) fn need_remote_address(&self, labels: &Labels, owner: &IpOwner) -> bool {
         self.by_address
             .values()
@@ -293,8 +298,8 @@ impl Policies {
         self.receivers.has_addresses(cluster)
     }
 
-    /// Follows a change of an identity of `cluster`, which has no labels if it is gone. Returns whether rules may have other
-    /// peers now.
+    /// Updates the labels of an identity of `cluster`; `None` means that the identity was deleted.
+    /// Returns whether the peers of any rule may have changed.
     pub(crate) fn set_labels(
         &mut self,
         cluster: &ClusterName,
@@ -333,12 +338,14 @@ impl Policies {
             self.selectors_by_address = SelectorCache::default();
         }
         self.changed.insert(name.clone());
+
         let applied = own_record(&mut self.records, name.clone(), key, value).inspect_err(|_| {
             let subject = subject::of_unreadable(&name, key, value.unwrap_or_default());
             self.unreadable.insert(name.clone(), subject);
         });
         self.note_host_policy(&name);
         applied?;
+
         if let Some(policy) = self.records.get(&name)
             && peer_addresses::are_needed(policy)
         {
@@ -347,11 +354,13 @@ impl Policies {
         Ok(())
     }
 
-    /// Forgets all that depends on the records of clusters.
+    /// Clears all caches that are derived from cluster records.
     pub(crate) fn clear_caches(&mut self) {
         self.resolved.clear();
         self.authentication.clear_cache();
-        (self.selectors, self.selectors_by_address, self.receivers) = Default::default();
+        self.selectors = SelectorCache::default();
+        self.selectors_by_address = SelectorCache::default();
+        self.receivers = Receivers::default();
     }
 
     /// Returns the rule sets of the pods of this node, and their entries in the maps.
@@ -363,19 +372,8 @@ impl Policies {
         context: &PolicyContext<'_>,
     ) -> (BTreeMap<Subject, EndpointRules>, RuleMaps) {
         self.peer_problems.clear();
-        for (name, policy) in &self.by_address {
-            let (resolved, problem) = peer_addresses::with_addresses(
-                name,
-                policy,
-                &mut self.selectors_by_address,
-                context,
-            );
-            self.peer_problems.extend(problem);
-            if self.records.get(name) != Some(&resolved) {
-                self.records.insert(name.clone(), resolved);
-                self.resolved.remove(name);
-            }
-        }
+        self.resolve_peer_addresses(context);
+
         let selectors = self
             .records
             .values()
@@ -386,10 +384,12 @@ impl Policies {
             self.host_subject(context)
                 .map(|subject| (HOST.clone(), subject)),
         );
-        let (identities, none) = (context.records.identities(), Labels::default());
+
+        let identities = context.records.identities();
+        let no_labels = Labels::default();
         let labels = |subject: &Subject| {
             if subject.is_host() {
-                Some(&none)
+                Some(&no_labels)
             } else {
                 identities.get(&subject.identity)
             }
@@ -400,6 +400,7 @@ impl Policies {
             .map(|subject| (subject.clone(), labels(subject)))
             .collect();
         self.update_selected(&subjects);
+
         let applying: BTreeSet<_> = self
             .selected
             .values()
@@ -416,6 +417,7 @@ impl Policies {
                 .flat_map(|(_, policy)| selectors_of(policy))
                 .collect(),
         );
+
         let has_other_receivers = self
             .receivers
             .update(applying.iter().map(|(_, policy)| *policy), context);
@@ -429,38 +431,57 @@ impl Policies {
         if has_other_receivers || has_other_families {
             self.resolved.clear();
         }
+
         self.active = subjects
             .iter()
             .filter(|(_, labels)| labels.is_some())
             .map(|(subject, _)| (subject.clone(), self.selecting(subject, context)))
             .collect();
+
         let merged = self.merge_within_limits(subjects.keys(), context);
         let used = merged.values().flat_map(ResolvedPolicy::rule_sets);
         self.cidr_identities = CidrIdentities::new(used.clone().flat_map(RuleSet::cidrs).collect());
         self.rule_sets.assign(used.cloned());
 
-        let number = |sets: &RuleSets, rules: &Option<RuleSet>| {
-            rules
-                .as_ref()
-                .map_or(PolicySet::NOT_ENFORCED, |rules| sets.get(rules))
-        };
-        let by_subject = merged.iter().map(|(subject, rules)| {
-            let both = rules.ingress.iter().chain(&rules.egress);
-            let unused_forms = |rules: &Option<RuleSet>| {
-                rules.as_ref().map_or(KeyForms::ALL, RuleSet::unused_forms)
-            };
-            let endpoint_rules = EndpointRules {
-                ingress: number(&self.rule_sets, &rules.ingress),
-                egress: number(&self.rule_sets, &rules.egress),
-                port_prefixes: both.fold(0, |prefixes, rules| prefixes | rules.port_prefixes()),
-                ingress_unused_forms: unused_forms(&rules.ingress),
-                egress_unused_forms: unused_forms(&rules.egress),
-            };
-            (subject.clone(), endpoint_rules)
-        });
-        let (by_subject, (mut entries, blocks)) = (by_subject.collect(), self.rule_sets.entries());
+        let rules_by_subject = merged
+            .iter()
+            .map(|(subject, rules)| (subject.clone(), self.endpoint_rules(rules)))
+            .collect();
+        let (mut entries, blocks) = self.rule_sets.entries();
         self.add_known_identities(&mut entries, context);
-        (by_subject, (entries, blocks))
+        (rules_by_subject, (entries, blocks))
+    }
+
+    /// Updates `records` with the current addresses of the peers that are matched by address.
+    fn resolve_peer_addresses(&mut self, context: &PolicyContext<'_>) {
+        for (name, policy) in &self.by_address {
+            let (resolved, problem) = peer_addresses::with_addresses(
+                name,
+                policy,
+                &mut self.selectors_by_address,
+                context,
+            );
+            self.peer_problems.extend(problem);
+            if self.records.get(name) != Some(&resolved) {
+                self.records.insert(name.clone(), resolved);
+                self.resolved.remove(name);
+            }
+        }
+    }
+
+    /// Returns the rule set IDs and lookup hints for a subject's merged policy.
+    fn endpoint_rules(&self, policy: &ResolvedPolicy) -> EndpointRules {
+        let ingress = policy.ingress.as_ref();
+        let egress = policy.egress.as_ref();
+        EndpointRules {
+            ingress: ingress.map_or(PolicySet::NOT_ENFORCED, |rules| self.rule_sets.get(rules)),
+            egress: egress.map_or(PolicySet::NOT_ENFORCED, |rules| self.rule_sets.get(rules)),
+            port_prefixes: policy
+                .rule_sets()
+                .fold(0, |prefixes, rules| prefixes | rules.port_prefixes()),
+            ingress_unused_forms: ingress.map_or(KeyForms::ALL, RuleSet::unused_forms),
+            egress_unused_forms: egress.map_or(KeyForms::ALL, RuleSet::unused_forms),
+        }
     }
 
     /// Merges the policies of each subject, and blocks those whose rules do not fit into the maps.
@@ -470,26 +491,27 @@ impl Policies {
         context: &PolicyContext<'_>,
     ) -> BTreeMap<Subject, ResolvedPolicy> {
         let limits = context.limits;
-        let (policy, cidrs) = (
-            full_policy_map(limits.policy),
-            FullMap {
-                name: "cidrs",
-                size: limits.cidrs,
-            },
-        );
+        let policy_map = full_policy_map(limits.policy);
+        let cidr_map = FullMap {
+            name: "cidrs",
+            size: limits.cidrs,
+        };
+
         let mut merged = BTreeMap::new();
         for subject in subjects {
             let rules = merge(self.active.get(subject), limits.policy);
             merged.insert(
                 subject.clone(),
-                rules.unwrap_or_else(|| self.block(subject, policy)),
+                rules.unwrap_or_else(|| self.block(subject, policy_map)),
             );
         }
+
         for subject in
             self.without_room_of(&merged, |rules| rules.cidrs().len(), limits.policy_cidrs())
         {
-            merged.insert(subject.clone(), self.block(&subject, cidrs));
+            merged.insert(subject.clone(), self.block(&subject, cidr_map));
         }
+
         // Without room for known identities, the deny rules of all namespaces would deny too much.
         let denied = denied_clusters(
             merged
@@ -498,15 +520,16 @@ impl Policies {
                 .flat_map(RuleSet::keys),
             context,
         );
-        let known: usize = denied
+        let known_identities: usize = denied
             .iter()
             .map(|(_, records)| records.identities().len())
             .sum();
-        let room = limits.policy - known.min(limits.policy / 2);
+        let room = limits.policy - known_identities.min(limits.policy / 2);
         for subject in self.without_room_of(&merged, RuleSet::len, room) {
-            merged.insert(subject.clone(), self.block(&subject, policy));
+            merged.insert(subject.clone(), self.block(&subject, policy_map));
         }
-        let used: usize = merged
+
+        let used_entries: usize = merged
             .values()
             .flat_map(ResolvedPolicy::rule_sets)
             .map(RuleSet::len)
@@ -514,7 +537,7 @@ impl Policies {
         self.authentication.extend(
             &mut merged,
             &self.records,
-            room.saturating_sub(used),
+            room.saturating_sub(used_entries),
             context,
         );
         merged
@@ -548,7 +571,8 @@ impl Policies {
             .collect()
     }
 
-    /// Adds the keys of known identities, as far as the map has room. Rules deny the others like unknown ones.
+    /// Adds the keys of known identities until the map is full. Deny rules treat the identities
+    /// that do not fit as unknown.
     fn add_known_identities(
         &mut self,
         entries: &mut BTreeMap<PolicyKey, PolicyEntry>,
@@ -579,20 +603,22 @@ impl Policies {
     /// Finds the policies that select the pods of each subject.
     fn update_selected(&mut self, subjects: &BTreeMap<Subject, Option<&Labels>>) {
         let changed = std::mem::take(&mut self.changed);
-        let mut before = std::mem::take(&mut self.selected);
-        // To look up single policies is slower than to check them in turn.
+        let mut previous_selection = std::mem::take(&mut self.selected);
+        // If many policies have changed, a full scan is faster than looking up each of them.
         let are_many_new = changed.len() > self.records.len() / 8;
+
         let selector_of = |name: &NamespacedName| {
             let readable = self.records.get(name).map(|policy| &policy.subject);
             readable.or_else(|| self.unreadable.get(name))
         };
-        let all = || {
+        let all_selectors = || {
             let readable = self
                 .records
                 .iter()
                 .map(|(name, policy)| (name, &policy.subject));
             readable.chain(&self.unreadable)
         };
+
         let selected = subjects.iter().filter_map(|(subject, labels)| {
             let labels = (*labels)?;
             let selects = |selector: &Selector| {
@@ -602,7 +628,8 @@ impl Policies {
                     selector::selects_pod(selector, labels, &subject.labels)
                 }
             };
-            let known = before
+
+            let known = previous_selection
                 .remove(subject)
                 .filter(|known| known.labels == *labels && !are_many_new);
             let names = if let Some(SelectedPolicies { mut names, .. }) = known {
@@ -615,11 +642,12 @@ impl Policies {
                 );
                 names
             } else {
-                all()
+                all_selectors()
                     .filter(|(_, selector)| selects(selector))
                     .map(|(name, _)| name.clone())
                     .collect()
             };
+
             Some((
                 subject.clone(),
                 SelectedPolicies {
@@ -644,6 +672,7 @@ impl Policies {
         };
         let unreadable = names().filter(|name| self.unreadable.contains_key(*name));
         let mut blocking: Vec<NamespacedName> = unreadable.cloned().collect();
+
         let mut resolved = ActivePolicies::new();
         for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
             let names = named_ports::ingress_names([policy].into_iter());
@@ -655,7 +684,7 @@ impl Policies {
             let by_ports = self.resolved.entry(name.clone()).or_default();
             let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
                 context
-                    .resolve((name, policy), ports, &self.receivers, &mut self.selectors)
+                    .resolve(name, policy, ports, &self.receivers, &mut self.selectors)
                     .map(Arc::new)
             });
             if let Some(rules) = rules {
@@ -666,6 +695,7 @@ impl Policies {
                 blocking.push(name.clone());
             }
         }
+
         if blocking.is_empty() {
             return resolved;
         }
@@ -778,42 +808,33 @@ fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPoli
     let Some(policies) = policies else {
         return Some(ResolvedPolicy::deny_all());
     };
+
     let mut merged = ResolvedPolicy {
-        default_allow: [true; 2],
+        ingress_default_allow: true,
+        egress_default_allow: true,
         ..ResolvedPolicy::default()
     };
     for (_, policy) in policies {
         if merged.rule_sets().any(|rules| rules.len() > limit) {
             return None;
         }
-        let [ingress, egress] = &mut merged.default_allow;
-        for (rules, allow, more, more_allow) in [
-            (
-                &mut merged.ingress,
-                ingress,
-                &policy.ingress,
-                policy.default_allow[0],
-            ),
-            (
-                &mut merged.egress,
-                egress,
-                &policy.egress,
-                policy.default_allow[1],
-            ),
-        ] {
-            if let Some(more) = more {
-                rules.get_or_insert_default().extend(more);
-                *allow &= more_allow;
-            }
+        if let Some(rules) = &policy.ingress {
+            merged.ingress.get_or_insert_default().extend(rules);
+            merged.ingress_default_allow &= policy.ingress_default_allow;
+        }
+        if let Some(rules) = &policy.egress {
+            merged.egress.get_or_insert_default().extend(rules);
+            merged.egress_default_allow &= policy.egress_default_allow;
         }
     }
-    for (rules, allow) in [&mut merged.ingress, &mut merged.egress]
-        .into_iter()
-        .zip(merged.default_allow)
-    {
+
+    for (rules, default_allow) in [
+        (&mut merged.ingress, merged.ingress_default_allow),
+        (&mut merged.egress, merged.egress_default_allow),
+    ] {
         let Some(rules) = rules else { continue };
         rules.number_cidrs(limit)?;
-        if allow {
+        if default_allow {
             rules.extend(&RuleSet::allowing_all());
         }
     }

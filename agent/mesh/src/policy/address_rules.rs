@@ -28,7 +28,7 @@ use crate::address_ranges::{cidr_key, covers};
 pub(super) struct IpBlock {
     pub(super) range: IpPrefix,
     pub(super) except: Vec<IpPrefix>,
-    /// Whether it selects pods and nodes, too.
+    /// Whether the block also selects pods and nodes.
     pub(super) mesh: bool,
 }
 
@@ -41,7 +41,8 @@ impl IpBlock {
         std::iter::once(self.range).chain(self.except.iter().copied())
     }
 
-    /// The positions of the CIDRs that it selects. `cidrs` are sorted, and include its own.
+    /// Returns the index ranges of the `cidrs` that this block selects. `cidrs` must be sorted and
+    /// include the CIDRs of the block itself.
     fn select(&self, cidrs: &[IpPrefix]) -> Vec<Range<usize>> {
         let Range { mut start, end } = within(self.range, cidrs);
         let mut exceptions: Vec<_> = self
@@ -50,6 +51,7 @@ impl IpBlock {
             .map(|except| within(*except, cidrs))
             .collect();
         exceptions.sort_unstable_by_key(|except| except.start);
+
         let mut selected = Vec::new();
         for except in exceptions {
             selected.push(start..except.start.min(end));
@@ -66,21 +68,26 @@ fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
     start..start + sorted[start..].partition_point(|cidr| range.contains(cidr.network()))
 }
 
-/// Keys of rules without their peer, the verdict, and the requests if they allow only some.
+/// The part of a rule that does not depend on the peer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Ports(BTreeSet<PolicyKey>, PolicyVerdict, Option<RuleList>);
+struct Ports {
+    /// Policy keys with the peer left unset.
+    keys: BTreeSet<PolicyKey>,
+    verdict: PolicyVerdict,
+    l7_rules: Option<RuleList>,
+}
 
-/// A rule, with its requests if it allows only some.
+/// A policy key with its verdict and its L7 rules, if any.
 type Rule = (PolicyKey, PolicyVerdict, Option<RuleList>);
 
 impl Ports {
     fn rules_for(&self, peer: u32) -> impl Iterator<Item = Rule> {
-        let keys = self.0.iter().map(move |ports| PolicyKey {
+        let keys = self.keys.iter().map(move |ports| PolicyKey {
             peer,
             kind: PeerKind::Identity as u8,
             ..*ports
         });
-        keys.map(|key| (key, self.1, self.2.clone()))
+        keys.map(|key| (key, self.verdict, self.l7_rules.clone()))
     }
 }
 
@@ -105,11 +112,11 @@ impl AddressRules {
     ) {
         if !blocks.is_empty() && !ports.is_empty() {
             self.0
-                .entry(Ports(
-                    ports.iter().copied().collect(),
+                .entry(Ports {
+                    keys: ports.iter().copied().collect(),
                     verdict,
-                    list.cloned(),
-                ))
+                    l7_rules: list.cloned(),
+                })
                 .or_default()
                 .extend(blocks);
         }
@@ -127,7 +134,7 @@ impl AddressRules {
     /// Number of ports and CIDRs.
     pub(super) fn len(&self) -> usize {
         let cidrs = self.0.values().flatten().flat_map(IpBlock::cidrs);
-        self.0.keys().map(|ports| ports.0.len()).sum::<usize>() + cidrs.count()
+        self.0.keys().map(|ports| ports.keys.len()).sum::<usize>() + cidrs.count()
     }
 
     /// The rules that apply to an address, with the peer [`identity::FIRST_BLOCK`].
@@ -146,9 +153,10 @@ impl AddressRules {
             .map(|(key, verdict, _)| (key, verdict))
     }
 
-    /// Numbers the CIDRs by their rules.
+    /// Assigns a peer number to each CIDR. CIDRs with the same rules share a number.
     ///
-    /// Returns `None` instead of more than `limit` rules, and if CIDRs overlap so much that it would take long to find out.
+    /// Returns `None` if the result would exceed `limit` rules, or if the CIDRs overlap so much
+    /// that computing the result would take too long.
     pub(super) fn numbered(&self, limit: usize) -> Option<NumberedRules> {
         let mut cidrs: BTreeSet<IpPrefix> =
             self.0.values().flatten().flat_map(IpBlock::cidrs).collect();
@@ -161,39 +169,41 @@ impl AddressRules {
             cidrs.insert(all_of_ipv4);
         }
         let cidrs: Vec<IpPrefix> = cidrs.into_iter().collect();
+
         // For each CIDR, the positions in `ports` that apply outside of the mesh, and inside.
         let ports: Vec<&Ports> = self.0.keys().collect();
         let mut applying = vec![[Vec::new(), Vec::new()]; cidrs.len()];
-        let mut steps = limit.saturating_mul(4).saturating_add(cidrs.len());
+        let mut remaining_steps = limit.saturating_mul(4).saturating_add(cidrs.len());
         for (position, blocks) in self.0.values().enumerate() {
             for block in blocks {
                 for cidr in block.select(&cidrs).into_iter().flatten() {
-                    steps = steps.checked_sub(1)?;
-                    for found in &mut applying[cidr][..=usize::from(block.mesh)] {
-                        if found.last() != Some(&position) {
-                            found.push(position);
+                    remaining_steps = remaining_steps.checked_sub(1)?;
+                    for positions in &mut applying[cidr][..=usize::from(block.mesh)] {
+                        if positions.last() != Some(&position) {
+                            positions.push(position);
                         }
                     }
                 }
             }
         }
-        let (mut numbered, mut numbers) =
-            (NumberedRules::default(), BTreeMap::from([(Vec::new(), 0)]));
-        let mut next = identity::FIRST_BLOCK;
+
+        let mut numbered = NumberedRules::default();
+        let mut numbers = BTreeMap::from([(Vec::new(), 0)]);
+        let mut next_number = identity::FIRST_BLOCK;
         for (cidr, applying) in cidrs.into_iter().zip(applying) {
             let [outside, mesh] = applying.map(|positions| {
                 *numbers.entry(positions).or_insert_with_key(|positions| {
                     numbered.rules.extend(
                         positions
                             .iter()
-                            .flat_map(|position| ports[*position].rules_for(next)),
+                            .flat_map(|position| ports[*position].rules_for(next_number)),
                     );
-                    next += 1;
-                    next - 1
+                    next_number += 1;
+                    next_number - 1
                 })
             });
             numbered.blocks.insert(cidr, BlockEntry { outside, mesh });
-            if numbered.rules.len() > limit || next >= identity::FIRST_UNKNOWN_POD {
+            if numbered.rules.len() > limit || next_number >= identity::FIRST_UNKNOWN_POD {
                 return None;
             }
         }

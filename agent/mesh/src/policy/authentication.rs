@@ -5,7 +5,8 @@
 //!                                                      └► rule set of each client: egress   (here)
 //! ```
 //!
-//! - Likewise for an egress rule and its servers. So both proxies know before the first byte that a connection has TLS.
+//! - An egress rule is mirrored to its servers in the same way, so both proxies know before the
+//!   first byte that a connection uses TLS.
 //! - These keys allow nothing, and get only the room that policies leave. If one is missing, the end with the policy refuses the
 //!   connection.
 //! - The rule of a peer counts only for connections with the pods of that peer.
@@ -26,14 +27,17 @@ use super::selector_cache::SelectorCache;
 use super::{NAMESPACE_LABEL, PolicyContext, ResolvedPolicy, Subject};
 use crate::Problem;
 
-/// Keys that the rules of one namespace may add for a pod, and those of one cluster. A tenant's rule can select all pods of the mesh.
-const MAX_KEYS: [usize; 2] = [1024, 8192];
+/// Maximum number of keys that the mTLS rules of one namespace may add for a pod. The limit exists
+/// because a tenant's rule can select all pods of the mesh.
+const MAX_KEYS_PER_NAMESPACE: usize = 1024;
+/// Maximum number of keys that the mTLS rules of one cluster may add for a pod.
+const MAX_KEYS_PER_CLUSTER: usize = 8192;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Authentication {
-    /// Of peers.
+    /// The mTLS rules that each remote cluster publishes.
     rules: BTreeMap<ClusterName, Vec<AuthenticationRule>>,
-    /// Of all clusters.
+    /// The trust bundle of each cluster, including the local cluster.
     bundles: BTreeMap<ClusterName, Arc<TrustDomain>>,
     /// The subjects of the rules that select pods of this node.
     selectors: SelectorCache,
@@ -46,7 +50,7 @@ struct Mirrored<'a> {
     rule: &'a AuthenticationRule,
     /// `None` for a clusterwide policy.
     namespace: Option<ObjectName>,
-    /// The pods of its subject, and its ports. Each pair is a key.
+    /// The pods that the rule's subject selects. Each combination with a port becomes a key.
     pods: Vec<(PeerKind, u32)>,
     ports: Vec<PolicyKey>,
 }
@@ -77,7 +81,7 @@ impl Authentication {
         self.bundles.get(cluster)
     }
 
-    /// Follows a change of an identity. Returns whether a rule has other pods now.
+    /// Updates the labels of an identity. Returns whether the pods that a rule selects changed.
     pub(super) fn set_labels(
         &mut self,
         identity: NumericIdentity,
@@ -98,11 +102,11 @@ impl Authentication {
         mut room: usize,
         context: &PolicyContext<'_>,
     ) {
-        let own: Vec<_> = policies
+        let local_rules: Vec<_> = policies
             .values()
             .flat_map(|policy| policy.authentication_rules(&context.local.cluster))
             .collect();
-        let of_peers = self
+        let remote_rules = self
             .rules
             .iter()
             .filter(|(peer, _)| context.peers.contains_key(peer));
@@ -114,24 +118,30 @@ impl Authentication {
                 ))
             })
             .collect();
-        let (mut added, mut used) = (BTreeMap::<_, [Vec<PolicyKey>; 2]>::new(), BTreeSet::new());
+
+        let mut added_keys = BTreeMap::<_, [Vec<PolicyKey>; 2]>::new();
+        let mut used_selectors = BTreeSet::new();
         self.problem = None;
-        for (cluster, rules) in [(&context.local.cluster, &own)].into_iter().chain(of_peers) {
+        for (cluster, rules) in [(&context.local.cluster, &local_rules)]
+            .into_iter()
+            .chain(remote_rules)
+        {
             let rules = rules
                 .iter()
                 .filter(|rule| pods.values().any(|labels| selects(rule, labels)));
             let mut rules: Vec<_> = rules
                 .map(|rule| Mirrored::new(rule, &mut self.selectors, context))
                 .collect();
-            // So that a large rule cannot displace small ones.
+            // Add small rules first, so that a large rule cannot displace them.
             rules.sort_by_key(Mirrored::len);
-            used.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
+            used_selectors.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
+
             for (identity, labels) in &pods {
                 let selecting = rules
                     .iter()
                     .filter(|mirrored| selects(mirrored.rule, labels));
                 if let Some(Mirrored { namespace, .. }) =
-                    add_keys(selecting, added.entry(*identity).or_default())
+                    add_keys(selecting, added_keys.entry(*identity).or_default())
                 {
                     let policies = namespace
                         .as_ref()
@@ -142,26 +152,28 @@ impl Authentication {
                         .get_or_insert(Problem::TooManyAuthenticationRules {
                             cluster: cluster.clone(),
                             policies,
-                            limit: MAX_KEYS[0],
+                            limit: MAX_KEYS_PER_NAMESPACE,
                         });
                 }
             }
         }
-        self.selectors.retain(&used);
+        self.selectors.retain(&used_selectors);
 
         let mut counted = BTreeSet::new();
         for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
             let directions = [&mut rule_sets.ingress, &mut rule_sets.egress].into_iter();
-            for (rules, keys) in directions.zip(added.get(&subject.identity).into_iter().flatten())
+            for (rules, keys) in
+                directions.zip(added_keys.get(&subject.identity).into_iter().flatten())
             {
                 if keys.is_empty() {
                     continue;
                 }
+
                 let mut extended = rules.clone().unwrap_or_else(RuleSet::allowing_all);
                 for key in keys {
                     extended.authenticate(*key);
                 }
-                // Other pods may keep the set as it was.
+                // Count the whole extended set, because other pods may still use the original.
                 let cost = if counted.contains(&extended) {
                     0
                 } else {
@@ -192,10 +204,11 @@ impl<'a> Mirrored<'a> {
             .subject
             .expressions
             .iter()
-            .rfind(|one| one.key.key == NAMESPACE_LABEL);
+            .rfind(|expression| expression.key.key == NAMESPACE_LABEL);
         Self {
             rule,
-            namespace: namespace.and_then(|one| ObjectName::new(one.values.first()?).ok()),
+            namespace: namespace
+                .and_then(|expression| ObjectName::new(expression.values.first()?).ok()),
             pods,
             ports: ports(Some(&rule.ports)),
         }
@@ -215,23 +228,28 @@ fn add_keys<'a, 'r>(
     rules: impl Iterator<Item = &'a Mirrored<'r>>,
     added: &mut [Vec<PolicyKey>; 2],
 ) -> Option<&'a Mirrored<'r>> {
-    let (mut of_namespaces, mut of_cluster, mut left_out) = (BTreeMap::<_, usize>::new(), 0, None);
+    let mut keys_per_namespace = BTreeMap::<_, usize>::new();
+    let mut cluster_keys = 0;
+    let mut left_out = None;
+
     for mirrored in rules {
-        let (
-            Mirrored {
-                rule,
-                namespace,
-                pods,
-                ports,
-            },
-            len,
-        ) = (mirrored, mirrored.len());
-        let of_namespace = of_namespaces.entry(namespace).or_default();
-        if *of_namespace + len > MAX_KEYS[0] || of_cluster + len > MAX_KEYS[1] {
+        let Mirrored {
+            rule,
+            namespace,
+            pods,
+            ports,
+        } = mirrored;
+        let key_count = mirrored.len();
+        let namespace_keys = keys_per_namespace.entry(namespace).or_default();
+        if *namespace_keys + key_count > MAX_KEYS_PER_NAMESPACE
+            || cluster_keys + key_count > MAX_KEYS_PER_CLUSTER
+        {
             left_out = left_out.or(Some(mirrored));
             continue;
         }
-        (*of_namespace, of_cluster) = (*of_namespace + len, of_cluster + len);
+        *namespace_keys += key_count;
+        cluster_keys += key_count;
+
         let keys = pods.iter().flat_map(|&(kind, peer)| {
             ports.iter().map(move |port| PolicyKey {
                 peer,

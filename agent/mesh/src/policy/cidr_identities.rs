@@ -42,8 +42,8 @@ impl CidrIdentities {
 
     /// The contents of the `ROUTERS` map for these nodes.
     ///
-    /// A CIDR that includes a node also applies to its router address, which its packets have in tunnels. It needs no entry if
-    /// both addresses are in the same CIDRs.
+    /// A CIDR that includes a node IP also applies to the node's router address, which the node
+    /// uses in tunnels. A node needs no entry if both addresses are in the same CIDRs.
     pub(crate) fn routers<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -56,10 +56,11 @@ impl CidrIdentities {
                 .filter_map(|len| IpPrefix::containing(address, *len).ok());
             around.into_iter().find(|range| self.ranges.contains(range))
         };
+
         let routers = nodes.flat_map(MeshNode::routers_with_own_address);
-        let routers = routers.filter(|(router, own)| around(*router) != around(*own));
+        let routers = routers.filter(|(router, node_ip)| around(*router) != around(*node_ip));
         routers
-            .map(|(router, own)| (router.into(), own.into()))
+            .map(|(router, node_ip)| (router.into(), node_ip.into()))
             .collect()
     }
 
@@ -72,6 +73,7 @@ impl CidrIdentities {
                 .range(..=key.prefix_len)
                 .any(|len| cidrs.contains_key(&shortened(*key, *len)))
         };
+
         let outside = self.ranges().map(cidr_key).filter(|key| !is_in_mesh(key));
         let outside: Vec<_> = outside
             .map(|key| {

@@ -106,6 +106,7 @@ impl Policies {
             .known
             .values()
             .any(|known| known.contains(&lookup.peer));
+
         let evaluated = policies.iter().filter_map(|(name, policy)| {
             let rules = match lookup.direction {
                 Direction::Ingress => policy.ingress.as_ref()?,
@@ -115,11 +116,12 @@ impl Policies {
             Some((name, verdict, precision))
         });
         let evaluated: Vec<_> = evaluated.collect();
+
         // A deny takes precedence over an allow, and an allow over no match.
         let verdict = evaluated.iter().map(|(_, verdict, _)| *verdict).max()?;
         let decisive = evaluated
             .iter()
-            .filter(|(_, of_policy, _)| *of_policy == verdict);
+            .filter(|(_, policy_verdict, _)| *policy_verdict == verdict);
         Some(PolicyExplanation {
             verdict,
             precision: decisive
@@ -141,8 +143,8 @@ impl Policies {
             .into_iter()
             .flatten();
         policies.all(|(_, policy)| match direction {
-            Direction::Ingress => policy.ingress.is_none() || policy.default_allow[0],
-            Direction::Egress => policy.egress.is_none() || policy.default_allow[1],
+            Direction::Ingress => policy.ingress.is_none() || policy.ingress_default_allow,
+            Direction::Egress => policy.egress.is_none() || policy.egress_default_allow,
         })
     }
 
@@ -170,19 +172,21 @@ fn evaluate(
         port,
         ..
     } = *lookup;
-    let mut of_address = RuleSet::default();
+
+    let mut address_rules = RuleSet::default();
     for (key, verdict) in rules
         .by_address
         .at(lookup.peer_address.into(), peer >= identity::FIRST_LOCAL)
     {
-        of_address.add(key, verdict);
+        address_rules.add(key, verdict);
     }
+
     let block = BlockEntry {
         outside: identity::FIRST_BLOCK,
         mesh: identity::FIRST_BLOCK,
     };
     let recorder = MatchRecorder {
-        rules: [rules, &of_address],
+        rules: [rules, &address_rules],
         is_known,
         allowing: Cell::default(),
         denying: Cell::default(),
@@ -193,9 +197,10 @@ fn evaluate(
         shift,
         protocol,
         port,
-        port_prefixes: rules.port_prefixes() | of_address.port_prefixes(),
-        unused_forms: KeyForms(rules.unused_forms().0 & of_address.unused_forms().0),
+        port_prefixes: rules.port_prefixes() | address_rules.port_prefixes(),
+        unused_forms: KeyForms(rules.unused_forms().0 & address_rules.unused_forms().0),
     };
+
     match decide(&recorder, &mut query, |_| block) {
         Decision::Deny => (Some(PolicyVerdict::Deny), recorder.denying.get()),
         Decision::Allow => (Some(PolicyVerdict::Allow), recorder.allowing.get()),

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{NamespacedName, NumericIdentity};
 
 use super::{Policies, PolicyContext, Subject};
 
-/// The name of the node among its pods. No namespace has a dot.
+/// The pseudo pod name of the node. It cannot collide, because namespaces cannot contain a dot.
 pub(crate) static HOST: LazyLock<NamespacedName> =
     LazyLock::new(|| NamespacedName::new("reserved.host", "host").expect("both are valid names"));
 
@@ -30,7 +30,7 @@ impl Policies {
             .any(|subject| subject.selects_node(labels))
     }
 
-    /// The ports of the apiservers.
+    /// Returns the apiserver ports, which are exempt from the host firewall.
     pub(crate) fn exempt_ports(&self) -> impl Iterator<Item = u16> {
         let policies = self
             .of_nodes
@@ -53,11 +53,9 @@ impl Policies {
 
     /// Returns this node as a subject, if a policy selects it.
     pub(super) fn host_subject(&self, context: &PolicyContext<'_>) -> Option<Subject> {
-        let (node, none) = (
-            context.records.nodes().get(&context.local.node),
-            BTreeMap::new(),
-        );
-        let labels = node.map_or(&none, |node| &node.labels);
+        let node = context.records.nodes().get(&context.local.node);
+        let no_labels = BTreeMap::new();
+        let labels = node.map_or(&no_labels, |node| &node.labels);
         self.select_node(labels).then(|| Subject {
             identity: NumericIdentity::HOST,
             ports: BTreeSet::new(),

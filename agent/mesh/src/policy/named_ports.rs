@@ -38,16 +38,16 @@ pub(crate) struct Subject {
 pub(super) struct Receivers {
     /// The names in rules, and whether rules select their receivers by address.
     names: BTreeMap<String, bool>,
-    /// Only clusters that have such ports.
+    /// The named ports of each cluster. Clusters without matching ports have no entry.
     clusters: BTreeMap<ClusterName, ClusterPorts>,
-    /// Clusters that may have other ports now.
+    /// Clusters whose named ports may have changed since the last update.
     changed: BTreeSet<ClusterName>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterPorts {
     by_name: BTreeMap<String, BTreeMap<NumericIdentity, Ports>>,
-    /// Whether some are [`Ports::ByAddress`].
+    /// Whether any entry of `by_name` is [`Ports::ByAddress`].
     has_addresses: bool,
     /// Number of the ports that are [`Ports::Same`].
     count: usize,
@@ -56,7 +56,7 @@ struct ClusterPorts {
 /// The ports that the pods of an identity have under one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Ports {
-    /// All pods have the same ones.
+    /// All pods of the identity have the same ports.
     Same(BTreeSet<NamedPort>),
     ByAddress(BTreeMap<IpAddr, BTreeSet<NamedPort>>),
 }
@@ -82,6 +82,7 @@ impl Receivers {
                 *names.entry(&port.name).or_default() |= by_address;
             }
         }
+
         let has_new_name = names
             .iter()
             .any(|(name, by_address)| self.names.get(*name) != Some(by_address));
@@ -94,6 +95,7 @@ impl Receivers {
                 .by_name
                 .retain(|name, _| self.names.contains_key(name));
         }
+
         let changed = std::mem::take(&mut self.changed);
         let mut has_changed = false;
         for (cluster, records) in context.all_records() {
@@ -178,6 +180,7 @@ impl PolicyContext<'_> {
         if names.is_empty() {
             return None;
         }
+
         let pods: Vec<(NumericIdentity, &[NamedPort])> = if *cluster == self.local.cluster {
             self.pods
                 .values()
@@ -190,13 +193,15 @@ impl PolicyContext<'_> {
                 .map(|owner| (owner.identity, owner.named_ports()))
                 .collect()
         };
+
         // A policy can have more names than all pods together.
         let used: BTreeSet<&str> = pods
             .iter()
             .flat_map(|(_, ports)| *ports)
             .map(|port| port.name.as_str())
             .collect();
-        let mut found = ClusterPorts {
+
+        let mut cluster_ports = ClusterPorts {
             by_name: BTreeMap::new(),
             has_addresses: false,
             count: 0,
@@ -211,8 +216,9 @@ impl PolicyContext<'_> {
                 .any(|ports| matches!(ports, Ports::ByAddress(_)))
             {
                 self.add_addresses(cluster, records, name, &mut ports);
-                found.has_addresses = true;
+                cluster_ports.has_addresses = true;
             }
+
             let same = ports.values().map(|ports| {
                 if let Ports::Same(ports) = ports {
                     ports.len()
@@ -220,10 +226,10 @@ impl PolicyContext<'_> {
                     0
                 }
             });
-            found.count += same.sum::<usize>();
-            found.by_name.insert(name.clone(), ports);
+            cluster_ports.count += same.sum::<usize>();
+            cluster_ports.by_name.insert(name.clone(), ports);
         }
-        (!found.by_name.is_empty()).then_some(found)
+        (!cluster_ports.by_name.is_empty()).then_some(cluster_ports)
     }
 
     fn add_addresses(
@@ -231,18 +237,19 @@ impl PolicyContext<'_> {
         cluster: &ClusterName,
         records: &Records,
         name: &str,
-        found: &mut BTreeMap<NumericIdentity, Ports>,
+        identity_ports: &mut BTreeMap<NumericIdentity, Ports>,
     ) {
         let ports_of = |ip: IpOrPrefix, owner: &IpOwner| {
             if *cluster == self.local.cluster {
                 return Some(with_name(&self.pods.get(&owner.pod()?)?.named_ports, name));
             }
-            // Otherwise a peer could open ports of other clusters.
+            // Check ownership, or a remote cluster could open ports of other clusters.
             let is_own = is_single(ip) && self.topology.may_have(cluster, ip.covered().network());
             is_own.then(|| with_name(owner.named_ports(), name))
         };
+
         for (ip, owner) in records.ips() {
-            let Some(Ports::ByAddress(addresses)) = found.get_mut(&owner.identity) else {
+            let Some(Ports::ByAddress(addresses)) = identity_ports.get_mut(&owner.identity) else {
                 continue;
             };
             if let Some(ports) = ports_of(*ip, owner).filter(|ports| !ports.is_empty()) {
@@ -258,19 +265,19 @@ fn ports_by_identity(
     by_address: bool,
     pods: &[(NumericIdentity, &[NamedPort])],
 ) -> BTreeMap<NumericIdentity, Ports> {
-    let mut found: BTreeMap<NumericIdentity, Ports> = BTreeMap::new();
+    let mut identity_ports: BTreeMap<NumericIdentity, Ports> = BTreeMap::new();
     for (identity, ports) in pods {
         let ports = with_name(ports, name);
         let is_different = by_address && !ports.is_empty();
-        let known = found
+        let known = identity_ports
             .entry(*identity)
             .or_insert_with(|| Ports::Same(ports.clone()));
         if is_different || matches!(known, Ports::Same(same) if *same != ports) {
             *known = Ports::ByAddress(BTreeMap::new());
         }
     }
-    found.retain(|_, ports| !matches!(ports, Ports::Same(same) if same.is_empty()));
-    found
+    identity_ports.retain(|_, ports| !matches!(ports, Ports::Same(same) if same.is_empty()));
+    identity_ports
 }
 
 fn with_name(ports: &[NamedPort], name: &str) -> BTreeSet<NamedPort> {
@@ -288,14 +295,16 @@ pub(super) fn subjects<'a>(
     selectors: impl Iterator<Item = &'a Selector>,
 ) -> BTreeMap<NamespacedName, Subject> {
     let names = ingress_names(policies);
-    let known: BTreeSet<&String> = pods.values().flat_map(|pod| pod.labels.keys()).collect();
+    let pod_label_keys: BTreeSet<&String> =
+        pods.values().flat_map(|pod| pod.labels.keys()).collect();
     let expressions = selectors
-        .filter(|_| !known.is_empty())
+        .filter(|_| !pod_label_keys.is_empty())
         .flat_map(|selector| &selector.expressions);
-    let selected: BTreeSet<&String> = expressions
+    let selected_keys: BTreeSet<&String> = expressions
         .map(|expression| &expression.key.key)
-        .filter(|key| known.contains(key))
+        .filter(|key| pod_label_keys.contains(key))
         .collect();
+
     let subject = |record: &LocalPod| {
         let ports = record
             .named_ports
@@ -304,7 +313,7 @@ pub(super) fn subjects<'a>(
         let labels = record
             .labels
             .iter()
-            .filter(|(key, _)| selected.contains(key));
+            .filter(|(key, _)| selected_keys.contains(key));
         Subject {
             identity: NumericIdentity(record.identity),
             ports: ports.cloned().collect(),

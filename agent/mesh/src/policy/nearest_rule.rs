@@ -26,30 +26,34 @@ pub(crate) fn is_of_namespace(key: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NearestRule {
     pub policy: PolicyName,
-    /// What it allows, such as `pods with app=client in cluster a, at port 8080/TCP`.
+    /// What the rule allows, such as `pods with app=client in cluster a, at port 8080/TCP`.
     pub allows: String,
-    /// Why it does not match, one clause each.
+    /// The reasons why the rule does not match the connection, one clause per reason.
     pub differences: Vec<String>,
 }
 
-/// A difference between a rule and a connection. The heavier one is more important.
+/// A difference between a rule and a connection. The rule with the lowest total weight is nearest.
 struct Difference {
     weight: u32,
     text: String,
 }
 
-const CLUSTER: u32 = 2;
-const PORT: u32 = 3;
-const LABEL: u32 = 4;
-const NAMESPACE: u32 = 5;
+const CLUSTER_WEIGHT: u32 = 2;
+const PORT_WEIGHT: u32 = 3;
+const LABEL_WEIGHT: u32 = 4;
+const NAMESPACE_WEIGHT: u32 = 5;
 /// The rule is about another kind of peer.
-const KIND: u32 = 20;
+const KIND_WEIGHT: u32 = 20;
+
+fn total_weight(differences: &[Difference]) -> u32 {
+    differences.iter().map(|difference| difference.weight).sum()
+}
 
 impl Policies {
     /// Returns the rule that comes closest to allowing a packet, among those of the policies that select the pod.
-    /// `labels` are those of the other side, and `cluster` is this one.
+    /// `labels` are the labels of the peer, and `cluster` is the local cluster.
     ///
-    /// `None` if they have no rule that allows anything.
+    /// Returns `None` if the policies have no rule that allows anything.
     pub(crate) fn nearest_rule(
         &self,
         pod: &NamespacedName,
@@ -63,6 +67,7 @@ impl Policies {
             labels,
             cluster,
         };
+
         let rules = policies.iter().filter_map(|(name, _)| {
             let policy = self.records.get(name)?;
             let rules = match lookup.direction {
@@ -82,12 +87,12 @@ impl Policies {
                     .map(move |rule| (name, rule)),
             )
         });
+
         let differences = rules
             .flatten()
             .filter_map(|(name, rule)| Some((name, rule, peer.compare(rule)?)));
-        let weight =
-            |differences: &[Difference]| differences.iter().map(|one| one.weight).sum::<u32>();
-        let (name, rule, differences) = differences.min_by_key(|(_, _, found)| weight(found))?;
+        let (name, rule, differences) =
+            differences.min_by_key(|(_, _, differences)| total_weight(differences))?;
         Some(NearestRule {
             policy: PolicyName::of_record(name),
             allows: describe(rule, lookup.direction),
@@ -98,10 +103,10 @@ impl Policies {
         })
     }
 
-    /// Returns the conditions on the pods of a policy that restricts a pod in this direction, but not those that its
-    /// labels imply.
+    /// Finds a policy that restricts a pod in this direction, and returns the expressions of its
+    /// subject selector that the pod's labels do not imply.
     ///
-    /// All pods with the labels of the pod that fulfil them are restricted, too.
+    /// The policy also restricts every pod that has these labels and matches the expressions.
     pub(crate) fn restriction(
         &self,
         pod: &NamespacedName,
@@ -129,7 +134,7 @@ impl Policies {
                 .subject
                 .expressions
                 .iter()
-                .filter(|one| !is_implied(one))
+                .filter(|expression| !is_implied(expression))
                 .cloned()
                 .collect(),
         )
@@ -180,18 +185,23 @@ impl Peer<'_> {
     fn compare(self, rule: &PolicyRule) -> Option<Vec<Difference>> {
         let mut differences = match rule.own_peers() {
             None => Vec::new(),
-            Some(peers) => {
-                let found = peers.iter().map(|peer| self.compare_peer(peer));
-                found.min_by_key(|found| found.iter().map(|one| one.weight).sum::<u32>())?
-            }
+            Some(peers) => peers
+                .iter()
+                .map(|peer| self.compare_peer(peer))
+                .min_by_key(|differences| total_weight(differences))?,
         };
         differences.extend(self.compare_ports(rule));
         Some(differences)
     }
 
     fn compare_peer(self, peer: &PolicyPeer) -> Vec<Difference> {
-        let it = self.word();
-        let other = |text: String| vec![Difference { weight: KIND, text }];
+        let role = self.word();
+        let other = |text: String| {
+            vec![Difference {
+                weight: KIND_WEIGHT,
+                text,
+            }]
+        };
         match (peer, self.labels) {
             (PolicyPeer::Pods(selector), Some(labels)) => {
                 let failed = selector
@@ -199,7 +209,7 @@ impl Peer<'_> {
                     .iter()
                     .filter(|expression| !expression.holds(labels));
                 failed
-                    .map(|expression| difference(expression, labels, it))
+                    .map(|expression| difference(expression, labels, role))
                     .collect()
             }
             (PolicyPeer::Entity(entity), _) if self.is_of(*entity) => Vec::new(),
@@ -209,12 +219,12 @@ impl Peer<'_> {
                     .map(|label| label.value())
                     .unwrap_or_default();
                 vec![Difference {
-                    weight: CLUSTER,
-                    text: format!("{it} is in cluster {cluster}"),
+                    weight: CLUSTER_WEIGHT,
+                    text: format!("{role} is in cluster {cluster}"),
                 }]
             }
             (PolicyPeer::Pods(_), None) | (PolicyPeer::Entity(_), _) => {
-                other(format!("{it} is {}", self.kind()))
+                other(format!("{role} is {}", self.kind()))
             }
             (
                 PolicyPeer::Addresses {
@@ -228,14 +238,18 @@ impl Peer<'_> {
                 let is_outside =
                     self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX;
                 if !*mesh && !is_outside {
-                    other(format!("{it} is {}", self.kind()))
+                    other(format!("{role} is {}", self.kind()))
                 } else if !range.contains(address)
                     || except.iter().any(|except| except.contains(address))
                 {
-                    let weight = if is_outside { LABEL } else { KIND };
+                    let weight = if is_outside {
+                        LABEL_WEIGHT
+                    } else {
+                        KIND_WEIGHT
+                    };
                     vec![Difference {
                         weight,
-                        text: format!("{it} has the address {address}"),
+                        text: format!("{role} has the address {address}"),
                     }]
                 } else {
                     Vec::new()
@@ -247,18 +261,21 @@ impl Peer<'_> {
     fn compare_ports(self, rule: &PolicyRule) -> Option<Difference> {
         let PolicyLookup { protocol, port, .. } = *self.lookup;
         let number = u16::from_be_bytes(port);
-        let is_port = |wanted: &PolicyPort| {
-            let first = wanted.port.map_or(0, NonZeroU16::get);
-            let last = match (wanted.port, wanted.end_port) {
+        let is_port = |rule_port: &PolicyPort| {
+            let first = rule_port.port.map_or(0, NonZeroU16::get);
+            let last = match (rule_port.port, rule_port.end_port) {
                 (None, _) => u16::MAX,
                 (Some(first), last) => last.unwrap_or(first).get(),
             };
-            protocol_numbers(wanted.protocol).contains(&protocol)
+            protocol_numbers(rule_port.protocol).contains(&protocol)
                 && (first..=last).contains(&number)
         };
         let ports = rule.own_ports()?;
         let text = format!("the connection is to {}", port_text(protocol, number));
-        (!ports.iter().any(is_port)).then_some(Difference { weight: PORT, text })
+        (!ports.iter().any(is_port)).then_some(Difference {
+            weight: PORT_WEIGHT,
+            text,
+        })
     }
 
     const fn word(self) -> &'static str {
@@ -299,22 +316,25 @@ impl Peer<'_> {
 }
 
 /// Says how labels differ from a condition that they do not fulfil.
-fn difference(expression: &LabelExpression, labels: &Labels, it: &str) -> Difference {
+fn difference(expression: &LabelExpression, labels: &Labels, role: &str) -> Difference {
     let key = expression.key.key.as_str();
     let value = labels.get(key).map(|label| label.value().to_owned());
     let (weight, text) = match (key, value) {
-        (CLUSTER_LABEL, Some(cluster)) => (CLUSTER, format!("{it} is in cluster {cluster}")),
-        (NAMESPACE_LABEL, Some(namespace)) => {
-            (NAMESPACE, format!("{it} is in namespace {namespace}"))
+        (CLUSTER_LABEL, Some(cluster)) => {
+            (CLUSTER_WEIGHT, format!("{role} is in cluster {cluster}"))
         }
+        (NAMESPACE_LABEL, Some(namespace)) => (
+            NAMESPACE_WEIGHT,
+            format!("{role} is in namespace {namespace}"),
+        ),
         (key, value) => {
-            let (of, key, weight) = match key.strip_prefix(NAMESPACE_LABELS_PREFIX) {
-                Some(key) => ("the namespace of ", key, NAMESPACE),
-                None => ("", key, LABEL),
+            let (prefix, key, weight) = match key.strip_prefix(NAMESPACE_LABELS_PREFIX) {
+                Some(key) => ("the namespace of ", key, NAMESPACE_WEIGHT),
+                None => ("", key, LABEL_WEIGHT),
             };
             let text = match value {
-                Some(value) => format!("{of}{it} has {key}={value}"),
-                None => format!("{of}{it} has no label {key}"),
+                Some(value) => format!("{prefix}{role} has {key}={value}"),
+                None => format!("{prefix}{role} has no label {key}"),
             };
             (weight, text)
         }
@@ -341,6 +361,7 @@ fn describe(rule: &PolicyRule, direction: Direction) -> String {
                 .join(" or ")
         }
     };
+
     let Some(ports) = rule.own_ports() else {
         return peers;
     };
@@ -361,6 +382,7 @@ fn describe(rule: &PolicyRule, direction: Direction) -> String {
         .iter()
         .map(|icmp| format!("ICMP type {}", icmp.number));
     let ports: Vec<_> = ports.chain(names).chain(icmp).collect();
+
     let verb = if direction == Direction::Ingress {
         "to connect to"
     } else {
@@ -390,7 +412,9 @@ fn describe_peer(peer: &PolicyPeer) -> String {
 }
 
 fn describe_pods(selector: &Selector) -> String {
-    let (mut labels, mut namespaces, mut clusters) = (Vec::new(), Vec::new(), Vec::new());
+    let mut labels = Vec::new();
+    let mut namespaces = Vec::new();
+    let mut clusters = Vec::new();
     for LabelExpression {
         key,
         operator,
@@ -408,18 +432,18 @@ fn describe_pods(selector: &Selector) -> String {
             (NAMESPACE_LABEL, LabelOperator::NotIn) => {
                 namespaces.push(format!("namespaces other than {values}"));
             }
-            // Each pod has both.
+            // Every pod has a cluster label and a namespace label.
             (CLUSTER_LABEL | NAMESPACE_LABEL, _) => {}
             _ => {
-                let of_namespace = key.strip_prefix(NAMESPACE_LABELS_PREFIX);
-                let key = of_namespace.unwrap_or(key);
+                let namespace_key = key.strip_prefix(NAMESPACE_LABELS_PREFIX);
+                let key = namespace_key.unwrap_or(key);
                 let condition = match operator {
                     LabelOperator::In => format!("{key}={values}"),
                     LabelOperator::NotIn => format!("{key} other than {values}"),
                     LabelOperator::Exists => key.to_owned(),
                     LabelOperator::DoesNotExist => format!("no {key}"),
                 };
-                if of_namespace.is_some() {
+                if namespace_key.is_some() {
                     namespaces.push(format!("namespaces with {condition}"));
                 } else {
                     labels.push(condition);
@@ -427,16 +451,17 @@ fn describe_pods(selector: &Selector) -> String {
             }
         }
     }
+
     let part = |word: &str, conditions: &[String]| match conditions {
         [] => String::new(),
         conditions => format!(" {word} {}", conditions.join(" and ")),
     };
-    let of = if namespaces.is_empty() { "in" } else { "of" };
+    let preposition = if namespaces.is_empty() { "in" } else { "of" };
     format!(
         "pods{}{}{}",
         part("with", &labels),
         part("in", &namespaces),
-        part(of, &clusters)
+        part(preposition, &clusters)
     )
 }
 

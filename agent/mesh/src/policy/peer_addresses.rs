@@ -21,7 +21,7 @@ use crate::Problem;
 use crate::nodes::ipcache::is_single;
 use crate::records::IpOwner;
 
-/// Whether the policy has such peers.
+/// Whether the policy has peers that must be matched by address.
 pub(super) fn are_needed(policy: &Policy) -> bool {
     rules(policy).any(|rule| !rule.services.is_empty()) || selectors(policy).next().is_some()
 }
@@ -60,7 +60,8 @@ pub(super) fn with_addresses(
     selectors: &mut SelectorCache,
     context: &PolicyContext<'_>,
 ) -> (Policy, Option<Problem>) {
-    let (mut policy, mut problem) = (policy.clone(), None);
+    let mut policy = policy.clone();
+    let mut problem = None;
     let pod_labels = &policy.pod_labels;
     for rule in policy
         .ingress
@@ -78,34 +79,40 @@ pub(super) fn with_addresses(
             .flat_map(|(_, addresses)| addresses)
             .copied()
             .collect();
+
         let peers = rule.own_peers().map(|peers| {
-            let mut others = Vec::new();
+            let mut kept_peers = Vec::new();
             for peer in peers {
                 let Some(selector) = ByAddress::of(peer, pod_labels) else {
-                    others.push(peer.clone());
+                    kept_peers.push(peer.clone());
                     continue;
                 };
                 addresses.extend(context.addresses_of(selector.selector));
+
                 let on_identity = Selector {
                     expressions: selector.conditions_on_identity().cloned().collect(),
                 };
                 let identities = selectors.select(&on_identity, context);
                 let mut uncertain = Vec::new();
                 for cluster in context.peers.keys() {
-                    let found = context.remote_addresses_of(name, selector, identities, cluster);
-                    addresses.extend(found.addresses);
-                    problem = problem.take().or(found.problem);
-                    uncertain.extend(found.is_uncertain.then(|| cluster.to_string()));
+                    let remote_pods =
+                        context.remote_addresses_of(name, selector, identities, cluster);
+                    addresses.extend(remote_pods.addresses);
+                    problem = problem.take().or(remote_pods.problem);
+                    if remote_pods.is_uncertain {
+                        uncertain.push(cluster.to_string());
+                    }
                 }
                 if rule.deny && !uncertain.is_empty() {
-                    others.push(PolicyPeer::Pods(selector.by_identity_in(uncertain)));
+                    kept_peers.push(PolicyPeer::Pods(selector.by_identity_in(uncertain)));
                 }
             }
-            others
+            kept_peers
                 .into_iter()
                 .chain(addresses.into_iter().map(peer_at))
                 .collect()
         });
+
         *rule = PolicyRule {
             peers,
             services: Vec::new(),
@@ -119,7 +126,7 @@ pub(super) fn with_addresses(
 #[derive(Clone, Copy)]
 struct ByAddress<'a> {
     selector: &'a Selector,
-    /// [`Policy::pod_labels`]
+    /// The label keys that identities leave out ([`Policy::pod_labels`]).
     left_out: &'a BTreeSet<String>,
 }
 
@@ -131,7 +138,7 @@ impl<'a> ByAddress<'a> {
         selector
             .expressions
             .iter()
-            .any(|one| left_out.contains(&one.key.key))
+            .any(|expression| left_out.contains(&expression.key.key))
             .then_some(Self { selector, left_out })
     }
 
@@ -139,7 +146,7 @@ impl<'a> ByAddress<'a> {
         self.selector
             .expressions
             .iter()
-            .filter(move |one| !self.left_out.contains(&one.key.key))
+            .filter(move |expression| !self.left_out.contains(&expression.key.key))
     }
 
     fn may_select(self, identity: &Labels) -> bool {
@@ -167,10 +174,15 @@ impl<'a> ByAddress<'a> {
         }
     }
 
-    /// Whether it selects a pod of another cluster. `None` if the pod's record does not tell.
+    /// Whether the selector matches a remote pod. Returns `None` if a label is not published.
     fn selects_remote(self, identity: &Labels, owner: &IpOwner) -> Option<bool> {
         let mut others = BTreeMap::new();
-        for key in self.selector.expressions.iter().map(|one| &one.key.key) {
+        for key in self
+            .selector
+            .expressions
+            .iter()
+            .map(|expression| &expression.key.key)
+        {
             // The other cluster may have the label in its identities.
             if self.left_out.contains(key) && identity.get(key).is_none() {
                 others.extend(
@@ -190,7 +202,7 @@ impl<'a> ByAddress<'a> {
 #[derive(Default)]
 struct RemotePods {
     addresses: Vec<IpAddr>,
-    /// Whether it may match more pods.
+    /// Whether the selector may also match pods that are not in `addresses`.
     is_uncertain: bool,
     problem: Option<Problem>,
 }
@@ -215,26 +227,31 @@ impl PolicyContext<'_> {
         if identities.is_empty() {
             return RemotePods::default();
         }
-        let (mut addresses, mut has_known, mut has_unknown) = (Vec::new(), false, false);
+
+        let mut addresses = Vec::new();
+        let mut has_known = false;
+        let mut has_unknown = false;
         for (ip, owner) in records.ips() {
             let Some(labels) = identities.get(&owner.identity) else {
                 continue;
             };
-            let (address, is_selected) = (
-                ip.covered().network(),
-                selector.selects_remote(labels, owner),
-            );
+            let address = ip.covered().network();
+            let is_selected = selector.selects_remote(labels, owner);
             has_known |= is_selected.is_some();
             match is_selected {
                 Some(false) => {}
-                // Otherwise a peer could name addresses of other clusters.
                 Some(true) if is_single(*ip) => {
-                    addresses.extend(self.topology.may_have(cluster, address).then_some(address));
+                    // A remote cluster must not be able to claim addresses of other clusters.
+                    if self.topology.may_have(cluster, address) {
+                        addresses.push(address);
+                    }
                 }
                 Some(true) | None => has_unknown = true,
             }
         }
-        let (policy, cluster) = (policy.clone(), cluster.clone());
+
+        let policy = policy.clone();
+        let cluster = cluster.clone();
         let problem = if addresses.len() > MAX_ADDRESSES {
             addresses.clear();
             Some(Problem::TooManyPeers {

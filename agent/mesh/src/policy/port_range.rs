@@ -7,14 +7,15 @@ use landbridge_bpf_maps::PolicyKey;
 
 /// Returns the smallest set of prefixes with exactly these ports: first port and prefix length of each.
 pub(super) fn prefixes(ports: RangeInclusive<u16>) -> impl Iterator<Item = (u16, u8)> {
-    let (mut next, end) = (u32::from(*ports.start()), u32::from(*ports.end()) + 1);
+    let mut next = u32::from(*ports.start());
+    let end = u32::from(*ports.end()) + 1;
     iter::from_fn(move || {
         let first = u16::try_from(next).ok()?;
         let left = end.checked_sub(next).filter(|left| *left > 0)?;
         // The largest prefix that starts here and does not exceed the range.
-        let wild = next.trailing_zeros().min(left.ilog2()).min(u16::BITS);
-        next += 1 << wild;
-        let bits = u8::try_from(u16::BITS - wild).ok()?;
+        let wildcard_bits = next.trailing_zeros().min(left.ilog2()).min(u16::BITS);
+        next += 1 << wildcard_bits;
+        let bits = u8::try_from(u16::BITS - wildcard_bits).ok()?;
         Some((first, bits.min(PolicyKey::ONE_PORT)))
     })
 }

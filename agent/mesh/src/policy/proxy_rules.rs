@@ -1,7 +1,7 @@
 //! The rules that the node's proxy evaluates: the part of the rule sets that is about ports with rules for layer 7 or mTLS.
 //!
-//! The programs tell it only the identity of the peer. It finds the rules with the same function as they do, so that new rules also
-//! apply to open connections.
+//! The BPF programs pass only the peer's identity to the proxy. The proxy looks up the rules with
+//! the same function as the programs, so that new rules also apply to open connections.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -21,17 +21,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{PolicyLookup, PolicyName, hash};
 
-/// The rules of all pods of this node that have any for layer 7, or mTLS.
+/// The rules of all pods on this node that have L7 or mTLS rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRules {
-    /// By each address of a pod.
+    /// The pods, indexed by each of their addresses.
     pub pods: BTreeMap<IpAddr, ProxiedPod>,
-    /// By their ID in the maps.
+    /// The rule sets, indexed by their ID in the BPF maps.
     pub rule_sets: BTreeMap<u32, ProxyRuleSet>,
     /// Number of identity bits below the cluster ID.
     pub identity_bits: u32,
-    /// Those of this cluster and of the connected ones, by cluster ID.
+    /// The trust domains of the local cluster and all connected clusters, by cluster ID.
     #[serde(default)]
     pub trust_domains: BTreeMap<u32, Arc<TrustDomain>>,
 }
@@ -40,16 +40,18 @@ pub struct ProxyRules {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustDomain {
     pub cluster: ClusterName,
-    /// In PEM format. The first one signs new certificates.
+    /// CA certificates in PEM format. The first CA signs new certificates.
     pub cas: Vec<String>,
 }
 
 impl ProxyRules {
     /// Returns the trust domain of a pod's identity.
     pub fn trust_domain(&self, identity: u32) -> Option<&Arc<TrustDomain>> {
+        if !is_allocated(identity) {
+            return None;
+        }
         self.trust_domains
             .get(&cluster_of(identity, self.identity_bits))
-            .filter(|_| is_allocated(identity))
     }
 
     /// Whether a pod has connections with mTLS.
@@ -68,7 +70,7 @@ pub struct ProxiedPod {
     pub tag: u16,
     #[serde(default)]
     pub identity: u32,
-    /// IDs of its rule sets. One of them may have no rules for layer 7.
+    /// The IDs of the pod's rule sets. One of the two sets may have no L7 rules.
     pub ingress: u32,
     pub egress: u32,
     /// Audit mode: requests that no rule allows pass, too.
@@ -80,14 +82,14 @@ pub struct ProxiedPod {
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRuleSet {
     pub lists: Vec<RuleList>,
-    /// These ports, each with its IP protocol.
+    /// The IP protocols and port ranges that have L7 or mTLS rules.
     pub ports: Vec<(u8, RangeInclusive<u16>)>,
     /// The selectors of `toFQDNs`.
     pub selectors: BTreeMap<DnsPattern, NameSelector>,
     /// Whether any of its connections has mTLS.
     #[serde(default)]
     pub(super) needs_certificate: bool,
-    /// Sorted by key. Each has its verdict and its positions in `lists`.
+    /// Each policy key with its verdict and its indexes into `lists`, sorted by key.
     pub(super) entries: Vec<(Key, u8, Vec<usize>)>,
     pub(super) blocks: BTreeMap<IpPrefix, [u32; 2]>,
     pub(super) port_prefixes: u16,
@@ -108,7 +110,7 @@ pub struct RuleList {
 /// What a rule set allows on a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allowed {
-    /// A rule without requests matches, too.
+    /// Whether a rule without L7 restrictions matches, which allows every request.
     pub everything: bool,
     /// Positions in [`ProxyRuleSet::lists`].
     pub lists: BTreeSet<usize>,
@@ -119,7 +121,7 @@ pub struct Allowed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NameSelector {
-    /// Its peer in the `POLICY` map.
+    /// The number that represents the selector as a peer in the `POLICY` map.
     pub number: u32,
     /// Selectors with the same value allow the same ports and requests, so that an address needs only one of them.
     pub ports: u32,
@@ -141,9 +143,10 @@ impl ProxyRuleSet {
             direction,
             ..
         } = *lookup;
-        self.ports
-            .iter()
-            .find(|(own, ports)| *own == protocol && ports.contains(&u16::from_be_bytes(port)))?;
+        self.ports.iter().find(|(rule_protocol, ports)| {
+            *rule_protocol == protocol && ports.contains(&u16::from_be_bytes(port))
+        })?;
+
         // The address may be in a CIDR of a rule that is newer than the connection.
         let is_outside = lookup.peer == identity::WORLD && direction == Direction::Egress;
         let peer = if is_outside {
@@ -151,6 +154,7 @@ impl ProxyRuleSet {
         } else {
             lookup.peer
         };
+
         let finder = Finder {
             set: self,
             lists: RefCell::default(),
@@ -158,14 +162,13 @@ impl ProxyRuleSet {
         // The programs check unknown pods for each packet.
         let unused_forms = KeyForms(self.unused_forms | KeyForms::UNKNOWN_PODS.0);
         let verdicts = [peer].iter().chain(selectors).fold(0, |verdicts, peer| {
-            let (set, port_prefixes) = (PolicySet(1), self.port_prefixes);
             let mut query = PolicyQuery {
-                set,
+                set: PolicySet(1),
                 peer: *peer,
                 shift: identity_bits,
                 protocol,
                 port,
-                port_prefixes,
+                port_prefixes: self.port_prefixes,
                 unused_forms,
             };
             verdicts
@@ -173,6 +176,7 @@ impl ProxyRuleSet {
                     self.block_around(lookup.peer_address.into())
                 })
         });
+
         let everything = verdicts & PolicyVerdict::Allow as u8 != 0;
         let denied = Allowed {
             is_authenticated: verdicts & PolicyEntry::AUTHENTICATION != 0,
@@ -210,14 +214,14 @@ struct Finder<'a> {
 
 impl Rules for Finder<'_> {
     fn verdict(&self, key: &PolicyKey) -> u8 {
-        let Ok(at) = self
+        let Ok(index) = self
             .set
             .entries
             .binary_search_by_key(&key_of(key), |(key, ..)| *key)
         else {
             return 0;
         };
-        let (_, verdict, lists) = &self.set.entries[at];
+        let (_, verdict, lists) = &self.set.entries[index];
         if verdict & PolicyEntry::PROXY != 0 {
             self.lists.borrow_mut().extend(lists);
         }

@@ -18,7 +18,8 @@ use super::{MAX_ADDRESSES, PolicyContext};
 use crate::Problem;
 use crate::records::Records;
 
-/// Ports in another cluster that one rule may need. A pod can have any number of them under one name.
+/// Maximum number of ports in a remote cluster that one rule may resolve to. A pod can have any
+/// number of ports with the same name.
 const MAX_PORTS: usize = 4 * MAX_ADDRESSES;
 
 /// Pods that a rule applies to.
@@ -33,26 +34,29 @@ impl PolicyContext<'_> {
     /// Adds rules for the ports that pods have under the names in an egress rule.
     pub(super) fn add_receiver_rules(
         &self,
-        (rule, list): (&PolicyRule, Option<&RuleList>),
+        rule: &PolicyRule,
+        list: Option<&RuleList>,
         receivers: &Receivers,
         rule_set: &mut RuleSet,
     ) {
         if rule.port_names.is_empty() {
             return;
         }
+
         let verdict = if rule.deny {
             PolicyVerdict::Deny
         } else {
             PolicyVerdict::Allow
         };
-        let to = |peer: u32, ports: PolicyKey| PolicyKey {
+        let key_for = |peer: u32, ports: PolicyKey| PolicyKey {
             peer,
             kind: PeerKind::Identity as u8,
             ..ports
         };
+
         for (cluster, records) in self.all_records() {
             let selected = self.selected(rule, cluster, records, receivers);
-            if self.allows_so_many(cluster, &selected) {
+            if self.is_within_limits(cluster, &selected) {
                 for Receiver {
                     address,
                     identity,
@@ -73,12 +77,14 @@ impl PolicyContext<'_> {
                             list,
                         );
                     } else {
-                        keys.for_each(|key| rule_set.add_with(to(identity.0, key), verdict, list));
+                        keys.for_each(|key| {
+                            rule_set.add_with(key_for(identity.0, key), verdict, list);
+                        });
                     }
                 }
             } else if rule.deny {
                 for receiver in selected {
-                    rule_set.add(to(receiver.identity.0, PolicyKey::default()), verdict);
+                    rule_set.add(key_for(receiver.identity.0, PolicyKey::default()), verdict);
                 }
             }
         }
@@ -102,13 +108,16 @@ impl PolicyContext<'_> {
             self.all_records()
                 .filter(|(cluster, _)| may_matter(cluster))
                 .find(|(cluster, records)| {
-                    !self.allows_so_many(cluster, &self.selected(rule, cluster, records, receivers))
+                    !self.is_within_limits(
+                        cluster,
+                        &self.selected(rule, cluster, records, receivers),
+                    )
                 })
         })?;
-        let (policy, cluster) = (name.clone(), cluster.clone());
+
         Some(Problem::TooManyReceivers {
-            policy,
-            cluster,
+            policy: name.clone(),
+            cluster: cluster.clone(),
             addresses: MAX_ADDRESSES,
             ports: MAX_PORTS,
         })
@@ -122,7 +131,7 @@ impl PolicyContext<'_> {
         records: &'r Records,
         receivers: &'r Receivers,
     ) -> Vec<Receiver<'r>> {
-        let mut found = Vec::new();
+        let mut selected_pods = Vec::new();
         for (identity, labels, ports) in with_names_of(rule, cluster, records, receivers) {
             let receiver = |(address, ports)| {
                 self.is_peer(rule, identity, labels, address)
@@ -133,9 +142,9 @@ impl PolicyContext<'_> {
                     })
             };
             match ports {
-                Ports::Same(ports) => found.extend(receiver((None, ports))),
+                Ports::Same(ports) => selected_pods.extend(receiver((None, ports))),
                 Ports::ByAddress(addresses) => {
-                    found.extend(
+                    selected_pods.extend(
                         addresses
                             .iter()
                             .map(|(address, ports)| (Some(*address), ports))
@@ -144,10 +153,10 @@ impl PolicyContext<'_> {
                 }
             }
         }
-        found
+        selected_pods
     }
 
-    fn allows_so_many(&self, cluster: &ClusterName, receivers: &[Receiver<'_>]) -> bool {
+    fn is_within_limits(&self, cluster: &ClusterName, receivers: &[Receiver<'_>]) -> bool {
         let addresses = receivers
             .iter()
             .filter(|receiver| receiver.address.is_some())

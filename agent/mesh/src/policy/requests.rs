@@ -14,13 +14,13 @@ pub use target::RequestTarget;
 /// Finds the rules of a list that match the method, the host and the path of a request.
 #[derive(Debug)]
 pub struct HttpMatcher {
-    /// The different expressions for these three.
+    /// The distinct regular expressions for the method, the host and the path, in this order.
     fields: [RegexSet; 3],
-    /// For each rule, the positions of its expressions.
+    /// For each rule, the index of its expression in each of `fields`. `None` matches any value.
     rules: Vec<[Option<usize>; 3]>,
 }
 
-/// A request, as far as flows and the command line have it.
+/// The parts of an L7 request that flows record and that users can give on the command line.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
     /// The target is the path with the query.
@@ -39,9 +39,11 @@ pub enum Request {
 }
 
 impl HttpMatcher {
-    /// Compiles a list. If that fails, which the apiserver has ruled out, it matches nothing.
+    /// Compiles a list of rules. If an expression is invalid, the matcher matches nothing. That
+    /// should not happen, because the apiserver validates the expressions.
     pub fn new(rules: &[HttpRule]) -> Self {
-        let (mut expressions, mut positions) = ([const { Vec::new() }; 3], BTreeMap::new());
+        let mut expressions = [const { Vec::new() }; 3];
+        let mut positions = BTreeMap::new();
         let rules = rules.iter().map(|rule| {
             std::array::from_fn(|field| {
                 let expression = [&rule.method, &rule.host, &rule.path][field].as_deref()?;
@@ -52,6 +54,7 @@ impl HttpMatcher {
             })
         });
         let rules = rules.collect();
+
         match expressions.map(HttpRule::compile) {
             [Ok(methods), Ok(hosts), Ok(paths)] => Self {
                 fields: [methods, hosts, paths],
@@ -64,7 +67,8 @@ impl HttpMatcher {
         }
     }
 
-    /// Returns the positions of the rules that match, whatever their headers. Without a host, every one matches.
+    /// Returns the indexes of the matching rules, ignoring their header conditions. If `host` is
+    /// `None`, host conditions are ignored as well.
     pub fn matching(
         &self,
         method: &str,
@@ -72,24 +76,28 @@ impl HttpMatcher {
         target: &str,
     ) -> impl Iterator<Item = usize> {
         let values = [Some(method.as_bytes()), host, Some(target.as_bytes())];
-        let found: [Option<SetMatches>; 3] = std::array::from_fn(|field| {
-            values[field]
-                .filter(|_| !self.fields[field].is_empty())
-                .map(|value| self.fields[field].matches(value))
+        let field_matches: [Option<SetMatches>; 3] = std::array::from_fn(|field| {
+            let expressions = &self.fields[field];
+            if expressions.is_empty() {
+                return None;
+            }
+            values[field].map(|value| expressions.matches(value))
         });
-        (0..self.rules.len()).filter(move |at| {
-            let mut conditions = self.rules[*at].iter().zip(&found).rev();
-            conditions.all(|(position, found)| {
+
+        (0..self.rules.len()).filter(move |index| {
+            let mut conditions = self.rules[*index].iter().zip(&field_matches).rev();
+            conditions.all(|(position, field_matches)| {
                 position
-                    .zip(found.as_ref())
-                    .is_none_or(|(position, found)| found.matched(position))
+                    .zip(field_matches.as_ref())
+                    .is_none_or(|(position, field_matches)| field_matches.matched(position))
             })
         })
     }
 }
 
 impl Request {
-    /// Describes the first rule of a list that allows it. Conditions on what it lacks, such as headers, count as met.
+    /// Describes the first rule that allows this request. Conditions on fields that `Request` does
+    /// not have, such as headers, count as met.
     pub(crate) fn allowed_by(&self, rules: &Layer7Rules) -> Option<String> {
         match (self, rules) {
             (
@@ -102,7 +110,11 @@ impl Request {
             ) => {
                 let matcher = HttpMatcher::new(rules);
                 let host = host.as_deref().map(str::as_bytes);
-                let matching = |target| matcher.matching(method, host, target).map(|at| &rules[at]);
+                let matching = |target| {
+                    matcher
+                        .matching(method, host, target)
+                        .map(|index| &rules[index])
+                };
 
                 // Only a rule that ignores the path can allow an ambiguous one.
                 let Some(forms) = RequestTarget::new(target) else {
@@ -119,10 +131,8 @@ impl Request {
             }
             (Self::Kafka { api, topic }, Layer7Rules::Kafka(rules)) => {
                 let allowing = rules.iter().find(|rule| {
-                    let (version, client) = (
-                        rule.version.unwrap_or_default(),
-                        rule.client_id.as_deref().unwrap_or_default(),
-                    );
+                    let version = rule.version.unwrap_or_default();
+                    let client = rule.client_id.as_deref().unwrap_or_default();
                     match topic {
                         Some(topic) => {
                             rule.allows(*api, version, client.as_bytes(), Some(topic.as_bytes()))
@@ -151,10 +161,11 @@ impl FromStr for Request {
         let [method, url] = text.split_whitespace().collect::<Vec<_>>()[..] else {
             return Err(invalid());
         };
+
         let (host, target) = match url.strip_prefix("http://") {
-            Some(rest) => rest
-                .find('/')
-                .map_or((Some(rest), "/"), |at| (Some(&rest[..at]), &rest[at..])),
+            Some(rest) => rest.find('/').map_or((Some(rest), "/"), |index| {
+                (Some(&rest[..index]), &rest[index..])
+            }),
             None if url.starts_with('/') => (None, url),
             None => return Err(invalid()),
         };

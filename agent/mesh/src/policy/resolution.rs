@@ -24,29 +24,31 @@ impl PolicyContext<'_> {
     /// Returns `None` if there are more rules than the map has entries.
     pub(super) fn resolve(
         &self,
-        (record, policy): (&NamespacedName, &Policy),
+        record: &NamespacedName,
+        policy: &Policy,
         own_ports: &BTreeSet<NamedPort>,
         receivers: &Receivers,
         selectors: &mut SelectorCache,
     ) -> Option<ResolvedPolicy> {
         let mut peers = |rule: &PolicyRule| self.peers(rule, selectors);
-        let default_allow = [policy.ingress_default_allow, policy.egress_default_allow];
         let mut resolved = ResolvedPolicy {
-            default_allow,
+            ingress_default_allow: policy.ingress_default_allow,
+            egress_default_allow: policy.egress_default_allow,
             ..ResolvedPolicy::default()
         };
+
         if let Some(rules) = &policy.ingress {
             let named = |rule: &PolicyRule| {
                 named_ports::named(&rule.port_names, own_ports)
                     .flat_map(named_port)
                     .collect()
             };
-            resolved.ingress =
-                Some(self.resolve_rules((record, rules), &mut peers, named, None)?);
+            resolved.ingress = Some(self.resolve_rules(record, rules, &mut peers, named, None)?);
         }
         if let Some(rules) = &policy.egress {
             resolved.egress = Some(self.resolve_rules(
-                (record, rules),
+                record,
+                rules,
                 &mut peers,
                 |_| Vec::new(),
                 Some(receivers),
@@ -55,12 +57,15 @@ impl PolicyContext<'_> {
         Some(resolved)
     }
 
-    /// `named` returns more ports for all peers of a rule, `receivers` have the ports for names in egress rules.
+    /// Resolves the rules of one direction. Returns `None` if they do not fit into the policy map.
+    ///
+    /// Port names are resolved by `named_port_keys` for ingress, and by `receivers` for egress.
     fn resolve_rules(
         &self,
-        (record, rules): (&NamespacedName, &[PolicyRule]),
+        record: &NamespacedName,
+        rules: &[PolicyRule],
         mut peers: impl FnMut(&PolicyRule) -> Vec<(PeerKind, u32)>,
-        named: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
+        named_port_keys: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
         receivers: Option<&Receivers>,
     ) -> Option<RuleSet> {
         let mut rule_set = RuleSet::default();
@@ -85,48 +90,35 @@ impl PolicyContext<'_> {
             });
             let authenticated = ports(Some(&rule.authenticated_ports()));
             let mut ports = ports(rule.own_ports());
-            ports.extend(named(rule));
+            ports.extend(named_port_keys(rule));
             ports.extend(rule.icmp_types.iter().copied().map(icmp));
+
             let selectors = rule
                 .names
                 .iter()
                 .map(|name| (PeerKind::Identity, number_of(name)));
             for (kind, peer) in peers(rule).into_iter().chain(selectors) {
-                if let Some((ports, names)) = &dns {
-                    for ports in ports {
-                        rule_set.add_with(
-                            PolicyKey {
-                                peer,
-                                kind: kind as u8,
-                                ..*ports
-                            },
-                            verdict,
-                            Some(names),
-                        );
+                let with_peer = |key: &PolicyKey| PolicyKey {
+                    peer,
+                    kind: kind as u8,
+                    ..*key
+                };
+                if let Some((dns_keys, dns_rules)) = &dns {
+                    for key in dns_keys {
+                        rule_set.add_with(with_peer(key), verdict, Some(dns_rules));
                     }
                 }
-                for ports in &ports {
-                    rule_set.add_with(
-                        PolicyKey {
-                            peer,
-                            kind: kind as u8,
-                            ..*ports
-                        },
-                        verdict,
-                        list.as_ref(),
-                    );
+                for key in &ports {
+                    rule_set.add_with(with_peer(key), verdict, list.as_ref());
                 }
-                for ports in &authenticated {
-                    rule_set.authenticate(PolicyKey {
-                        peer,
-                        kind: kind as u8,
-                        ..*ports
-                    });
+                for key in &authenticated {
+                    rule_set.authenticate(with_peer(key));
                 }
                 if rule_set.len() > self.limits.policy {
                     return None;
                 }
             }
+
             rule_set.selectors.extend(rule.names.iter().cloned());
             rule_set
                 .by_address
@@ -137,7 +129,7 @@ impl PolicyContext<'_> {
                     .add(blocks(rule), &ports, verdict, Some(&names));
             }
             if let Some(receivers) = receivers {
-                self.add_receiver_rules((rule, list.as_ref()), receivers, &mut rule_set);
+                self.add_receiver_rules(rule, list.as_ref(), receivers, &mut rule_set);
             }
             if rule_set.len() > self.limits.policy {
                 return None;
@@ -150,18 +142,21 @@ impl PolicyContext<'_> {
         let Some(peers) = rule.own_peers() else {
             return vec![(PeerKind::Any, 0)];
         };
-        let mut found = Vec::new();
+
+        let mut resolved_peers = Vec::new();
         if self.is_world(peers, rule.deny) {
-            found.push((PeerKind::Identity, identity::WORLD));
+            resolved_peers.push((PeerKind::Identity, identity::WORLD));
         }
         for peer in peers {
             match peer {
-                PolicyPeer::Pods(selector) => self.pods(selector, rule.deny, selectors, &mut found),
-                PolicyPeer::Entity(entity) => found.extend(self.entity(*entity)),
+                PolicyPeer::Pods(selector) => {
+                    self.pods(selector, rule.deny, selectors, &mut resolved_peers);
+                }
+                PolicyPeer::Entity(entity) => resolved_peers.extend(self.entity(*entity)),
                 PolicyPeer::Addresses { .. } => {}
             }
         }
-        found
+        resolved_peers
     }
 
     /// Whether ranges in a rule cover all addresses outside of the mesh. Clients that another node forwards have the
@@ -177,6 +172,7 @@ impl PolicyContext<'_> {
                 PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => false,
             })
         };
+
         let [ipv4, ipv6] = self.pod_families;
         let is_covered = [ipv4 && covers(true), ipv6 && covers(false)];
         if deny {
@@ -186,37 +182,41 @@ impl PolicyContext<'_> {
         }
     }
 
+    /// Appends the policy map peers for a pod selector to `resolved_peers`.
     pub(super) fn pods(
         &self,
         selector: &Selector,
         deny: bool,
         selectors: &mut SelectorCache,
-        found: &mut Vec<(PeerKind, u32)>,
+        resolved_peers: &mut Vec<(PeerKind, u32)>,
     ) {
         match selector::clusters(selector) {
             // The selector matches whole clusters, including pods that are not known yet. One rule per
             // cluster is enough.
-            Some(selector::Clusters::All) => found.push((PeerKind::Mesh, 0)),
+            Some(selector::Clusters::All) => resolved_peers.push((PeerKind::Mesh, 0)),
             Some(selector::Clusters::Named(names)) => {
                 let named = self
                     .all_records()
                     .filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
                 let ids = named.filter_map(|(_, records)| records.id());
-                found.extend(ids.map(|id| (PeerKind::Cluster, u32::from(id.get()))));
+                resolved_peers.extend(ids.map(|id| (PeerKind::Cluster, u32::from(id.get()))));
             }
             None => {
-                found.extend(
+                resolved_peers.extend(
                     selectors
                         .select(selector, self)
                         .iter()
                         .map(|identity| (PeerKind::Identity, identity.0)),
                 );
-                // A pod whose labels have not arrived may be among the denied ones.
-                let clusters = self
-                    .all_records()
-                    .filter(|(name, _)| deny && selector::may_select_in(selector, name));
-                let ids = clusters.filter_map(|(_, records)| records.id());
-                found.extend(ids.map(|id| (PeerKind::Identity, unknown_pods_of(id))));
+
+                // A deny rule may also select pods whose labels have not arrived yet.
+                if deny {
+                    let clusters = self
+                        .all_records()
+                        .filter(|(name, _)| selector::may_select_in(selector, name));
+                    let ids = clusters.filter_map(|(_, records)| records.id());
+                    resolved_peers.extend(ids.map(|id| (PeerKind::Identity, unknown_pods_of(id))));
+                }
             }
         }
     }
@@ -280,19 +280,24 @@ fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
     keys
 }
 
-/// Returns the rule key of an ICMP type, likewise without a peer.
+/// Returns the rule key for an ICMP type, with the peer left unset.
 fn icmp(icmp: IcmpType) -> PolicyKey {
-    const ICMP: [u8; 2] = [1, 58];
-    let (protocol, port) = (ICMP[usize::from(icmp.v6)], [0, icmp.number]);
+    const IPPROTO_ICMP: u8 = 1;
+    const IPPROTO_ICMPV6: u8 = 58;
+
     PolicyKey {
-        protocol,
-        port,
+        protocol: if icmp.v6 {
+            IPPROTO_ICMPV6
+        } else {
+            IPPROTO_ICMP
+        },
+        port: [0, icmp.number],
         port_prefix_len: PolicyKey::ONE_PORT,
         ..PolicyKey::default()
     }
 }
 
-/// Returns the rule keys of a single port, likewise without a peer.
+/// Returns the rule keys for a single named port, with the peer left unset.
 pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
     ports(Some(&[PolicyPort {
         protocol: port.protocol,
@@ -301,19 +306,20 @@ pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
     }]))
 }
 
-/// Returns a rule key for each protocol and port prefix. The peer is still missing.
+/// Returns a rule key for each protocol and port prefix, with the peer left unset.
 pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
     let Some(ports) = ports else {
         return vec![PolicyKey::default()];
     };
-    let mut found = Vec::new();
+
+    let mut keys = Vec::new();
     for PolicyPort {
         protocol,
         port,
         end_port,
     } in ports
     {
-        let of_protocols = |(port, port_prefix_len): (u16, u8)| {
+        let keys_for_prefix = |(port, port_prefix_len): (u16, u8)| {
             let port = port.to_be_bytes();
             let protocols = protocol_numbers(*protocol).iter();
             protocols.map(move |protocol| PolicyKey {
@@ -325,13 +331,15 @@ pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
         };
         match port {
             // All ports of all protocols. This includes protocols without ports.
-            None if *protocol == Protocol::Any => found.push(PolicyKey::default()),
-            None => found.extend(of_protocols((0, 0))),
+            None if *protocol == Protocol::Any => keys.push(PolicyKey::default()),
+            None => keys.extend(keys_for_prefix((0, 0))),
             Some(first) => {
                 let last = end_port.unwrap_or(*first).max(*first);
-                found.extend(port_range::prefixes(first.get()..=last.get()).flat_map(of_protocols));
+                keys.extend(
+                    port_range::prefixes(first.get()..=last.get()).flat_map(keys_for_prefix),
+                );
             }
         }
     }
-    found
+    keys
 }

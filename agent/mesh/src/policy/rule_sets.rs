@@ -24,10 +24,10 @@ pub(crate) type RuleMaps = (
     BTreeMap<BlockKey, BlockEntry>,
 );
 
-/// The rules for layer 7 of a key.
+/// The L7 rules of a policy key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Proxied {
-    /// The key also has a rule without any.
+    /// Whether the key also has a rule without L7 restrictions, which allows every request.
     allows_all: bool,
     lists: BTreeSet<RuleList>,
 }
@@ -36,14 +36,14 @@ struct Proxied {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleSet {
     rules: BTreeMap<PolicyKey, PolicyVerdict>,
-    /// Until [`RuleSet::number_cidrs`] turns them into `blocks` and more `rules`.
+    /// The CIDR rules, until [`RuleSet::number_cidrs`] converts them to `blocks` and `rules`.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
     /// The entries of `rules` that send packets to the proxy.
     proxied: BTreeMap<PolicyKey, Proxied>,
     /// Connections that must have mTLS, if they are allowed. `rules` need not have these keys.
     authenticated: BTreeSet<PolicyKey>,
-    /// The selectors among the peers of `rules`.
+    /// The `toFQDNs` selectors that appear as peers in `rules`.
     pub(super) selectors: BTreeSet<DnsPattern>,
     port_prefixes: u16,
     unused_forms: KeyForms,
@@ -88,7 +88,7 @@ impl RuleSet {
         self.note_form(key);
     }
 
-    /// Requires mTLS of the connections with a key. It does not allow them.
+    /// Requires mTLS for connections that match a key. This does not by itself allow them.
     pub(super) fn authenticate(&mut self, key: PolicyKey) {
         self.authenticated.insert(key);
         self.note_form(key);
@@ -102,7 +102,7 @@ impl RuleSet {
         }
     }
 
-    /// Adds a rule. With a list, it allows only these requests.
+    /// Adds a rule. If `list` is given, the rule allows only requests that match these L7 rules.
     pub(super) fn add_with(
         &mut self,
         key: PolicyKey,
@@ -112,6 +112,7 @@ impl RuleSet {
         let Some(list) = list else {
             return self.add(key, verdict);
         };
+
         let allows_all = self.rules.contains_key(&key);
         let mut proxied = self.proxied.remove(&key).unwrap_or(Proxied {
             allows_all,
@@ -123,7 +124,7 @@ impl RuleSet {
         self.unused_forms.0 &= !KeyForms::PROXY.0;
     }
 
-    /// The different lists of requests, sorted.
+    /// Returns the distinct L7 rule lists of this set, sorted.
     fn lists(&self) -> Vec<&RuleList> {
         Vec::from_iter(
             self.proxied
@@ -135,44 +136,43 @@ impl RuleSet {
 
     /// Whether a rule for DNS allows a name at any server. `None` without such rules.
     pub(super) fn allows_query(&self, name: &str) -> Option<bool> {
-        let of_dns = || {
+        let dns_verdicts = || {
             let lists = self.proxied.iter().flat_map(|(key, proxied)| {
                 proxied.lists.iter().map(move |list| (key, proxied, list))
             });
             lists.filter_map(|(key, proxied, list)| match &*list.rules {
                 Layer7Rules::Dns(names) => Some((
                     key,
-                    proxied.allows_all || names.iter().any(|one| one.matches(name)),
+                    proxied.allows_all || names.iter().any(|pattern| pattern.matches(name)),
                 )),
                 _ => None,
             })
         };
+
+        // A rule that allows all protocols to a DNS server also allows every query.
         let is_wider = |(key, verdict): (&PolicyKey, &PolicyVerdict)| {
             let is_for_servers = |(dns, _): (&PolicyKey, _)| {
                 key.kind != PeerKind::Identity as u8 || key.peer == dns.peer
             };
-            *verdict == PolicyVerdict::Allow && key.protocol == 0 && of_dns().any(is_for_servers)
+            *verdict == PolicyVerdict::Allow
+                && key.protocol == 0
+                && dns_verdicts().any(is_for_servers)
         };
-        of_dns()
-            .next()
-            .map(|_| of_dns().any(|(_, is_allowed)| is_allowed) || self.rules.iter().any(is_wider))
+
+        dns_verdicts().next().map(|_| {
+            dns_verdicts().any(|(_, is_allowed)| is_allowed) || self.rules.iter().any(is_wider)
+        })
     }
 
-    /// Returns the rules for the proxy; `None` if it gets no packets.
+    /// Returns the rules that the proxy needs, or `None` if the set has no L7 or mTLS rules.
     pub(super) fn for_proxy(&self) -> Option<ProxyRuleSet> {
         if self.proxied.is_empty() && self.authenticated.is_empty() {
             return None;
         }
+
         let lists = self.lists();
-        let positions = |key: &PolicyKey| -> Vec<usize> {
-            let own = self
-                .proxied
-                .get(key)
-                .into_iter()
-                .flat_map(|proxied| &proxied.lists);
-            own.filter_map(|list| lists.binary_search(&list).ok())
-                .collect()
-        };
+
+        // The proxy needs every rule whose ports overlap a port with L7 or mTLS rules.
         let ports: BTreeSet<_> = self
             .proxied
             .keys()
@@ -191,43 +191,19 @@ impl RuleSet {
                 || ports.range(within).next().is_some()
                 || (0..key.port_prefix_len).any(around)
         };
+
         let entries = self
             .verdicts()
             .filter(is_needed)
-            .map(|(key, verdict)| (key_of(key), verdict, positions(key)));
+            .map(|(key, verdict)| (key_of(key), verdict, self.list_indexes(key, &lists)));
         let mut entries: Vec<_> = entries.collect();
         entries.sort_by_key(|(key, ..)| *key);
-        let selectors = self.selectors.iter().map(|selector| {
-            let number = number_of(selector);
-            let keys = self
-                .rules
-                .range(
-                    PolicyKey {
-                        peer: number,
-                        ..PolicyKey::default()
-                    }..,
-                )
-                .map(|(key, _)| key);
-            let ports = keys.take_while(|key| key.peer == number).flat_map(|key| {
-                let requests = positions(key).into_iter().flat_map(usize::to_be_bytes);
-                [
-                    key.port[0],
-                    key.port[1],
-                    key.protocol,
-                    key.port_prefix_len,
-                    self.verdict_of(key),
-                ]
-                .into_iter()
-                .chain(requests)
-            });
-            (
-                selector.clone(),
-                NameSelector {
-                    number,
-                    ports: hash(&ports.collect::<Vec<_>>()),
-                },
-            )
-        });
+
+        let selectors = self
+            .selectors
+            .iter()
+            .map(|pattern| (pattern.clone(), self.name_selector(pattern, &lists)));
+
         Some(ProxyRuleSet {
             entries,
             needs_certificate: !self.authenticated.is_empty(),
@@ -247,24 +223,58 @@ impl RuleSet {
         })
     }
 
-    /// The values of the `POLICY` map.
+    /// Returns the indexes of a key's L7 rule lists in the sorted `lists`.
+    fn list_indexes(&self, key: &PolicyKey, lists: &[&RuleList]) -> Vec<usize> {
+        self.proxied
+            .get(key)
+            .into_iter()
+            .flat_map(|proxied| &proxied.lists)
+            .filter_map(|list| lists.binary_search(&list).ok())
+            .collect()
+    }
+
+    /// Returns the peer number of a `toFQDNs` selector, with a hash of what the selector allows.
+    fn name_selector(&self, pattern: &DnsPattern, lists: &[&RuleList]) -> NameSelector {
+        let number = number_of(pattern);
+        let first_key = PolicyKey {
+            peer: number,
+            ..PolicyKey::default()
+        };
+        let keys = self.rules.range(first_key..).map(|(key, _)| key);
+
+        let mut bytes: Vec<u8> = Vec::new();
+        for key in keys.take_while(|key| key.peer == number) {
+            bytes.extend(key.port);
+            bytes.extend([key.protocol, key.port_prefix_len, self.verdict_of(key)]);
+            for index in self.list_indexes(key, lists) {
+                bytes.extend(index.to_be_bytes());
+            }
+        }
+        NameSelector {
+            number,
+            ports: hash(&bytes),
+        }
+    }
+
+    /// Returns each key with its verdict byte for the `POLICY` map.
     fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
-        let of_mtls = |key| {
+        let mtls_flag = |key| {
             if self.authenticated.contains(key) {
                 PolicyEntry::AUTHENTICATION
             } else {
                 0
             }
         };
-        let others = self
+
+        let mtls_only_keys = self
             .authenticated
             .iter()
             .filter(|key| !self.rules.contains_key(key));
         let rules = self
             .rules
             .iter()
-            .map(move |(key, verdict)| (key, self.with_proxy(key, *verdict) | of_mtls(key)));
-        rules.chain(others.map(|key| (key, PolicyEntry::AUTHENTICATION)))
+            .map(move |(key, verdict)| (key, self.with_proxy(key, *verdict) | mtls_flag(key)));
+        rules.chain(mtls_only_keys.map(|key| (key, PolicyEntry::AUTHENTICATION)))
     }
 
     fn verdict_of(&self, key: &PolicyKey) -> u8 {
@@ -294,7 +304,7 @@ impl RuleSet {
         self.rules.keys()
     }
 
-    /// Number of rules. One with mTLS counts twice.
+    /// Returns the number of rules. A rule that also requires mTLS counts twice.
     pub(super) fn len(&self) -> usize {
         self.rules.len() + self.authenticated.len()
     }
@@ -369,6 +379,7 @@ impl RuleSet {
             ]
         });
         let mut bytes: Vec<u8> = bytes.collect();
+
         for (cidr, entry) in &self.blocks {
             let key = cidr_key(*cidr);
             bytes.extend(key.address.0);
@@ -402,25 +413,26 @@ impl RuleSets {
         rule_sets: impl Iterator<Item = RuleSet>,
         hash: impl Fn(&RuleSet) -> u32,
     ) {
-        let before = std::mem::take(&mut self.ids);
-        let mut taken: BTreeSet<_> = before
+        let previous_ids = std::mem::take(&mut self.ids);
+        let mut taken_ids: BTreeSet<_> = previous_ids
             .values()
             .copied()
             .chain([PolicySet::DENY_ALL])
             .collect();
+
         // Sorted, so that IDs do not depend on the order of endpoints if hashes collide.
         for rule_set in rule_sets
             .filter(|rule_set| rule_set.len() > 0)
             .collect::<BTreeSet<_>>()
         {
-            let number = before.get(&rule_set).copied().unwrap_or_else(|| {
+            let number = previous_ids.get(&rule_set).copied().unwrap_or_else(|| {
                 let mut number = PolicySet(hash(&rule_set).max(1));
-                while taken.contains(&number) {
+                while taken_ids.contains(&number) {
                     number = PolicySet(number.0.wrapping_add(1).max(1));
                 }
                 number
             });
-            taken.insert(number);
+            taken_ids.insert(number);
             self.ids.insert(rule_set, number);
         }
     }
@@ -474,8 +486,9 @@ impl RuleSets {
 
 /// Returns the rule sets that are left out, if all together need more than `limit` entries of a map.
 ///
-/// Each set comes with the namespace of its pods. Namespaces that need less come first, and there the smaller sets. So a
-/// namespace loses nothing unless it needs more than its share.
+/// Each set is paired with the namespace of its pods. Namespaces that need fewer entries are served
+/// first, and within a namespace smaller sets are served first. A namespace therefore loses nothing
+/// unless it needs more than its share.
 pub(super) fn without_room<'a>(
     rule_sets: &[(&str, &'a RuleSet)],
     size: impl Fn(&RuleSet) -> usize,
@@ -489,6 +502,7 @@ pub(super) fn without_room<'a>(
     {
         return BTreeSet::new();
     }
+
     let mut by_namespace = BTreeMap::<_, BTreeSet<_>>::new();
     for (namespace, rule_set) in rule_sets {
         by_namespace
@@ -498,7 +512,10 @@ pub(super) fn without_room<'a>(
     }
     let mut by_need: Vec<_> = by_namespace.into_values().collect();
     by_need.sort_by_cached_key(|rule_sets| rule_sets.iter().map(|(size, _)| size).sum::<usize>());
-    let (mut room, mut with_room, mut without_room) = (limit, BTreeSet::new(), BTreeSet::new());
+
+    let mut room = limit;
+    let mut with_room = BTreeSet::new();
+    let mut without_room = BTreeSet::new();
     for (size, rule_set) in by_need.into_iter().flatten() {
         if size > room && !with_room.contains(rule_set) {
             without_room.insert(rule_set);
@@ -511,11 +528,14 @@ pub(super) fn without_room<'a>(
 
 /// FNV-1a with 64 bits, folded to 32 bits with XOR (RFC 9923).
 pub(crate) fn hash(bytes: &[u8]) -> u32 {
-    let long = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01b3;
+
+    let full_hash = bytes.iter().fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
     });
-    let [high, low] = [long >> 32, long & u64::from(u32::MAX)]
-        .map(|half| u32::try_from(half).expect("a half has 32 bits"));
+    let high = u32::try_from(full_hash >> 32).expect("a half has 32 bits");
+    let low = u32::try_from(full_hash & u64::from(u32::MAX)).expect("a half has 32 bits");
     high ^ low
 }
 

@@ -6,16 +6,17 @@ use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, Label, LabelKey, LabelOperator, Labels, Selector,
 };
 
-/// Whether the selector matches a pod. `labels` are those of its identity, and `others` those that identities leave out.
+/// Whether the selector matches a pod. `labels` are the labels of the pod's identity, and
+/// `extra_labels` are the pod labels that identities leave out.
 pub(super) fn selects_pod(
     selector: &Selector,
     labels: &Labels,
-    others: &BTreeMap<String, String>,
+    extra_labels: &BTreeMap<String, String>,
 ) -> bool {
     selector
         .expressions
         .iter()
-        .all(|expression| expression.holds_for_pod(labels, others))
+        .all(|expression| expression.holds_for_pod(labels, extra_labels))
 }
 
 /// Whether the selector may match a pod of which only the cluster is known.

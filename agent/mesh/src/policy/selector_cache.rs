@@ -10,7 +10,7 @@ use super::PolicyContext;
 pub(super) struct SelectorCache(BTreeMap<Selector, BTreeSet<NumericIdentity>>);
 
 impl SelectorCache {
-    /// Returns the identities that a selector matches, and follows it from now on.
+    /// Returns the identities that a selector matches, and keeps the result up to date from now on.
     pub(super) fn select(
         &mut self,
         selector: &Selector,
@@ -27,8 +27,8 @@ impl SelectorCache {
         })
     }
 
-    /// Follows a change of an identity, which has no labels if it is gone. Returns whether a selector matches other
-    /// identities now.
+    /// Updates the labels of an identity; `None` means that the identity was deleted. Returns
+    /// whether the matches of any selector changed.
     pub(super) fn update(&mut self, identity: NumericIdentity, labels: Option<&Labels>) -> bool {
         let mut has_changed = false;
         for (selector, selected) in &mut self.0 {
@@ -42,7 +42,7 @@ impl SelectorCache {
         has_changed
     }
 
-    /// Forgets all other selectors.
+    /// Removes the selectors that are not in `used` from the cache.
     pub(super) fn retain(&mut self, used: &BTreeSet<&Selector>) {
         self.0.retain(|selector, _| used.contains(selector));
     }

@@ -1,8 +1,9 @@
 //! Finds the pods that an unreadable policy may select.
 //!
-//! - If at least the subject of the policy can be read, it is this. For example, a newer apiserver may have
-//!   added a field elsewhere.
-//! - Otherwise it is all pods of the policy's namespace, or all pods for a cluster-wide policy.
+//! - If the subject selector of the policy can still be decoded, that selector is used. For
+//!   example, a newer apiserver may have added a field elsewhere in the policy.
+//! - Otherwise the policy is assumed to select all pods in its namespace, or all pods if it is a
+//!   cluster-wide policy.
 
 use landbridge_kvstore_schema::{
     LabelExpression, LabelKey, LabelOperator, LandbridgeRecord, NamespacedName, Selector,

@@ -5,20 +5,23 @@ use std::borrow::Cow;
 /// The path and the query of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RequestTarget<'a> {
-    /// Without needless escapes, dot segments and double slashes. The query stays as it is. The server gets this one.
+    /// The target that is forwarded to the server. The path has no unnecessary percent-encoding,
+    /// dot segments or double slashes. The query is unchanged.
     pub normal: Cow<'a, str>,
-    /// Some servers take `%2F`, `%5C` and `\` for a slash. If the path has one, the rules must also allow this form.
+    /// The target with `%2F`, `%5C` and `\` replaced by slashes, as some servers interpret it. The
+    /// rules must also allow this form. `None` if the path contains none of these sequences.
     pub decoded: Option<String>,
 }
 
 impl<'a> RequestTarget<'a> {
-    /// Returns `None` if servers may disagree about the folder that the path leads to, or it is invalid.
+    /// Normalizes a request target. Returns `None` if the path is invalid, or if servers may
+    /// disagree about the directory that it refers to.
     pub fn new(target: &'a str) -> Option<Self> {
         let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
         let bytes = path.as_bytes();
-        let is_plain = |(at, byte): (usize, &u8)| match byte {
+        let is_plain = |(index, byte): (usize, &u8)| match byte {
             b'%' | b'\\' => false,
-            b'/' => !matches!(bytes.get(at + 1), Some(b'/' | b'.')),
+            b'/' => !matches!(bytes.get(index + 1), Some(b'/' | b'.')),
             _ => true,
         };
         if !path.starts_with('/') && target != "*" {
@@ -30,11 +33,14 @@ impl<'a> RequestTarget<'a> {
                 decoded: None,
             });
         }
+
         let normal = without_dots(&unescaped(path)?);
         let decoded = ["%2F", "%2f", "%5C", "%5c", "\\"]
             .iter()
             .fold(normal.clone(), |path, slash| path.replace(slash, "/"));
-        // Java's servers remove parameters first, so that `..;x` leads upwards. Others decode twice.
+
+        // Java servers strip path parameters first, so `..;x` means the parent directory. Some
+        // other servers decode the path twice.
         let is_dots = |segment: &str| {
             let segment = segment
                 .to_ascii_lowercase()
@@ -46,6 +52,7 @@ impl<'a> RequestTarget<'a> {
         if decoded.split('/').any(is_dots) {
             return None;
         }
+
         let decoded = (decoded != normal).then(|| without_dots(&decoded) + query);
         Some(Self {
             normal: (normal + query).into(),
@@ -75,7 +82,7 @@ fn unescaped(path: &str) -> Option<String> {
     Some(plain)
 }
 
-/// Removes dot segments, and then empty ones, in the order of Envoy.
+/// Removes dot segments and then empty segments, in the same order as Envoy.
 fn without_dots(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/').skip(1) {
@@ -85,6 +92,7 @@ fn without_dots(path: &str) -> String {
             _ => segments.push(segment),
         }
     }
+
     let mut plain: String = segments
         .into_iter()
         .filter(|segment| !segment.is_empty())
