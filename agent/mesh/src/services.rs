@@ -104,7 +104,7 @@ pub(crate) struct Services<'a> {
     /// The peers whose records may be outdated.
     pub(crate) stale_peers: &'a BTreeSet<ClusterName>,
     pub(crate) reserved: ReservedPorts<'a>,
-    /// `None` beside another CNI.
+    /// Settings for direct server return. `None` if Landbridge runs alongside another CNI.
     pub(crate) dsr: Option<&'a dsr::DsrSettings>,
 }
 
@@ -124,11 +124,12 @@ impl<'a> Services<'a> {
         Vec<Problem>,
         ServicesInMaps,
     ) {
-        let mut numbers = BTreeSet::new();
+        let mut used_ids = BTreeSet::new();
         let ids: BTreeMap<_, _> = services
             .keys()
-            .map(|name| (name, service_id(name, &mut numbers)))
+            .map(|name| (name, service_id(name, &mut used_ids)))
             .collect();
+
         let mut problems = Vec::new();
         let mut room = limits.for_services();
         let without_room = |service: &NamespacedName, name, size| Problem::ServiceWithoutRoom {
@@ -143,15 +144,18 @@ impl<'a> Services<'a> {
             };
             problems.push(without_room(service, map, size));
         });
-        let names: BTreeSet<&NamespacedName> = served.iter().map(|(name, _)| *name).collect();
-        let owners = frontends::owners(services, |name| names.contains(name), self.reserved);
-        let mut found: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
+        let served_names: BTreeSet<&NamespacedName> =
+            served.iter().map(|(name, _)| *name).collect();
+        let owners = frontends::owners(services, |name| served_names.contains(name), self.reserved);
+
+        let mut all_specs: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
         let mut sources = BTreeSet::new();
         let mut claims: BTreeMap<ClusterName, (usize, String)> = BTreeMap::new();
         let mut failovers = BTreeMap::new();
         let mut without_backends = BTreeSet::new();
-        // Nothing updates the others, so that their next step would stay due.
-        slow_start.retain(|name| names.contains(name));
+
+        // Services without room are not updated, so their next slow start step would stay due.
+        slow_start.retain(|name| served_names.contains(name));
         for (name, service) in served {
             let settings = settings_of(service, ids[name]);
             let candidates =
@@ -162,26 +166,23 @@ impl<'a> Services<'a> {
                         .0 += 1;
                 });
             problems.extend(self.other_ports(name, service));
-            let mut of_service: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
+
+            // The room is only committed if all frontends of the service fit.
+            let mut service_specs: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
             let mut room_left = room;
             let mut full_map = None;
             for frontend in frontends::frontends_of(service) {
-                if of_service.contains_key(&frontend.key) {
+                if service_specs.contains_key(&frontend.key) {
                     continue;
                 }
                 let Some(owner) = owners.get(&frontend.internal_key()).copied() else {
                     if frontend.key.scope == ServiceKey::INTERNAL {
-                        let (service, address) = (name.clone(), frontend.describe());
-                        problems.push(if self.reserved.is_pod(frontend.key.address.into()) {
-                            Problem::PodAddress { service, address }
-                        } else {
-                            Problem::ReservedPort { service, address }
-                        });
+                        problems.push(self.reserved_frontend_problem(name, &frontend));
                     }
                     continue;
                 };
                 if owner == name {
-                    let spec = of_service.entry(frontend.key).or_insert_with(|| {
+                    let spec = service_specs.entry(frontend.key).or_insert_with(|| {
                         let settings = ServiceSettings {
                             is_restricted: frontend.is_restricted(service),
                             is_for_this_node: frontend.is_for_this_node(&service.external),
@@ -195,29 +196,30 @@ impl<'a> Services<'a> {
                         break;
                     }
                 } else if frontend.key.scope == ServiceKey::INTERNAL {
-                    // Not reported again for external clients, who have the same address and port.
-                    let (service, holder) = (name.clone(), owner.clone());
-                    let address = frontend.describe();
+                    // Report the conflict only once: the external frontend has the same address.
                     problems.push(Problem::FrontendTaken {
-                        service,
-                        address,
-                        holder,
+                        service: name.clone(),
+                        address: frontend.describe(),
+                        holder: owner.clone(),
                     });
                 }
             }
+
             if let Some(FullMap { name: map, size }) = full_map {
                 problems.push(without_room(name, map, size));
             } else {
                 room = room_left;
-                failovers.extend(failover(name, service, &candidates, &of_service));
-                without_backends
-                    .extend(has_no_backends(service, &of_service).then(|| name.clone()));
-                found.extend(of_service);
+                failovers.extend(failover(name, service, &candidates, &service_specs));
+                if has_no_backends(service, &service_specs) {
+                    without_backends.insert(name.clone());
+                }
+                all_specs.extend(service_specs);
                 let ranges = service.external.source_ranges.iter();
                 sources
                     .extend(ranges.map(|range| SourceKey::new(settings.service, cidr_key(*range))));
             }
         }
+
         problems.extend(claims.into_iter().map(|(cluster, (addresses, example))| {
             Problem::AddressClaims {
                 cluster,
@@ -227,6 +229,7 @@ impl<'a> Services<'a> {
         }));
         problems.sort_unstable();
         problems.dedup();
+
         let is_full = problems.iter().any(Problem::is_full_service_map);
         let ids = ids
             .into_iter()
@@ -234,8 +237,24 @@ impl<'a> Services<'a> {
             .collect();
         let mut in_maps =
             ServicesInMaps::new(services, self.reserved, ids, (!is_full).then_some(room));
-        (in_maps.failovers, in_maps.without_backends) = (failovers, without_backends);
-        (found, sources, problems, in_maps)
+        in_maps.failovers = failovers;
+        in_maps.without_backends = without_backends;
+        (all_specs, sources, problems, in_maps)
+    }
+
+    /// Returns the problem to report for a frontend at a pod address or at a reserved port.
+    fn reserved_frontend_problem(
+        &self,
+        name: &NamespacedName,
+        frontend: &frontends::Frontend<'_>,
+    ) -> Problem {
+        let service = name.clone();
+        let address = frontend.describe();
+        if self.reserved.is_pod(frontend.key.address.into()) {
+            Problem::PodAddress { service, address }
+        } else {
+            Problem::ReservedPort { service, address }
+        }
     }
 
     /// Returns the services whose frontends and client ranges fit into the maps, and takes the room for them. Passes
@@ -250,36 +269,45 @@ impl<'a> Services<'a> {
     ) -> Vec<(&'a NamespacedName, &'a LocalService)> {
         let with_sizes = services.iter().map(|(name, service)| {
             let frontends = frontends::frontends_of(service).count();
-            let remote = self.remote.values().filter(|_| service.global);
-            let remote = remote.filter_map(|records| Some(records.service(name)?.backend_count()));
-            let backends = service.all_backends().count() + remote.sum::<usize>();
+            let mut backends = service.all_backends().count();
+            if service.global {
+                let remote_counts = self
+                    .remote
+                    .values()
+                    .filter_map(|records| Some(records.service(name)?.backend_count()));
+                backends += remote_counts.sum::<usize>();
+            }
             let entries = frontends * (1 + backends) + service.external.source_ranges.len();
             (entries, frontends, (name, service))
         });
         let mut by_size: Vec<_> = with_sizes.collect();
-        let mut of_namespaces: BTreeMap<&ObjectName, usize> = BTreeMap::new();
+
+        let mut namespace_entries: BTreeMap<&ObjectName, usize> = BTreeMap::new();
         for (entries, _, (name, _)) in &by_size {
-            *of_namespaces.entry(&name.namespace).or_default() += entries;
+            *namespace_entries.entry(&name.namespace).or_default() += entries;
         }
         by_size.sort_by_key(|(entries, _, (name, _))| {
-            (of_namespaces[&name.namespace], &name.namespace, *entries)
+            (
+                namespace_entries[&name.namespace],
+                &name.namespace,
+                *entries,
+            )
         });
-        let fitting = by_size
-            .into_iter()
-            .filter(|(_, frontends, (name, service))| {
-                let sources = service.external.source_ranges.len();
-                if *frontends > room.services {
-                    reject(name, "services");
-                } else if sources > room.sources {
-                    reject(name, "sources");
-                } else {
-                    room.services -= frontends;
-                    room.sources -= sources;
-                    return true;
-                }
-                false
-            });
-        fitting.map(|(.., service)| service).collect()
+
+        let mut accepted_services = Vec::new();
+        for (_, frontends, (name, service)) in by_size {
+            let sources = service.external.source_ranges.len();
+            if frontends > room.services {
+                reject(name, "services");
+            } else if sources > room.sources {
+                reject(name, "sources");
+            } else {
+                room.services -= frontends;
+                room.sources -= sources;
+                accepted_services.push((name, service));
+            }
+        }
+        accepted_services
     }
 
     pub(crate) fn summary(&self, name: &NamespacedName, service: &LocalService) -> ServiceSummary {
@@ -393,36 +421,48 @@ impl<'a> Services<'a> {
 
     /// Returns all backends that `service` may use.
     ///
-    /// It passes addresses that do not belong to the cluster of their backend to `reject`.
+    /// Calls `reject` for each backend address that does not belong to the cluster that claims it.
     fn candidates<'s>(
         &'s self,
         name: &NamespacedName,
         service: &'s LocalService,
         mut reject: impl FnMut(&ClusterName, IpAddr),
     ) -> Candidates<'s> {
-        let decided = self.traffic.weights(name);
-        let weights = Some(decided.as_ref().unwrap_or(&service.balance.weights));
+        let weight_overrides = self.traffic.weights(name);
+        let weights = Some(
+            weight_overrides
+                .as_ref()
+                .unwrap_or(&service.balance.weights),
+        );
         let weights = weights.filter(|weights| service.global && !weights.is_empty());
         let weight =
             |cluster: &ClusterName| Some(weights?.get(cluster).copied().unwrap_or_default());
+
         let member = |name: &'s ClusterName, not_ready: [u64; 2]| {
             let weight = weight(name);
             let health = not_ready.map(|known| Health {
                 known,
                 ..Health::default()
             });
-            let own = &self.local.cluster;
-            let level = level(service, weight, own, name, self.stale_peers.contains(name));
+            let local_cluster = &self.local.cluster;
+            let level = level(
+                service,
+                weight,
+                local_cluster,
+                name,
+                self.stale_peers.contains(name),
+            );
             let timeout_shift = self.quality.timeout_shift(name);
             Member {
                 name,
-                is_peer: name != own,
+                is_peer: name != local_cluster,
                 level,
                 weight,
                 health,
                 timeout_shift,
             }
         };
+
         let not_ready = [true, false].map(|is_ipv4| {
             let missing = service
                 .all_backends()
@@ -431,21 +471,27 @@ impl<'a> Services<'a> {
                 missing.filter(|(address, _)| address.to_canonical().is_ipv4() == is_ipv4);
             missing.map(|_| 1).sum()
         });
-        let own = (self.local.id.get(), member(&self.local.cluster, not_ready));
-        let mut clusters = BTreeMap::from([own]);
+        let local_member = (self.local.id.get(), member(&self.local.cluster, not_ready));
+        let mut clusters = BTreeMap::from([local_member]);
+
         let local = service.all_backends();
         let local = local.filter_map(|(ip, backend)| self.local_candidate(name, *ip, backend));
         let mut candidates: Vec<_> = local.collect();
+
         let place = self.place();
-        for (cluster, records) in self.remote.iter().filter(|_| service.global) {
+        for (cluster, records) in self.remote {
+            if !service.global {
+                break;
+            }
             let Some((id, remote)) = records.id().zip(records.service(name)) else {
                 continue;
             };
             clusters.insert(id.get(), member(cluster, [remote.not_ready.into(); 2]));
-            for (address, backend) in remote
-                .backends()
-                .filter(|_| !self.traffic.is_withdrawn(name, cluster))
-            {
+            if self.traffic.is_withdrawn(name, cluster) {
+                continue;
+            }
+
+            for (address, backend) in remote.backends() {
                 let Ok(node) = node_of(self.topology, cluster, records, *address) else {
                     reject(cluster, *address);
                     continue;
@@ -475,6 +521,7 @@ impl<'a> Services<'a> {
                 });
             }
         }
+
         Candidates {
             dsr: self.dsr_backends(
                 service,
@@ -486,7 +533,8 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Why new connections avoid a reachable node. A node without a health address cannot prove its path.
+    /// Returns the path fault that makes new connections avoid a reachable node. An untested path
+    /// counts only for remote nodes with a health address, which probes need to test the path.
     fn path_fault(&self, node: &NodeRef) -> Option<PathFault> {
         let needs_proof = || {
             node.cluster != self.local.cluster
@@ -512,12 +560,14 @@ impl<'a> Services<'a> {
         {
             return None;
         }
+
         let address = address.to_canonical();
         let node = self.node_of_backend(address, backend);
         let is_here = node
             .as_ref()
             .is_some_and(|node| self.local.is_this_node(node));
         let node_name = node.as_ref().map(|node| &node.node);
+
         Some(Candidate {
             cluster: self.local.id.get(),
             share: self.traffic.share(service, &self.local.cluster, node_name),
@@ -551,17 +601,17 @@ impl<'a> Services<'a> {
         address: IpAddr,
         backend: &LocalBackend,
     ) -> Option<NodeRef> {
-        let named = backend.node.clone().map(|node| NodeRef {
+        let named_node = backend.node.clone().map(|node| NodeRef {
             cluster: self.local.cluster.clone(),
             node,
         });
-        let found = || {
+        let node_by_address = || {
             node_of(self.topology, &self.local.cluster, self.own, address)
                 .ok()
                 .flatten()
                 .cloned()
         };
-        named.or_else(found)
+        named_node.or_else(node_by_address)
     }
 
     fn place(&self) -> Place<'a> {
@@ -575,7 +625,7 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Leaves out the ports where tunnels end.
+    /// Returns the ports of a backend, except those on which a node receives tunnel traffic.
     fn usable_ports<'s>(
         &self,
         address: IpAddr,
@@ -616,7 +666,8 @@ fn has_no_backends(service: &LocalService, frontends: &BTreeMap<ServiceKey, Serv
         && frontends.values().all(|spec| spec.backends.is_empty())
 }
 
-/// Takes the room for a frontend in `backends` and `tables`. Returns the name of the map that has too little.
+/// Reserves a frontend's entries in the `backends` and `tables` maps. Returns `None` on success, or
+/// the name of the map that is full.
 fn take_room(spec: &ServiceSpec, room: &mut MapLimits) -> Option<&'static str> {
     let (positions, groups) = room_of(spec);
     let Some(backends) = room.backends.checked_sub(positions) else {
@@ -625,12 +676,15 @@ fn take_room(spec: &ServiceSpec, room: &mut MapLimits) -> Option<&'static str> {
     let Some(tables) = room.tables.checked_sub(groups) else {
         return Some("tables");
     };
-    (room.backends, room.tables) = (backends, tables);
+    room.backends = backends;
+    room.tables = tables;
     None
 }
 
-/// Takes the room for a frontend. If there is too little, the frontend first loses the backends without new clients, and
-/// then its weights. Returns the map that is still too full.
+/// Reserves a frontend's map entries, and shrinks the frontend if it does not fit.
+///
+/// The frontend first loses its standby backends, then the backends that only keep existing
+/// sessions, and then its weights. Returns `None` on success, or the map that is still full.
 fn take_reduced_room(
     name: &NamespacedName,
     spec: &mut ServiceSpec,
@@ -646,6 +700,8 @@ fn take_reduced_room(
             limits.tables
         },
     };
+
+    // `take_room` returns `None` on success, so each `?` returns as soon as the frontend fits.
     let mut full = take_room(spec, room)?;
     if !spec.standby.is_empty() {
         spec.standby.clear();
@@ -695,7 +751,8 @@ fn room_of(spec: &ServiceSpec) -> (usize, usize) {
             1
         }
         + spec.standby.len();
-    // Those without a weight have no slots.
+
+    // Backends with weight 0 have no slots in the lookup table.
     let weights = || {
         spec.backends
             .iter()
@@ -705,9 +762,11 @@ fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     let has_table = keeps_positions
         || needs_table(spec.settings.algorithm, spec.backends.len())
         || weights().min() != weights().max();
-    let table_len = maglev::table_len(weights())
-        .filter(|_| has_table)
-        .unwrap_or_default();
+    let table_len = if has_table {
+        maglev::table_len(weights()).unwrap_or_default()
+    } else {
+        0
+    };
     (
         positions,
         usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX),
@@ -734,7 +793,7 @@ const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
         affinity_seconds: service.balance.session_affinity_seconds,
         is_restricted: false,
         is_for_this_node: false,
-        // They depend on the frontend.
+        // The next three fields are set per frontend, in `Candidates::select`.
         tries: 0,
         timeout_shift: 0,
         is_per_request: false,

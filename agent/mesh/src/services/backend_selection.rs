@@ -15,7 +15,8 @@
 //! | out of service | 2 | 5 |
 //! | draining | 3 | 6 |
 //!
-//! Within each condition, those behind a lossy or slow path come last. A new peer counts as unreachable until its path is tested.
+//! Within each condition, candidates behind a lossy or slow path come last. A new peer counts as
+//! unreachable until its path has been tested.
 //!
 //! Only candidates of the best condition get connections. If they are ready, [`failover`](crate::services::failover) decides how
 //! many each cluster gets.
@@ -23,8 +24,8 @@
 //! Of the candidates in a level, clients use the nearest ones, if endpoints have hints and the clusters no weights. As in
 //! kube-proxy, the traffic policy `Local` ignores hints.
 //!
-//! With session affinity, the reachable ready candidates of all levels are in the map. Those without a load have weight 0: they
-//! get no new clients, but keep theirs.
+//! With session affinity, the reachable ready candidates of all levels are in the map. Candidates
+//! without a load have weight 0: they get no new clients, but keep their existing sessions.
 //!
 //! For TCP and UDP, some of the other reachable ready candidates are *standby* backends, for connection retries and in place of
 //! ejected backends.
@@ -54,7 +55,7 @@ pub(crate) struct Candidates<'a> {
     pub(crate) backends: Vec<Candidate<'a>>,
     /// The clusters that have the service, by ID.
     pub(crate) clusters: BTreeMap<u16, Member<'a>>,
-    /// Differs between nodes, so that they do not all have the same standby backends.
+    /// A per-node seed, so that nodes do not all choose the same standby backends.
     pub(crate) seed: usize,
     pub(crate) dsr: DsrBackends,
 }
@@ -65,9 +66,9 @@ pub(crate) struct Member<'a> {
     pub(crate) is_peer: bool,
     /// See [`level`](crate::services::failover::level).
     pub(crate) level: usize,
-    /// Its weight, if the service has weights.
+    /// The weight of the cluster, if the service has cluster weights.
     pub(crate) weight: Option<u32>,
-    /// Its backends with IPv4 addresses, and with IPv6 addresses.
+    /// The health of the cluster's IPv4 backends and IPv6 backends, in this order.
     pub(crate) health: [Health; 2],
     /// See [`ServiceSettings::timeout_shift`].
     pub(crate) timeout_shift: u8,
@@ -75,7 +76,8 @@ pub(crate) struct Member<'a> {
 
 pub(crate) struct Candidate<'a> {
     pub(crate) cluster: u16,
-    /// Less than [`Ramp::ALL`] if an operator drains it, or if it has just become healthy; 0 if it is out of service.
+    /// The backend's share of its normal traffic: less than [`Ramp::ALL`] during a drain or a slow
+    /// start, and 0 if the backend is out of service.
     pub(crate) share: u32,
     /// Out of service because of a drain that was forced for its service.
     pub(crate) is_removed: bool,
@@ -96,7 +98,7 @@ pub(crate) enum Location {
     OtherCluster,
 }
 
-/// The best condition comes first.
+/// How suitable a backend is for new connections. The best condition sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Condition {
     is_unreachable: bool,
@@ -120,7 +122,7 @@ impl Condition {
 }
 
 impl Candidate<'_> {
-    /// Whether it is ready on a reachable node with a good path.
+    /// Whether the backend is ready, and on a reachable node with no path fault.
     pub(crate) const fn is_healthy(&self) -> bool {
         !self.is_draining && !self.is_unreachable && self.path_fault.is_none()
     }
@@ -152,12 +154,13 @@ impl Candidates<'_> {
     /// Reduces the shares of backends that have just become healthy.
     pub(crate) fn start_slowly(&mut self, shares: &BTreeMap<IpAddr, u32>) {
         for backend in &mut self.backends {
-            let Some(share) = shares
-                .get(&backend.address)
-                .filter(|_| backend.is_healthy())
-            else {
+            if !backend.is_healthy() {
+                continue;
+            }
+            let Some(share) = shares.get(&backend.address) else {
                 continue;
             };
+
             let reduced = backend.share * share / Ramp::ALL;
             backend.share = reduced.max(backend.share.min(1));
             if let Some(cluster) = self.clusters.get_mut(&backend.cluster) {
@@ -186,8 +189,9 @@ impl Candidates<'_> {
 
     /// Returns the health of all clusters in a level.
     ///
-    /// A peer can claim any number of unhealthy backends. So that it cannot move connections away from the other clusters of
-    /// its level, this number counts only up to that of the level's healthy backends.
+    /// A peer can claim any number of unhealthy backends. That number is capped at the number of
+    /// healthy backends in the level, so that the peer cannot move connections away from the other
+    /// clusters of its level.
     fn health(&self, level: usize, is_ipv4: bool) -> Health {
         let members = self
             .clusters
@@ -205,7 +209,7 @@ impl Candidates<'_> {
         sum
     }
 
-    /// Returns the backends of a frontend, and `settings` with those that depend on them.
+    /// Selects the backends of a frontend, and fills in the `settings` that depend on them.
     pub(crate) fn select(
         &self,
         service: &LocalService,
@@ -219,6 +223,7 @@ impl Candidates<'_> {
             eject_after,
             ..
         } = service.balance.failover.passive_health;
+
         if frontend.key.protocol != TCP {
             // Datagrams are not retried, but their results are counted. SCTP has no outlier detection.
             let is_udp = frontend.key.protocol == UDP;
@@ -237,15 +242,18 @@ impl Candidates<'_> {
             };
             return self.dsr.mark(&frontend.key, spec);
         }
+
         let tries = connect_tries.clamp(1, PassiveHealth::MAX_TRIES);
         let shifts = backends
             .iter()
             .filter_map(|backend| Some(self.clusters.get(&backend.cluster)?.timeout_shift));
-        // A single lost packet must not end a session so easily.
-        let timeout_shift = shifts
-            .min()
-            .filter(|_| settings.affinity_seconds == 0)
-            .unwrap_or_default();
+        // With session affinity, a single lost packet should not move a session to another backend.
+        let timeout_shift = if settings.affinity_seconds == 0 {
+            shifts.min().unwrap_or_default()
+        } else {
+            0
+        };
+
         let standby = if tries > 1 || eject_after > 0 {
             self.standby(&conditions, &backends)
         } else {
@@ -269,33 +277,38 @@ impl Candidates<'_> {
         )
     }
 
-    /// Returns some ready backends that are not `in_use`: the best ones of each cluster in turn.
+    /// Selects standby backends among the ready backends that are not `in_use`, taking the best
+    /// backend of each cluster in turn.
     fn standby(&self, conditions: &Conditions<'_>, in_use: &[Backend]) -> Vec<Backend> {
         let usable = conditions
             .iter()
             .filter(|(condition, _)| !condition.is_unreachable && condition.state == State::Ready);
-        let mut found = Vec::new();
+        let mut ranked_backends = Vec::new();
         for level in usable.flat_map(|(_, levels)| levels.values()) {
             let mut clusters: BTreeMap<u16, Vec<Destination>> = BTreeMap::new();
-            for (to, candidate) in level {
+            for (destination, candidate) in level {
                 if in_use
-                    .binary_search_by_key(to, |backend| (backend.address, backend.port))
+                    .binary_search_by_key(destination, |backend| (backend.address, backend.port))
                     .is_err()
                 {
-                    clusters.entry(candidate.cluster).or_default().push(*to);
+                    clusters
+                        .entry(candidate.cluster)
+                        .or_default()
+                        .push(*destination);
                 }
             }
-            for (cluster, mut all) in clusters {
-                let first = self.seed % all.len();
-                all.rotate_left(first);
-                let backends = all
+            for (cluster, mut destinations) in clusters {
+                let first = self.seed % destinations.len();
+                destinations.rotate_left(first);
+                let backends = destinations
                     .into_iter()
                     .map(|(address, port)| Backend::standby(address, port, cluster));
-                found.extend(backends.take(Backend::MAX_STANDBY).enumerate());
+                ranked_backends.extend(backends.take(Backend::MAX_STANDBY).enumerate());
             }
         }
-        found.sort_by_key(|(turn, _)| *turn);
-        let mut standby: Vec<_> = found
+
+        ranked_backends.sort_by_key(|(turn, _)| *turn);
+        let mut standby: Vec<_> = ranked_backends
             .into_iter()
             .take(Backend::MAX_STANDBY)
             .map(|(_, backend)| backend)
@@ -311,7 +324,7 @@ impl Candidates<'_> {
                 ServiceKey {
                     address,
                     protocol,
-                    port: called,
+                    port: frontend_port,
                     ..
                 },
             port,
@@ -322,6 +335,7 @@ impl Candidates<'_> {
             BackendScope::All => true,
             BackendScope::ThisNode => candidate.location == Location::ThisNode,
         };
+
         let mut conditions = Conditions::new();
         let is_forced = self.backends.iter().any(|candidate| candidate.is_removed);
         let candidates = self
@@ -340,18 +354,19 @@ impl Candidates<'_> {
             } else {
                 0
             };
+
             for (name, backend_protocol, number) in &candidate.ports {
-                let to = (Address::from(candidate.address), number.get().to_be_bytes());
+                let destination = (Address::from(candidate.address), number.get().to_be_bytes());
                 if port.name == *name
                     && protocol_numbers(*backend_protocol).contains(protocol)
-                    && can_translate(*protocol, *called, to.1)
+                    && can_translate(*protocol, *frontend_port, destination.1)
                 {
                     let levels = conditions.entry(condition).or_default();
                     // A port with several names is one backend (cilium#45109).
                     levels
                         .entry(level)
                         .or_default()
-                        .entry(to)
+                        .entry(destination)
                         .or_insert(candidate);
                 }
             }
@@ -369,17 +384,20 @@ impl Candidates<'_> {
         let Some((condition, levels)) = conditions.first_key_value() else {
             return Vec::new();
         };
-        let (scope, is_ipv4) = (&frontend.backends, frontend.key.address.is_ipv4());
+
+        let scope = &frontend.backends;
+        let is_ipv4 = frontend.key.address.is_ipv4();
         let is_healthy = *condition == Condition::HEALTHY;
         let min_healthy = if is_healthy {
             service.balance.failover.min_healthy_percent
         } else {
             0
         };
+
         let mut groups = Vec::new();
-        let mut kept = Vec::new();
+        let mut healthy_backends = Vec::new();
         for (level, backends) in levels {
-            let largest = backends
+            let largest_share = backends
                 .values()
                 .map(|backend| backend.share)
                 .max()
@@ -387,22 +405,32 @@ impl Candidates<'_> {
             let capacity = if is_healthy {
                 self.health(*level, is_ipv4).capacity(min_healthy)
             } else {
-                largest
+                largest_share
             };
             if is_healthy {
-                kept.extend(backends.iter().map(|(to, backend)| (*to, backend.cluster)));
+                healthy_backends.extend(
+                    backends
+                        .iter()
+                        .map(|(destination, backend)| (*destination, backend.cluster)),
+                );
             }
-            groups.extend(self.by_distance(backends, *scope, capacity.min(largest), min_healthy));
+            groups.extend(self.by_distance(
+                backends,
+                *scope,
+                capacity.min(largest_share),
+                min_healthy,
+            ));
         }
+
         let capacities: Vec<u32> = groups.iter().map(|group| group.load).collect();
-        groups
-            .iter_mut()
-            .zip(loads(&capacities))
-            .for_each(|(group, load)| group.load = load);
+        for (group, load) in groups.iter_mut().zip(loads(&capacities)) {
+            group.load = load;
+        }
         groups.retain(|group| group.load > 0);
+
         let mut backends = with_weights(&groups);
         if service.balance.session_affinity_seconds > 0 && service.global {
-            self.keep_clients(&mut backends, kept);
+            self.keep_clients(&mut backends, healthy_backends);
         }
         backends
     }
@@ -428,15 +456,16 @@ impl Candidates<'_> {
             };
             let backends = backends
                 .into_iter()
-                .map(|(to, backend)| (to, share(backend)));
+                .map(|(destination, backend)| (destination, share(backend)));
             Group {
                 load,
                 backends: backends.collect(),
             }
         };
+
         let mut near: Vec<_> = backends
             .iter()
-            .map(|(to, backend)| (*to, *backend))
+            .map(|(destination, backend)| (*destination, *backend))
             .collect();
         let use_hints = scope == BackendScope::All
             && near
@@ -447,17 +476,21 @@ impl Candidates<'_> {
         } else {
             Vec::new()
         };
-        let largest = near
+
+        let largest_share = near
             .iter()
             .map(|(_, backend)| backend.share)
             .max()
             .unwrap_or_default();
-        let of_near = capacity.min(largest);
-        let far = (!far.is_empty()).then(|| group(capacity - of_near, far));
-        std::iter::once(group(of_near, near)).chain(far).collect()
+        let near_capacity = capacity.min(largest_share);
+        let far = (!far.is_empty()).then(|| group(capacity - near_capacity, far));
+        std::iter::once(group(near_capacity, near))
+            .chain(far)
+            .collect()
     }
 
-    /// Adds the backends that get no new clients, except those of clusters whose weight is 0.
+    /// Adds the remaining healthy backends with weight 0, so that they keep their sessions but get
+    /// no new clients. Backends of clusters with weight 0 are left out.
     fn keep_clients(&self, backends: &mut Vec<Backend>, healthy: Vec<(Destination, u16)>) {
         let has_weight = |cluster: &u16| {
             self.clusters
@@ -470,7 +503,7 @@ impl Candidates<'_> {
             .collect();
         let others = healthy
             .into_iter()
-            .filter(|(to, cluster)| !used.contains(to) && has_weight(cluster));
+            .filter(|(destination, cluster)| !used.contains(destination) && has_weight(cluster));
         let others = others.map(|((address, port), cluster)| Backend {
             weight: 0,
             ..Backend::new(address, port, cluster)
@@ -494,29 +527,33 @@ impl Candidates<'_> {
             .filter(has_backends)
             .map(|cluster| cluster.level)
             .min()?;
+
         let mut weights: BTreeMap<u16, u64> = BTreeMap::new();
         for backend in backends {
             *weights.entry(backend.cluster).or_default() += u64::from(backend.weight);
         }
         let sum: u64 = weights.values().sum();
+
         let is_preferred = |id: &u16| {
             self.clusters
                 .get(id)
                 .is_some_and(|cluster| cluster.level == level)
         };
-        let stays = weights
+        let uses_only_preferred = weights
             .iter()
             .all(|(id, weight)| *weight == 0 || is_preferred(id));
         let bad_paths = self.bad_paths(level, is_ipv4);
-        if sum == 0 || stays && bad_paths.is_none() {
+        if sum == 0 || uses_only_preferred && bad_paths.is_none() {
             return None;
         }
+
         let share = |weight: u64| {
             u32::try_from((weight * u64::from(Ramp::ALL) + sum / 2) / sum).unwrap_or(Ramp::ALL)
         };
         let shares = weights.iter().filter(|(_, weight)| **weight > 0);
         let shares = shares
             .filter_map(|(id, weight)| Some((self.clusters.get(id)?.name.clone(), share(*weight))));
+
         let preferred = self
             .clusters
             .values()
@@ -556,6 +593,7 @@ impl Candidates<'_> {
                 *counts.entry((cluster.name, state)).or_default() += 1;
             }
         }
+
         let clauses = counts
             .into_iter()
             .take(MAX_CLAUSES)

@@ -20,10 +20,11 @@ pub(crate) struct BackendShare {
     pub(crate) share: u32,
 }
 
-/// Backends that get a part of all connections together.
+/// A group of backends that together receive a fraction of all connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
-    /// The part of the group, relative to those of the others, at most [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
+    /// The group's load relative to the other groups, at most
+    /// [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
     pub(crate) load: u32,
     pub(crate) backends: BTreeMap<Destination, BackendShare>,
 }
@@ -39,14 +40,16 @@ pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
         .iter()
         .map(|group| reduced(scaled(&group.backends)))
         .collect();
+
     let sums = || weights.iter().map(|weights| weights.iter().sum::<u64>());
     let multiple = common_multiple(sums());
-    let of_groups = groups.iter().zip(&weights).zip(sums());
-    let weights = of_groups.flat_map(|((group, weights), sum)| {
+    let weighted_groups = groups.iter().zip(&weights).zip(sums());
+    let weights = weighted_groups.flat_map(|((group, weights), sum)| {
         weights
             .iter()
             .map(move |weight| weight * u64::from(group.load) * multiple / sum)
     });
+
     let backends = groups.iter().flat_map(|group| &group.backends);
     let backends =
         backends
@@ -60,13 +63,14 @@ pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
     backends
 }
 
-/// Returns weights with the right proportions.
+/// Returns backend weights in proportion to the cluster weights and backend shares, not yet reduced.
 fn scaled(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
     let mut counts: BTreeMap<u16, u64> = BTreeMap::new();
     for backend in backends.values() {
         *counts.entry(backend.cluster).or_default() += 1;
     }
-    // Every weight can be divided by the number of backends.
+
+    // Scale the weights, so that each cluster weight is divisible by its number of backends.
     let multiple = common_multiple(counts.values().copied());
     let has_weights = backends
         .values()
@@ -108,7 +112,9 @@ fn common_multiple(numbers: impl Iterator<Item = u64>) -> u64 {
 
 fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
-        (a, b) = (b, a % b);
+        let remainder = a % b;
+        a = b;
+        b = remainder;
     }
     a
 }

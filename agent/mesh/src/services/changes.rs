@@ -1,4 +1,4 @@
-//! Computes the frontends of single services, as long as no other service depends on their changes.
+//! Recomputes the frontends of changed services incrementally, if no other service is affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::{MapLimits, ServiceSpec};
 
 type Frontends = BTreeMap<ServiceKey, ServiceSpec>;
 
-/// The services as of the last pass.
+/// The state of the services in the BPF maps, as of the last reconciliation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServicesInMaps {
     ids: BTreeMap<NamespacedName, u32>,
@@ -26,7 +26,8 @@ pub(crate) struct ServicesInMaps {
     external: BTreeSet<IpAddr>,
     /// See [`frontends::holders`].
     holders: BTreeMap<Address, NamespacedName>,
-    /// What is left in the maps. `None` if a service had no room: it may have some after a change of another one.
+    /// The free entries in the maps. `None` if a service did not fit, which forces a full
+    /// recomputation, because a change to any other service may make room for it.
     room: Option<MapLimits>,
     /// Services that fail over: some of their connections go to other clusters than the preferred ones.
     pub(crate) failovers: BTreeMap<NamespacedName, FailoverReport>,
@@ -38,7 +39,7 @@ pub(crate) struct ServicesInMaps {
 #[derive(Default)]
 pub(crate) struct ChangedFrontends {
     pub(crate) frontends: Frontends,
-    /// Former frontends of redefined services. Those that are in `frontends`, too, stay.
+    /// The previous frontends of redefined services. Keys that are also in `frontends` are kept.
     pub(crate) removed: Vec<ServiceKey>,
     /// Whether other clusters have backends that cannot be used.
     pub(crate) has_problems: bool,
@@ -64,6 +65,7 @@ impl ServicesInMaps {
         {
             *declared.entry(address.to_canonical()).or_default() += 1;
         }
+
         let holders = frontends::holders(services, reserved).into_iter();
         Self {
             used_ids: ids.values().copied().collect(),
@@ -96,7 +98,7 @@ impl ServicesInMaps {
             .any(|(address, _)| self.external.contains(address))
     }
 
-    /// Forgets a service. Returns `None` if another one may get its address or ID.
+    /// Removes a service. Returns `None` if another service may take over its address or ID.
     fn remove(
         &mut self,
         name: &NamespacedName,
@@ -113,6 +115,7 @@ impl ServicesInMaps {
                 .remove(&address.to_canonical())
                 .filter(|count| *count == 1)?;
         }
+
         let room = self.room.as_mut()?;
         room.services += frontends_of(service).count();
         for key in frontends_of(service)
@@ -121,14 +124,19 @@ impl ServicesInMaps {
         {
             give_back_room(actual.get(&key)?, room);
         }
+
         self.failovers.remove(name);
         self.without_backends.remove(name);
         Some(())
     }
 
-    /// Adds a service, and returns its frontends without backends. `None` if another one has its address or ID.
+    /// Adds a service, and returns its frontends without backends. Returns `None` if another
+    /// service has the same address or ID, or if the frontends do not fit.
     fn add(&mut self, name: &NamespacedName, service: &LocalService) -> Option<Frontends> {
-        let id = Some(first_id(name)).filter(|id| self.used_ids.insert(*id))?;
+        let id = first_id(name);
+        if !self.used_ids.insert(id) {
+            return None;
+        }
         self.ids.insert(name.clone(), id);
         if service
             .addresses
@@ -137,6 +145,7 @@ impl ServicesInMaps {
         {
             return None;
         }
+
         let room = self.room.as_mut()?;
         room.services = room.services.checked_sub(frontends_of(service).count())?;
         let empty = ServiceSpec {
@@ -152,8 +161,8 @@ impl ServicesInMaps {
 }
 
 impl Services<'_> {
-    /// Computes the frontends of the `changed` services. `redefined` has their former state if more than backends has
-    /// changed, also for those that are gone.
+    /// Computes the frontends of the `changed` services. `redefined` holds the previous definition
+    /// of each service that was deleted, or in which more than the backends changed.
     ///
     /// Returns `None` if all services have to be computed. `in_maps` is no longer valid then.
     pub(crate) fn changed_frontends<'s>(
@@ -164,15 +173,18 @@ impl Services<'_> {
         in_maps: &mut ServicesInMaps,
         slow_start: &mut SlowStart,
     ) -> Option<ChangedFrontends> {
-        let mut found = ChangedFrontends::default();
-        // A new service may get the address of one that is gone.
-        for (name, before) in redefined {
-            let Some(before) = before else { continue };
-            in_maps.remove(name, self.with_cluster_ips_only(before)?, actual)?;
-            found
+        let mut changes = ChangedFrontends::default();
+        // Remove old definitions first, because a new service may reuse the address of a deleted one.
+        for (name, old_service) in redefined {
+            let Some(old_service) = old_service else {
+                continue;
+            };
+            in_maps.remove(name, self.with_cluster_ips_only(old_service)?, actual)?;
+            changes
                 .removed
-                .extend(frontends_of(before).map(|frontend| frontend.key));
+                .extend(frontends_of(old_service).map(|frontend| frontend.key));
         }
+
         for (name, service) in changed {
             let added = if redefined.contains_key(name) {
                 Some(in_maps.add(name, self.with_cluster_ips_only(service)?)?)
@@ -180,9 +192,9 @@ impl Services<'_> {
                 None
             };
             let existing = added.as_ref().unwrap_or(actual);
-            self.select_backends(name, service, existing, in_maps, slow_start, &mut found)?;
+            self.select_backends(name, service, existing, in_maps, slow_start, &mut changes)?;
         }
-        Some(found)
+        Some(changes)
     }
 
     /// Returns the service if it has no other frontends than cluster IPs, and none where a host port may be.
@@ -196,7 +208,7 @@ impl Services<'_> {
         (!has_others).then_some(service)
     }
 
-    /// Adds the `existing` frontends of a service to `found`, with their present backends.
+    /// Adds the `existing` frontends of a service to `changes`, with their present backends.
     fn select_backends(
         &self,
         name: &NamespacedName,
@@ -204,15 +216,18 @@ impl Services<'_> {
         existing: &Frontends,
         in_maps: &mut ServicesInMaps,
         slow_start: &mut SlowStart,
-        found: &mut ChangedFrontends,
+        changes: &mut ChangedFrontends,
     ) -> Option<()> {
-        let (id, room) = (*in_maps.ids.get(name)?, in_maps.room.as_mut()?);
-        let candidates =
-            self.current_candidates(name, service, slow_start, |_, _| found.has_problems = true);
-        found.has_problems |= self.other_ports(name, service).next().is_some();
-        let mut changed = Frontends::new();
+        let id = *in_maps.ids.get(name)?;
+        let room = in_maps.room.as_mut()?;
+        let candidates = self.current_candidates(name, service, slow_start, |_, _| {
+            changes.has_problems = true;
+        });
+        changes.has_problems |= self.other_ports(name, service).next().is_some();
+
+        let mut new_specs = Frontends::new();
         for frontend in frontends_of(service) {
-            let Some(before) = existing.get(&frontend.key) else {
+            let Some(old_spec) = existing.get(&frontend.key) else {
                 let holder = in_maps.holders.get(&frontend.key.address);
                 if self.reserved.keeps(service, &frontend.key)
                     || holder.is_some_and(|holder| holder != name)
@@ -222,24 +237,25 @@ impl Services<'_> {
                 return None;
             };
             // Another service may have the same address and port.
-            if before.settings.service == id && !changed.contains_key(&frontend.key) {
-                give_back_room(before, room);
-                let spec = candidates.select(service, &frontend, before.settings);
+            if old_spec.settings.service == id && !new_specs.contains_key(&frontend.key) {
+                give_back_room(old_spec, room);
+                let spec = candidates.select(service, &frontend, old_spec.settings);
                 if take_room(&spec, room).is_some() {
                     return None;
                 }
-                changed.insert(frontend.key, spec);
+                new_specs.insert(frontend.key, spec);
             }
         }
+
         in_maps.failovers.remove(name);
         in_maps
             .failovers
-            .extend(failover(name, service, &candidates, &changed));
+            .extend(failover(name, service, &candidates, &new_specs));
         in_maps.without_backends.remove(name);
-        in_maps
-            .without_backends
-            .extend(has_no_backends(service, &changed).then(|| name.clone()));
-        found.frontends.extend(changed);
+        if has_no_backends(service, &new_specs) {
+            in_maps.without_backends.insert(name.clone());
+        }
+        changes.frontends.extend(new_specs);
         Some(())
     }
 }

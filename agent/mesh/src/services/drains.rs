@@ -1,4 +1,4 @@
-//! What drains mean for this node: which of them its maps reflect, and which of its backends they concern.
+//! Reports which drains this node has applied to its maps, and which local backends are drained.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::ServiceSpec;
 use crate::nodes::ipcache::node_of;
 use crate::services::frontends::frontends_of;
 
-/// Services that a node reports as users of drained backends.
+/// Maximum number of services, per drain, that a node reports as still using drained backends.
 const MAX_LAST_RESORTS: usize = 10;
 
 /// A port of a backend on this node that an operator has drained.
@@ -21,7 +21,7 @@ const MAX_LAST_RESORTS: usize = 10;
 pub struct DrainedBackend {
     pub service: NamespacedName,
     pub address: SocketAddr,
-    /// The share of its open connections that may stay. `None` for all.
+    /// The share of the backend's connections that may stay open over time. `None` keeps them all.
     pub close: Option<Ramp>,
 }
 
@@ -43,7 +43,9 @@ impl Services<'_> {
         services: &BTreeMap<NamespacedName, LocalService>,
         actual: &BTreeMap<ServiceKey, ServiceSpec>,
     ) -> BTreeMap<ClusterName, AppliedDrains> {
-        let (records, now) = (self.traffic.records(), self.traffic.now());
+        let records = self.traffic.records();
+        let now = self.traffic.now();
+
         let mut applied: BTreeMap<ClusterName, AppliedDrains> = BTreeMap::new();
         for (cluster, drains) in &records.drains {
             applied.entry(cluster.clone()).or_default().generation = drains.generation;
@@ -54,7 +56,8 @@ impl Services<'_> {
         if applied.is_empty() {
             return applied;
         }
-        let mut found = BTreeSet::new();
+
+        let mut last_resorts = BTreeSet::new();
         for (name, service) in services {
             let specs =
                 frontends_of(service).filter(|frontend| frontend.key.scope == ServiceKey::INTERNAL);
@@ -63,7 +66,8 @@ impl Services<'_> {
                     .backends
                     .iter()
                     .filter_map(|backend| self.place_of(service, backend));
-                // All backends of a frontend have the same condition, so the first one is enough for most.
+                // All backends of a frontend have the same condition, so the search can stop at the
+                // first backend that is not drained.
                 for (cluster, node) in places.take_while(|(cluster, node)| {
                     self.traffic.share(name, cluster, node.as_ref()) == 0
                 }) {
@@ -71,11 +75,12 @@ impl Services<'_> {
                     let parts = parts.filter(|(part, ramp)| {
                         ramp.at(now) == 0 && concerns(part, name, service, node.as_ref())
                     });
-                    found.extend(parts.map(|(part, _)| (cluster, part, name)));
+                    last_resorts.extend(parts.map(|(part, _)| (cluster, part, name)));
                 }
             }
         }
-        for (cluster, part, name) in found {
+
+        for (cluster, part, name) in last_resorts {
             let services = applied
                 .entry(cluster.clone())
                 .or_default()
@@ -105,6 +110,7 @@ impl Services<'_> {
                 self.node_of_backend(address, local).map(|node| node.node),
             ));
         }
+
         let (cluster, records) = self
             .remote
             .iter()
@@ -124,7 +130,8 @@ impl Services<'_> {
             .drains
             .get(&self.local.cluster)
             .filter(|drains| !drains.notes.is_empty())?;
-        let mut found = Vec::new();
+
+        let mut drained_backends = Vec::new();
         for (name, service) in services {
             let notes = || {
                 drains
@@ -135,6 +142,7 @@ impl Services<'_> {
             if notes().next().is_none() {
                 continue;
             }
+
             let close = notes()
                 .filter_map(|(_, note)| note.close)
                 .min_by_key(|ramp| ramp.end);
@@ -147,7 +155,7 @@ impl Services<'_> {
                         .ports
                         .values()
                         .map(|port| SocketAddr::new(address.to_canonical(), port.port.get()));
-                    found.extend(ports.map(|address| DrainedBackend {
+                    drained_backends.extend(ports.map(|address| DrainedBackend {
                         service: name.clone(),
                         address,
                         close,
@@ -155,6 +163,6 @@ impl Services<'_> {
                 }
             }
         }
-        Some((drains.generation, found))
+        Some((drains.generation, drained_backends))
     }
 }

@@ -1,7 +1,9 @@
-//! Decides which backends reply to clients outside of the mesh themselves: [direct server return](landbridge_bpf_verdict::dsr).
+//! Decides which backends use [direct server return](landbridge_bpf_verdict::dsr) (DSR) to reply to
+//! external clients.
 //!
-//! All others get their packets with SNAT: those of other clusters without consent, of Cilium's nodes, on the network of a
-//! node, and those with a limit of connections, which the first node counts by their replies.
+//! SNAT is used instead for backends in clusters that have not opted in, on Cilium nodes, or in the
+//! host network. It is also used for services with a connection limit, because the ingress node
+//! counts connections by their replies.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,9 +18,9 @@ use crate::{LocalNode, MeshNode, ServiceSpec};
 /// Settings of an agent for direct server return.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DsrSettings {
-    /// For services without an annotation.
+    /// The default forwarding mode, for services without an annotation.
     pub mode: ForwardingMode,
-    /// Other clusters that take part, in both directions.
+    /// The remote clusters with which DSR is used, in both directions.
     pub clusters: BTreeSet<ClusterName>,
 }
 
@@ -32,7 +34,7 @@ impl DsrSettings {
         }
     }
 
-    /// Whether `local` exchanges such clients with a node.
+    /// Whether DSR can be used between the `local` node and another node.
     pub(crate) fn includes(&self, local: &LocalNode, node: &MeshNode) -> bool {
         let is_allowed =
             node.name.cluster == local.cluster || self.clusters.contains(&node.name.cluster);
@@ -51,7 +53,7 @@ impl Services<'_> {
     pub(super) fn dsr_backends(
         &self,
         service: &LocalService,
-        all: impl Iterator<Item = IpAddr>,
+        addresses: impl Iterator<Item = IpAddr>,
     ) -> DsrBackends {
         let Some(settings) = self
             .dsr
@@ -59,8 +61,10 @@ impl Services<'_> {
         else {
             return DsrBackends::default();
         };
+
         let can_reply = |address: &IpAddr| {
-            // The tunnel has room for the last eight bytes of the address. The others are those of the pods' gateway.
+            // The tunnel carries only the last eight bytes of the address. The first eight bytes
+            // are taken from the address of the pods' gateway.
             let first_half = |address: IpAddr| Address::from(address).halves()[0];
             self.topology.node_with(*address).is_some_and(|node| {
                 settings.includes(self.local, node)
@@ -73,7 +77,7 @@ impl Services<'_> {
         };
         DsrBackends {
             mode: settings.mode_of(service),
-            addresses: all.filter(can_reply).map(Address::from).collect(),
+            addresses: addresses.filter(can_reply).map(Address::from).collect(),
         }
     }
 }
@@ -91,10 +95,11 @@ impl DsrBackends {
         self.has_protocol(protocol) && self.addresses.contains(address)
     }
 
-    /// Marks them in a frontend, if it has direct server return.
+    /// Marks the backends of a frontend that reply directly, if the frontend uses DSR.
     pub(crate) fn mark(&self, key: &ServiceKey, mut spec: ServiceSpec) -> ServiceSpec {
         if self.has_protocol(key.protocol) && key.scope == ServiceKey::EXTERNAL {
-            // A router sends ICMP errors to any node, and that has to find the backend of the connection.
+            // A router may send an ICMP error to any node, so every node must be able to find the
+            // backend of a connection.
             if spec.settings.algorithm == Algorithm::Random {
                 spec.settings.algorithm = Algorithm::TupleHash;
             }

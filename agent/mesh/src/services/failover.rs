@@ -17,10 +17,10 @@
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 
-/// More levels than the preferences of a service can have.
+/// The distance between tiers of levels. It is larger than any cluster preference of a service.
 const TIER: usize = 1 << 20;
 
-/// Returns the level of a cluster for the clients of cluster `own`; 0 is the best.
+/// Returns the level of a cluster for the clients of cluster `local_cluster`; 0 is the best.
 ///
 /// Clusters with a weight are in the first level, because an operator wants them to share the connections.
 ///
@@ -29,11 +29,11 @@ const TIER: usize = 1 << 20;
 pub(crate) fn level(
     service: &LocalService,
     weight: Option<u32>,
-    own: &ClusterName,
+    local_cluster: &ClusterName,
     cluster: &ClusterName,
     is_stale: bool,
 ) -> usize {
-    let preference = service.preference(own, cluster);
+    let preference = service.preference(local_cluster, cluster);
     let tier = if is_stale { TIER } else { 0 };
     match weight {
         None => tier + preference,
@@ -109,14 +109,14 @@ impl Health {
 
 /// Returns the load of each level, from its capacity. Only the proportions count.
 pub(crate) fn loads(capacities: &[u32]) -> Vec<u32> {
-    let mut left = Ramp::ALL;
+    let mut remaining_load = Ramp::ALL;
     let load = |capacity: &u32| {
-        let load = left.min(*capacity);
-        left -= load;
+        let load = remaining_load.min(*capacity);
+        remaining_load -= load;
         load
     };
     let mut loads: Vec<u32> = capacities.iter().map(load).collect();
-    if left == Ramp::ALL
+    if remaining_load == Ramp::ALL
         && let Some(first) = loads.first_mut()
     {
         *first = Ramp::ALL;

@@ -38,7 +38,7 @@ impl Frontend<'_> {
         self.key.scope == ServiceKey::INTERNAL && !self.key.is_node_port()
     }
 
-    /// The settings of the proxy, if the service wants it to balance the requests of pods to this frontend.
+    /// Returns the L7 load balancing settings, if the proxy balances pod requests to this frontend.
     pub(crate) fn request_balancing<'a>(
         &self,
         service: &'a LocalService,
@@ -74,7 +74,8 @@ impl Frontend<'_> {
     /// Address, port and protocol as text.
     pub(crate) fn describe(&self) -> String {
         let ServiceKey { address, port, .. } = self.key;
-        let (port, protocol) = (u16::from_be_bytes(port), self.port.protocol);
+        let port = u16::from_be_bytes(port);
+        let protocol = self.port.protocol;
         if self.key.is_node_port() {
             format!("NodePort {port} {protocol}")
         } else {
@@ -123,6 +124,7 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
         external,
         ..
     } = service;
+
     // A service has NodePorts for the IP families of its cluster IPs, or for IPv4 if it has no cluster IP
     // yet.
     let is_ipv4 = addresses.is_empty() || addresses.iter().any(IpAddr::is_ipv4);
@@ -140,6 +142,7 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
             .iter()
             .filter_map(move |port| Some((every_node, port.node_port?, port)))
     });
+
     addresses.chain(nodes).flat_map(|(address, number, port)| {
         let inside = at(
             address,
@@ -217,10 +220,10 @@ fn backend_keys(
     })
 }
 
-/// Returns the service that has an address with all of its ports, also those that it does not use: because this cluster
-/// announces the address, or because a load balancer has assigned it. The addresses of nodes have no such service.
+/// Returns the holder of each announced or load-balancer-assigned address. The holder owns all
+/// ports of the address, including the ports that it does not use. Node IPs have no holder.
 ///
-/// If two services have the same address, the first one by name gets it.
+/// If two services have the same address, the first service by name is the holder.
 pub(crate) fn holders<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     reserved: ReservedPorts<'_>,
@@ -266,6 +269,7 @@ pub(crate) fn owners<'a>(
             owners.entry(frontend.internal_key()).or_insert(name);
         }
     }
+
     let holders = holders(services, reserved);
     let mut declared = Vec::new();
     for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {
@@ -277,7 +281,8 @@ pub(crate) fn owners<'a>(
         for frontend in
             at_other_addresses(service).filter(|frontend| !reserved.keeps(service, &frontend.key))
         {
-            let (key, address) = (frontend.internal_key(), IpAddr::from(frontend.key.address));
+            let key = frontend.internal_key();
+            let address = IpAddr::from(frontend.key.address);
             let holder = holders.get(&key.address).copied();
             if announced.contains(&address) {
                 owners.entry(key).or_insert(holder.unwrap_or(name));
@@ -288,13 +293,21 @@ pub(crate) fn owners<'a>(
             }
         }
     }
-    let free = declared.iter().filter(|(_, holder, _)| holder.is_none());
-    let free: BTreeSet<IpAddr> = free.map(|(key, ..)| key.address.into()).collect();
-    for (name, service) in services.iter().take_while(|_| !free.is_empty()) {
-        for key in backend_keys(service, &free) {
-            owners.entry(key).or_insert(name);
+
+    // A service must not capture the traffic of a backend by listing it in `externalIPs`.
+    let unheld_addresses: BTreeSet<IpAddr> = declared
+        .iter()
+        .filter(|(_, holder, _)| holder.is_none())
+        .map(|(key, ..)| key.address.into())
+        .collect();
+    if !unheld_addresses.is_empty() {
+        for (name, service) in services {
+            for key in backend_keys(service, &unheld_addresses) {
+                owners.entry(key).or_insert(name);
+            }
         }
     }
+
     for (key, holder, name) in declared {
         owners.entry(key).or_insert(holder.unwrap_or(name));
     }

@@ -1,7 +1,8 @@
 //! Host ports: ports of this node that lead to a container (`hostPort` in Kubernetes).
 //!
-//! They are frontends with one backend. Services have precedence, as in kube-proxy. The record of the pod has them, so that
-//! they do not depend on the configuration of the container runtime.
+//! A host port is a frontend with a single backend. Services take precedence, as in kube-proxy.
+//! Host ports are read from the pod's record, so they do not depend on the configuration of the
+//! container runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -34,6 +35,7 @@ pub(crate) fn add_to(
         IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::LOCALHOST),
     ]);
+
     let mut problems = BTreeSet::new();
     for (pod_address, endpoint) in smallest_namespaces_first(endpoints, pods) {
         for port in pods
@@ -41,13 +43,15 @@ pub(crate) fn add_to(
             .into_iter()
             .flat_map(|pod| &pod.host_ports)
         {
-            let (pod, number) = (&endpoint.pod, port.host_port);
+            let pod = &endpoint.pod;
+            let number = port.host_port;
             let backend = Backend::new(
                 (*pod_address).into(),
                 port.container_port.get().to_be_bytes(),
                 node.cluster,
             );
-            // Other addresses would belong to somebody else.
+
+            // Only addresses of this node are used, so that a pod cannot claim any other address.
             let is_wanted = |ip: &&IpAddr| {
                 ip.is_ipv4() == pod_address.is_ipv4()
                     && port.address.is_none_or(|wanted| wanted == **ip)
@@ -63,6 +67,7 @@ pub(crate) fn add_to(
                     });
                     continue;
                 }
+
                 let key = |scope| ServiceKey {
                     address: (*address).into(),
                     port: number.get().to_be_bytes(),
@@ -76,12 +81,13 @@ pub(crate) fn add_to(
                     });
                     continue;
                 }
-                let scopes = [ServiceKey::INTERNAL, ServiceKey::EXTERNAL];
-                for key in scopes
-                    .into_iter()
-                    .take(if address.is_loopback() { 1 } else { 2 })
-                    .map(key)
-                {
+
+                let scopes: &[u8] = if address.is_loopback() {
+                    &[ServiceKey::INTERNAL]
+                } else {
+                    &[ServiceKey::INTERNAL, ServiceKey::EXTERNAL]
+                };
+                for key in scopes.iter().copied().map(key) {
                     if services.contains_key(&key) || services.contains_key(&key.as_node_port()) {
                         continue;
                     }

@@ -2,14 +2,15 @@
 
 use landbridge_kvstore_schema::{ObjectName, TopologyHints};
 
-/// Whether a backend has hints for the node and the zone of a client, and prefers this client. `None` without hints.
+/// Whether the topology hints of a backend include the client's node and zone. A field is `None`
+/// if the backend has no hints of that kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Nearness {
     node: Option<bool>,
     zone: Option<bool>,
 }
 
-/// Where clients are.
+/// The node and zone of a client.
 #[derive(Clone, Copy)]
 pub(crate) struct Place<'a> {
     pub(crate) node: &'a ObjectName,
@@ -17,7 +18,7 @@ pub(crate) struct Place<'a> {
 }
 
 impl Place<'_> {
-    /// For a backend of this cluster.
+    /// Evaluates the topology hints of a backend in the local cluster.
     pub(crate) fn nearness(self, hints: Option<&TopologyHints>) -> Nearness {
         let Some(TopologyHints { nodes, zones }) = hints else {
             return Nearness::default();
@@ -28,7 +29,7 @@ impl Place<'_> {
         }
     }
 
-    /// For a backend of another cluster, which prefers clients in `zones`. Without zones it is far away.
+    /// Evaluates the zone hints of a backend in a remote cluster. Without hints, it is not near.
     pub(crate) fn nearness_from_elsewhere(self, zones: &[String]) -> Nearness {
         Nearness {
             node: Some(false),
@@ -38,14 +39,14 @@ impl Place<'_> {
 
     fn is_in(self, zones: &[String]) -> bool {
         self.zone
-            .is_some_and(|own| zones.iter().any(|zone| zone == own))
+            .is_some_and(|client_zone| zones.iter().any(|zone| zone == client_zone))
     }
 }
 
 /// Retains the nearest backends, as kube-proxy does (`pkg/proxy/topology.go`).
 ///
-/// These are the ones with hints for this node, otherwise for this zone. If there are none, or if a backend has no hints,
-/// all of them stay. Returns the others.
+/// The nearest backends have hints for this node or, failing that, for this zone. All backends are
+/// kept if none is near, or if any backend has no hints. Returns the removed backends.
 pub(crate) fn retain_nearest<T>(
     backends: &mut Vec<T>,
     nearness: impl Fn(&T) -> Nearness,

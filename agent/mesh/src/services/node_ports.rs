@@ -27,21 +27,22 @@ pub(crate) fn node_marks<'a>(
     if !services.keys().any(|key| *key == key.as_node_port()) {
         return BTreeMap::new();
     }
+
     let addresses = nodes
         .filter(|node| node.name.cluster == *cluster)
         .flat_map(|node| &node.internal);
-    let others = addresses.map(|ip| {
+    let node_ip_marks = addresses.map(|ip| {
         (
             ServiceKey::node_address((*ip).into()),
             ServiceSpec::default(),
         )
     });
+
     let settings = ServiceSettings {
         is_for_this_node: true,
         ..ServiceSettings::default()
     };
-    let own = localhosts.iter();
-    let own = own.map(|ip| {
+    let localhost_marks = localhosts.iter().map(|ip| {
         (
             ServiceKey::node_address((*ip).into()),
             ServiceSpec {
@@ -50,7 +51,7 @@ pub(crate) fn node_marks<'a>(
             },
         )
     });
-    others.chain(own).collect()
+    node_ip_marks.chain(localhost_marks).collect()
 }
 
 #[cfg(test)]

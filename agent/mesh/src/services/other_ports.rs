@@ -20,32 +20,38 @@ impl Services<'_> {
             .iter()
             .filter(|_| service.global && !service.ports.is_empty());
         remote.filter_map(move |(cluster, records)| {
-            let there = records.service(name)?;
-            let ports = there.backends().flat_map(|(_, backend)| &backend.ports);
+            let remote_service = records.service(name)?;
+            let ports = remote_service
+                .backends()
+                .flat_map(|(_, backend)| &backend.ports);
             let ports: BTreeMap<_, _> = ports
                 .map(|(name, port)| ((name, protocol_numbers(port.protocol)), port))
                 .collect();
-            let (mut served, mut unused) = (BTreeSet::new(), None);
+
+            let mut served = BTreeSet::new();
+            let mut unused = None;
             for ((name, numbers), port) in ports {
-                let names: BTreeSet<&str> = there.port_names(name, &service.ports).collect();
-                let fits = |own: &&LocalPort| {
-                    names.contains(own.name.as_str())
-                        && protocol_numbers(own.protocol)
+                let names: BTreeSet<&str> =
+                    remote_service.port_names(name, &service.ports).collect();
+                let fits = |local_port: &&LocalPort| {
+                    names.contains(local_port.name.as_str())
+                        && protocol_numbers(local_port.protocol)
                             .iter()
                             .any(|number| numbers.contains(number))
                 };
-                let mut own = service.ports.iter().filter(fits).peekable();
-                if own.peek().is_none() {
+                let mut matching_ports = service.ports.iter().filter(fits).peekable();
+                if matching_ports.peek().is_none() {
                     unused.get_or_insert((name, port));
                 }
-                served.extend(own.map(|own| &own.name));
+                served.extend(matching_ports.map(|local_port| &local_port.name));
             }
-            // It is no mistake if only one of the two has more ports.
+
+            // Extra ports on one side are fine. Report only if both clusters have an unmatched port.
             let (example, number) = unused?;
             let missing = service
                 .ports
                 .iter()
-                .find(|own| !served.contains(&own.name))?;
+                .find(|local_port| !served.contains(&local_port.name))?;
             Some(Problem::OtherPorts {
                 port: missing.port.get(),
                 service: name.clone(),

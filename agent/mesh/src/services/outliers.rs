@@ -42,7 +42,8 @@ const MAX_REPORTED: usize = 8;
 const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
 /// Maximum number of inquiries in an interval.
 const MAX_INQUIRIES: usize = 128;
-/// How long the Gateway of a client is remembered. Its silence is settled after three intervals.
+/// How long the Gateway that a client used is remembered. The client's unanswered packets are
+/// settled after three intervals.
 const GATEWAY_MEMORY: Duration = Duration::from_secs(5);
 
 /// One port of a backend. A TCP port and a UDP port with the same number are different backends.
@@ -148,14 +149,15 @@ pub struct EjectionDetails {
 /// The health of the backends that clients of this node call.
 #[derive(Clone, Debug, Default)]
 pub struct Outliers {
-    /// By [`BackendKey::service`].
+    /// The services that clients call, by service ID ([`BackendKey::service`]).
     services: BTreeMap<u32, Service>,
     /// The tags of this node's pods, by address. Any other client is the node itself or an external client.
     pods: BTreeMap<Address, u16>,
     /// Open TCP connections at the last count.
     open: BTreeMap<Destination, u32>,
     recent_datagrams: RecentDatagrams,
-    /// The Gateways through which clients have recently met silence, each with the time of the last report.
+    /// The Gateway through which each client recently got no answer from a backend, with the time
+    /// of the last report.
     gateways: BTreeMap<Pair, (IpAddr, Instant)>,
     /// The number of intervals so far.
     intervals: usize,
@@ -315,7 +317,9 @@ impl Outliers {
             if service.has_limit() || !service.open_by_cluster(&self.open).is_empty() {
                 service.last_used = Some(now);
             }
-            service.last_used.is_some_and(|at| now < at + MEMORY)
+            service
+                .last_used
+                .is_some_and(|last_used| now < last_used + MEMORY)
         });
     }
 
@@ -345,8 +349,8 @@ impl Outliers {
 
         let mut by_service: BTreeMap<u32, BTreeMap<Pair, BackendResults>> = BTreeMap::new();
         let mut add = |service, pair, counts| {
-            let of_service = by_service.entry(service).or_default();
-            *of_service.entry(pair).or_default() += counts;
+            let service_results = by_service.entry(service).or_default();
+            *service_results.entry(pair).or_default() += counts;
         };
 
         for (key, counts) in results {
@@ -387,11 +391,11 @@ impl Outliers {
             service.observe(now, &by_service.remove(id).unwrap_or_default());
         }
 
-        let of_external_clients = results
+        let external_results = results
             .iter()
             .filter(|(key, _)| Client::of(key.client, &self.pods).is_external())
             .map(|(key, counts)| (BackendId::of(key), *counts));
-        self.recent_datagrams.observe(of_external_clients);
+        self.recent_datagrams.observe(external_results);
     }
 
     /// Returns the questions to ask the nodes of backends after an interval. Their answers count if they arrive within a second.
@@ -515,7 +519,7 @@ impl Outliers {
 
     /// Returns the backends that are ejected for a client, unless a policy has caused that.
     pub fn ejected(&self, now: Instant) -> BTreeMap<EjectionKey, EjectionDetails> {
-        let mut all = BTreeMap::new();
+        let mut ejections = BTreeMap::new();
         for service in self.services.values() {
             let blamed: BTreeSet<Pair> = service
                 .blamed_backends(now)
@@ -539,12 +543,12 @@ impl Outliers {
                 };
 
                 // Services can share a backend. A problem of one service must stay visible.
-                if !details.is_fault_of_client || !all.contains_key(&key) {
-                    all.insert(key, details);
+                if !details.is_fault_of_client || !ejections.contains_key(&key) {
+                    ejections.insert(key, details);
                 }
             }
         }
-        all
+        ejections
     }
 }
 
@@ -585,7 +589,8 @@ impl Service {
         if !results.is_empty() {
             self.last_used = Some(now);
         }
-        self.callers.retain(|_, at| now < *at + MEMORY);
+        self.callers
+            .retain(|_, last_call| now < *last_call + MEMORY);
 
         let outcomes = self.settlement.settle(now, &self.called, results);
         self.ejections.observe(now, &self.called, &outcomes);

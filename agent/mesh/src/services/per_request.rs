@@ -1,7 +1,7 @@
 //! Computes the backends and settings that the node's proxy needs to balance requests.
 //!
-//! The backends and their weights are those of the maps. So order, weights, slow start and drains mean the same for a request as for
-//! a connection.
+//! The proxy uses the same backends and weights as the BPF maps, so failover order, weights, slow
+//! start and drains apply to requests in the same way as to connections.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -19,10 +19,11 @@ use super::slow_start::SlowStart;
 use super::{Services, settings_of};
 use crate::{MapContents, ServiceSpec};
 
-/// The proxy reads its file ten times a second. Far fewer pods are deleted in between.
+/// Maximum number of deleted backends to remember. The proxy reads its file ten times a second, and
+/// far fewer pods are deleted between two reads.
 const MAX_DELETED_BACKENDS: usize = 512;
 
-/// The services that are balanced per request, and those that routes lead to.
+/// The services with L7 load balancing, and the services that are backends of routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BalancedServices {
@@ -36,7 +37,7 @@ pub struct BalancedServices {
     pub pod_namespaces: BTreeMap<IpAddr, ObjectName>,
     /// Numbers of the nodes that do not reply to probes. Requests do not wait for them if they can be repeated.
     pub unreachable: BTreeSet<u32>,
-    /// Those that have not replied for long. No request waits for them.
+    /// Numbers of the nodes that have not replied for a long time. No request waits for them.
     pub lost: BTreeSet<u32>,
     /// The current identities of pods that are no longer backends, but may still have open connections.
     pub former_backends: BTreeMap<IpAddr, u32>,
@@ -55,7 +56,7 @@ pub struct RouteTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayEndpoint {
     pub id: u16,
-    /// IPv4 first.
+    /// The addresses of the Gateway, IPv4 first.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -65,27 +66,27 @@ pub struct GatewayEndpoint {
 pub struct BalancedFrontend {
     /// See [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
     pub service: u32,
-    /// For the search of its routes. `None` for the backend of a route.
+    /// The service port, used to look up the frontend's routes. `None` for the backend of a route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<BackendPort>,
     pub settings: RequestBalancing,
-    /// How many backends a request may try, at least 1.
+    /// Maximum number of attempts per request, at least 1.
     pub tries: u8,
-    /// Sorted by cluster.
+    /// The backends, sorted by cluster.
     pub backends: Vec<BalancedBackend>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BalancedBackend {
-    /// The ID of its cluster.
+    /// The ID of the backend's cluster.
     pub cluster: u16,
     pub address: SocketAddr,
-    /// With 0, it gets only the requests that others have failed, or are ejected for.
+    /// A backend with weight 0 gets a request only if other backends have failed or are ejected.
     pub weight: u16,
-    /// For the egress rules of clients.
+    /// The backend's security identity, used to evaluate the egress rules of clients.
     pub identity: u32,
-    /// The number of its node; 0 for this node, and outside of the mesh.
+    /// The number of the backend's node; 0 for this node and for backends outside the mesh.
     pub node: u32,
 }
 
@@ -136,10 +137,10 @@ impl BalancedServices {
     }
 
     fn all_backends(&self) -> impl Iterator<Item = &BalancedBackend> {
-        let of_routes = self.backends.iter().map(|(_, frontend)| frontend);
+        let route_frontends = self.backends.iter().map(|(_, frontend)| frontend);
         self.frontends
             .values()
-            .chain(of_routes)
+            .chain(route_frontends)
             .flat_map(|frontend| &frontend.backends)
     }
 }
@@ -154,15 +155,16 @@ impl BalancedFrontend {
         let backend = |backend: &Backend| {
             let address = SocketAddr::new(backend.address.into(), u16::from_be_bytes(backend.port));
             // Until the identity of a pod arrives, no rule allows requests to it.
-            let unknown = if is_in_mesh(address.ip()) {
+            let fallback_identity = if is_in_mesh(address.ip()) {
                 identity::UNKNOWN
             } else {
                 identity::WORLD
             };
-            let known = maps.ipcache.get(&backend.address);
-            let (identity, node) = known.map_or((unknown, 0), |IpcacheEntry { identity, node }| {
-                (*identity, node.0)
-            });
+            let ipcache_entry = maps.ipcache.get(&backend.address);
+            let (identity, node) = ipcache_entry
+                .map_or((fallback_identity, 0), |IpcacheEntry { identity, node }| {
+                    (*identity, node.0)
+                });
             BalancedBackend {
                 cluster: backend.cluster,
                 address,
@@ -171,6 +173,7 @@ impl BalancedFrontend {
                 node,
             }
         };
+
         let mut backends: Vec<_> = spec.all_backends().iter().map(backend).collect();
         backends.sort_unstable();
         Self {
@@ -239,6 +242,7 @@ impl Services<'_> {
             .ports
             .iter()
             .find(|port| (port.protocol, port.port.get()) == (protocol, target.port.port))?;
+
         let frontend = |address: Address| {
             at(
                 address,
@@ -255,9 +259,10 @@ impl Services<'_> {
             .as_deref()
             .cloned()
             .unwrap_or_default();
+
         if service.addresses.is_empty() {
-            // The maps have nothing of a headless service.
-            let any = if target.is_ipv4 {
+            // A headless service has no entries in the maps, so its backends are selected here.
+            let unspecified_address = if target.is_ipv4 {
                 IpAddr::from([0_u8; 4])
             } else {
                 IpAddr::from([0_u8; 16])
@@ -268,9 +273,14 @@ impl Services<'_> {
                 &mut SlowStart::default(),
                 |_, _| (),
             );
-            let spec = candidates.select(service, &frontend(any.into())?, settings_of(service, id));
+            let spec = candidates.select(
+                service,
+                &frontend(unspecified_address.into())?,
+                settings_of(service, id),
+            );
             return Some(BalancedFrontend::new(&spec, settings, maps, is_in_mesh));
         }
+
         let address = service
             .addresses
             .iter()

@@ -1,7 +1,7 @@
-//! Ports that nodes need for themselves, and addresses of pods.
+//! The ports and addresses that services may not use: ports that nodes need, and pod addresses.
 //!
-//! A service at the address of a node cannot have them, for example as external IP: a node that no longer reaches the
-//! store would never hear that the service is gone.
+//! A service that uses a node IP, for example as an external IP, must not take over these ports. A
+//! node that can no longer reach the store would never learn that the service was deleted.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,11 +11,11 @@ use landbridge_kvstore_schema::{LocalService, NodePortRange, TunnelProtocol};
 
 use crate::nodes::topology::Topology;
 
-/// The ports that are settings of a node.
+/// The configurable ports of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortSettings {
-    /// UDP port of tunnels. No service has a backend there: from outside, anyone could send tunnel packets with any identity
-    /// through it.
+    /// The UDP port for tunnel traffic. No service may have a backend on this port, because an
+    /// external client could use that service to send tunnel packets with any identity.
     pub tunnel: u16,
     pub tunnel_protocol: TunnelProtocol,
     pub node_ports: NodePortRange,
@@ -59,16 +59,16 @@ impl ReservedPorts<'_> {
     /// Whether a service cannot have a frontend at one of its external addresses or `NodePorts`.
     pub(crate) fn keeps(self, service: &LocalService, frontend: &ServiceKey) -> bool {
         let address = IpAddr::from(frontend.address);
-        // A load balancer may assign the addresses of nodes, and then its administrator knows of it.
+        // A load balancer may assign node IPs. Its administrator knows about that, so it is allowed.
         let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
         let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT);
-        let is_of_node = is_declared
+        let is_ssh_or_node_port = is_declared
             && (is_ssh
                 || self
                     .ports
                     .node_ports
                     .contains(u16::from_be_bytes(frontend.port)));
-        self.has(frontend) || self.is_pod(address) || is_of_node && self.is_node(address)
+        self.has(frontend) || self.is_pod(address) || is_ssh_or_node_port && self.is_node(address)
     }
 
     /// Whether an address is in the pod CIDR of a node of the mesh.
@@ -80,10 +80,8 @@ impl ReservedPorts<'_> {
 
     /// Whether no service can have this address and port.
     pub(crate) fn has(self, frontend: &ServiceKey) -> bool {
-        let (address, port) = (
-            IpAddr::from(frontend.address),
-            u16::from_be_bytes(frontend.port),
-        );
+        let address = IpAddr::from(frontend.address);
+        let port = u16::from_be_bytes(frontend.port);
         let is_needed = match frontend.protocol {
             TCP => TCP_PORTS.contains(&port),
             UDP => [self.ports.tunnel, WIREGUARD_PORT, KEY_CHECK_PORT].contains(&port),
@@ -93,8 +91,8 @@ impl ReservedPorts<'_> {
             || frontend.protocol == TCP && self.store.contains(&SocketAddr::new(address, port))
     }
 
-    /// Whether tunnels may end at this address and port: it is not a pod, and nodes have addresses that their records
-    /// lack.
+    /// Whether this address and port may be a tunnel endpoint. Every address other than a pod's
+    /// counts, because nodes can have addresses that are not in their records.
     pub(crate) fn is_tunnel(self, address: IpAddr, protocol: u8, port: u16) -> bool {
         (protocol, port) == (UDP, self.ports.tunnel) && !self.is_pod(address)
     }

@@ -32,19 +32,20 @@ pub type SlowStarts = BTreeMap<NamespacedName, BTreeMap<IpAddr, i64>>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SlowStart {
     services: BTreeMap<NamespacedName, HealthyBackends>,
-    /// Those of the last agent, until the first [`update`](Self::update) of their service.
+    /// Slow starts restored from the previous agent process. They are kept until the first
+    /// [`update`](Self::update) of their service.
     restored: SlowStarts,
 }
 
 #[derive(Clone, Debug, Default)]
 struct HealthyBackends {
-    /// When each became healthy, in milliseconds since 1970. `None` if its slow start is over.
+    /// When each backend became healthy, in Unix milliseconds. `None` if its slow start is over.
     since: BTreeMap<IpAddr, Option<i64>>,
     next_step: Option<i64>,
 }
 
 impl SlowStart {
-    /// Continues the slow starts of the last agent.
+    /// Continues the slow starts of the previous agent process.
     pub(crate) fn restore(restored: SlowStarts) -> Self {
         Self {
             services: BTreeMap::new(),
@@ -81,7 +82,8 @@ impl SlowStart {
             self.services.remove(service);
             return BTreeMap::new();
         }
-        let before = self.services.get(service).map(|before| &before.since);
+
+        let previous_starts = self.services.get(service).map(|backends| &backends.since);
         let duration = i64::from(seconds) * 1000;
         // Backends that start within one step share their further steps, and each step costs one write.
         let step = duration / i64::from(seconds.min(MAX_STEPS));
@@ -92,16 +94,18 @@ impl SlowStart {
             from: FIRST_SHARE,
             to: Ramp::ALL,
         };
+
         let start = |address: &IpAddr| {
-            let known = match before {
-                Some(before) => before.get(address).copied(),
+            let known_start = match previous_starts {
+                Some(previous_starts) => previous_starts.get(address).copied(),
                 None => Some(restored.get(address).copied()),
             };
-            // Somebody may have set back the clock.
-            let start = known.unwrap_or(Some(this_step))?.min(this_step);
+            // Clamp the start time, in case the clock was set back.
+            let start = known_start.unwrap_or(Some(this_step))?.min(this_step);
             (ramp(start).end > now).then_some(start)
         };
         let since: BTreeMap<_, _> = healthy.map(|address| (address, start(&address))).collect();
+
         let starting = || {
             since
                 .iter()
@@ -113,6 +117,7 @@ impl SlowStart {
         let next_step = starting()
             .filter_map(|(_, ramp)| ramp.next_change(now))
             .min();
+
         self.services
             .insert(service.clone(), HealthyBackends { since, next_step });
         shares
@@ -131,7 +136,8 @@ impl SlowStart {
             .min()
     }
 
-    /// Returns the services with other shares at `now`, which may be before the last [`update`](Self::update).
+    /// Returns the services whose shares must be recomputed at `now`. If the clock was set back,
+    /// these are all services with a slow start in progress.
     pub(crate) fn due(
         &self,
         now: i64,

@@ -61,9 +61,10 @@ impl MapContents {
         }
     }
 
-    /// Returns whether `write` can make connections stale, if these are the maps before it.
+    /// Returns whether applying `write` to these maps can make connections stale.
     ///
-    /// A new backend cannot, unless it is the first: until then, connections to old ones were left alone.
+    /// Adding a backend matters only if the service had none, because connections to former
+    /// backends are kept while there is no alternative.
     #[must_use]
     pub fn can_make_stale(&self, write: &MapWrite) -> bool {
         match write {
@@ -90,22 +91,19 @@ impl MapContents {
     /// Looks up the frontend that a socket has called, like the BPF programs: a `NodePort` works at every
     /// node of this cluster.
     fn frontend(&self, called: &ServiceKey) -> Option<&ServiceSpec> {
-        let is_this_node = || {
-            self.ipcache
+        if let Some(spec) = self.services.get(called) {
+            return Some(spec);
+        }
+
+        let node_port = self.services.get(&called.as_node_port())?;
+        let is_node = self
+            .services
+            .contains_key(&ServiceKey::node_address(called.address))
+            || self
+                .ipcache
                 .get(&called.address)
-                .is_some_and(|entry| entry.identity == identity::HOST)
-        };
-        let is_node = || {
-            self.services
-                .contains_key(&ServiceKey::node_address(called.address))
-                || is_this_node()
-        };
-        let node_port = || {
-            self.services
-                .get(&called.as_node_port())
-                .filter(|_| is_node())
-        };
-        self.services.get(called).or_else(node_port)
+                .is_some_and(|entry| entry.identity == identity::HOST);
+        is_node.then_some(node_port)
     }
 }
 

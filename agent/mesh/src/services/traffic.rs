@@ -20,7 +20,7 @@ pub(crate) struct Traffic {
     records: TrafficRecords,
     /// Services that a drill leaves without their backends in a cluster.
     withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
-    /// In milliseconds since 1970.
+    /// The current time, in milliseconds since 1970.
     now: i64,
     next_change: Option<i64>,
 }
@@ -40,7 +40,7 @@ impl Traffic {
         self.find_next_change();
     }
 
-    /// Returns whether they have changed.
+    /// Sets the backends that drills withdraw, by service and cluster. Returns whether they changed.
     pub(crate) fn set_withdrawn(
         &mut self,
         withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
@@ -56,7 +56,7 @@ impl Traffic {
 
     /// Sets the time in milliseconds since 1970. Returns whether shares may have changed.
     pub(crate) fn set_time(&mut self, now: i64) -> bool {
-        // Somebody may have set back the clock.
+        // Shares may also change if the clock was set back.
         let is_due = self.next_change.is_some_and(|next| next <= now)
             || (now < self.now && self.ramps().next().is_some());
         self.now = now;
@@ -106,12 +106,13 @@ impl Traffic {
             let mut nodes = drains.forced_on_nodes.keys().map(Some).chain([None]);
             nodes.any(|node| drains.removes(service, node, self.now))
         };
-        let mut all = self
+        let mut all_drains = self
             .records
             .drains
             .iter()
             .chain(&self.records.clients.peers);
-        all.find(|(_, drains)| removes(drains))
+        all_drains
+            .find(|(_, drains)| removes(drains))
             .map(|(cluster, _)| cluster)
     }
 

@@ -26,9 +26,11 @@ use super::settlement::Outcome;
 use super::{BackendId, CalledService, Client, Pair};
 
 /// Failures that are further apart than this do not add up.
-const PATIENCE: Duration = Duration::from_mins(1);
-/// As in Envoy (`max_ejection_time`). A backend without failures for this long starts with the shortest ejection again.
+const FAILURE_WINDOW: Duration = Duration::from_mins(1);
+/// Maximum ejection time, like Envoy's `max_ejection_time`. A backend without failures for this
+/// long starts with the shortest ejection again.
 const MAX_EJECTION: Duration = Duration::from_mins(5);
+/// How long a backend gets a limited number of connections after its ejection ends.
 const TRIAL: Duration = Duration::from_secs(6);
 /// A stall shows only when its client gives up. So the trial of a hanging backend stays at its lowest rate for this much longer.
 const STALL_DELAY: Duration = Duration::from_secs(2);
@@ -40,7 +42,8 @@ const STALE_AFTER: Duration = Duration::from_secs(5);
 const FAILURES_PER_HOST: u64 = 2;
 /// How many external hosts must see a backend fail before it is ejected for all of them.
 const MIN_HOSTS: usize = 3;
-/// The same for a backend on trial, which gets only a few connections.
+/// How many external hosts must see a backend on trial fail. The threshold is lower, because such a
+/// backend gets only a few connections.
 const MIN_HOSTS_ON_TRIAL: usize = 2;
 /// The shared state remembers this many hosts for each backend, and ignores the failures of further hosts.
 const MAX_HOSTS: usize = 1024;
@@ -90,7 +93,7 @@ struct Streak {
     hosts: BTreeMap<Client, u64>,
 }
 
-/// What an interval says about a suspect.
+/// The successes and errors of a suspect backend in one interval.
 #[derive(Debug, Default)]
 struct Evidence {
     /// Accepted connections minus stalled connections, which were counted as accepted before.
@@ -184,14 +187,14 @@ impl Ejections {
                 .filter(|other| matches!(other.client, Client::External(_)))
                 .collect(),
         };
-        for own in affected {
-            let shared = own.with_client(Client::AllExternal);
-            let mut pods = self.ejected_pods(now, own);
+        for client_pair in affected {
+            let shared = client_pair.with_client(Client::AllExternal);
+            let mut pods = self.ejected_pods(now, client_pair);
             pods.append(&mut self.ejected_pods(now, shared));
-            if pods.len() >= pods_in_service(service, own)
+            if pods.len() >= pods_in_service(service, client_pair)
                 && service.health.max_ejected_percent < 100
             {
-                self.suspects.remove(&own);
+                self.suspects.remove(&client_pair);
             }
         }
     }
@@ -246,13 +249,13 @@ impl Ejections {
             client: pair.client,
             backend: BackendId::default(),
         };
-        let of_client = self
+        let client_suspects = self
             .suspects
             .range(first..)
             .take_while(|(other, _)| other.client == pair.client);
 
         let mut pods = BTreeMap::new();
-        for (other, suspect) in of_client {
+        for (other, suspect) in client_suspects {
             if shares_limit(*other, pair) && suspect.allowance(now).is_some() {
                 let latest = pods
                     .entry(other.backend.address)
@@ -311,22 +314,22 @@ fn can_eject(service: &CalledService, backend: BackendId) -> bool {
 }
 
 /// Whether two ejections count towards the same `max-ejected`. A connection can only use backends of its own protocol and IP family.
-fn shares_limit(one: Pair, other: Pair) -> bool {
-    one.client == other.client
-        && one.backend.is_udp == other.backend.is_udp
-        && one.backend.address.is_ipv4() == other.backend.address.is_ipv4()
+fn shares_limit(pair: Pair, other: Pair) -> bool {
+    pair.client == other.client
+        && pair.backend.is_udp == other.backend.is_udp
+        && pair.backend.address.is_ipv4() == other.backend.address.is_ipv4()
 }
 
 /// Assigns the outcomes of an interval to the states that they count for.
 fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Evidence> {
-    let mut all: BTreeMap<Pair, Evidence> = BTreeMap::new();
+    let mut evidence: BTreeMap<Pair, Evidence> = BTreeMap::new();
     for (pair, outcome) in outcomes {
         let successes = outcome.accepted - outcome.errors.stalled.cast_signed();
         let mut own_errors = outcome.errors;
 
         if pair.client.is_external() {
             own_errors.refused = 0;
-            let shared = all
+            let shared = evidence
                 .entry(pair.with_client(Client::AllExternal))
                 .or_default();
             shared.successes += successes;
@@ -341,17 +344,17 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
         }
 
         if pair.client != Client::AllExternal {
-            let own = Evidence {
+            let client_evidence = Evidence {
                 successes,
                 is_served: outcome.is_served,
                 errors: own_errors,
                 errors_of_hosts: Vec::new(),
                 is_denied: outcome.is_denied,
             };
-            all.insert(*pair, own);
+            evidence.insert(*pair, client_evidence);
         }
     }
-    all
+    evidence
 }
 
 const fn failures_by_cause(errors: &ConnectErrors) -> [(u64, EjectionCause); 4] {
@@ -389,11 +392,11 @@ impl Suspect {
 
     /// Adds the evidence of an interval. Returns whether it has new failures.
     fn add(&mut self, now: Instant, evidence: Evidence) -> bool {
-        // These are the results of connections from before the ejection.
+        // Results that arrive during an ejection belong to connections that were opened before it.
         if self.allowance(now) == Some(0) {
             return false;
         }
-        if now >= self.last_failure + PATIENCE {
+        if now >= self.last_failure + FAILURE_WINDOW {
             self.streak = Streak::default();
         }
 
@@ -430,7 +433,9 @@ impl Suspect {
 
     /// Whether a single failure ejects the backend again. This includes its trial.
     fn is_on_probation(&self, now: Instant) -> bool {
-        let has_just_returned = self.returns_at.is_some_and(|at| now < at + PATIENCE);
+        let has_just_returned = self
+            .returns_at
+            .is_some_and(|returns_at| now < returns_at + FAILURE_WINDOW);
         self.allowance(now).is_some() || (has_just_returned && !self.has_recovered)
     }
 
@@ -481,8 +486,10 @@ impl Suspect {
     }
 
     fn is_needed(&self, now: Instant) -> bool {
-        let has_streak = self.streak.failures > 0 && now < self.last_failure + PATIENCE;
-        let has_history = self.returns_at.is_some_and(|at| now < at + MAX_EJECTION);
+        let has_streak = self.streak.failures > 0 && now < self.last_failure + FAILURE_WINDOW;
+        let has_history = self
+            .returns_at
+            .is_some_and(|returns_at| now < returns_at + MAX_EJECTION);
         has_streak || has_history
     }
 }

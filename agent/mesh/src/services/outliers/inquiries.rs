@@ -59,7 +59,7 @@ pub struct DatagramCounts {
     pub refusals: u32,
 }
 
-/// What agents send each other.
+/// The message that agents exchange: an inquiry, or an inquiry with its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct InquiryMessage {

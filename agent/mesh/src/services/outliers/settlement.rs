@@ -51,9 +51,11 @@ pub(super) struct Outcome {
 pub(super) struct Settlement {
     /// Number of the current interval. Intervals can be longer than planned on a busy node, so they are counted and not timed.
     interval: u64,
-    /// Entries stay for three intervals, so the size of the datapath's maps bounds their number.
+    /// The counts that are not final yet. Entries stay for three intervals, so the size of the
+    /// datapath's maps bounds their number.
     pending: BTreeMap<Pair, Pending>,
-    /// By [`Client::group`]. Only for UDP backends and for external clients.
+    /// Recent answers of backends, by [`Client::group`]. They are tracked only for UDP backends and
+    /// for external clients.
     answers: BTreeMap<Pair, Answers>,
     responses: BTreeMap<Audience, Responses>,
     /// Until when a policy is known to deny a client at a backend. The denial of an external client also counts for its
@@ -99,20 +101,27 @@ struct Pending {
     failed: Unsettled,
 }
 
-/// Counts of the last two intervals that late answers can still take back, the older count first.
+/// The counts of the last two intervals, which late answers can still take back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Unsettled([i64; 2]);
+struct Unsettled {
+    older: i64,
+    newer: i64,
+}
 
 impl Unsettled {
     /// Adds the counts of an interval, and returns the count that has become final.
     fn advance(&mut self, new: i64, taken_back: i64) -> u64 {
         let mut to_take = taken_back.max(0);
-        let [settled, older, newer] = [self.0[0], self.0[1], new.max(0)].map(|count| {
+        let mut deduct = |count: i64| {
             let taken = count.min(to_take);
             to_take -= taken;
             count - taken
-        });
-        self.0 = [older, newer];
+        };
+
+        // Late answers cancel the oldest counts first.
+        let settled = deduct(self.older);
+        self.older = deduct(self.newer);
+        self.newer = deduct(new.max(0));
         settled.unsigned_abs()
     }
 }
@@ -186,12 +195,12 @@ impl Settlement {
 
     /// Returns the pairs whose silence is about to be settled, and which only the backend's node can explain.
     ///
-    /// For each backend, one external client stands for all: of those that are not known to be denied, the one with the most
-    /// unanswered packets.
+    /// For each backend, a single external client represents all external clients: the client with
+    /// the most unanswered packets, preferring clients that are not known to be denied.
     pub(super) fn unexplained_silences(&self, now: Instant, service: &CalledService) -> Vec<Pair> {
         let mut by_group: BTreeMap<Pair, (bool, i64, Pair)> = BTreeMap::new();
         for (pair, pending) in &self.pending {
-            let unanswered = pending.unanswered.0.iter().sum();
+            let unanswered = pending.unanswered.older + pending.unanswered.newer;
             if unanswered > 0 && self.needs_inquiry(now, service, *pair) {
                 let candidate = (!self.denials.contains_key(pair), unanswered, *pair);
                 let best = by_group.entry(pair.group()).or_insert(candidate);

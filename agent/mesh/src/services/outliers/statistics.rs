@@ -1,4 +1,4 @@
-//! What the clients of a service have got in the last seconds, and whether that is a problem.
+//! Tracks the recent connection results of a service, and decides whether it has too many errors.
 //!
 //! A client can cause silence, stalls and server errors with its own requests. The counts include these errors. But for the decision
 //! whether the service has too many errors, the errors of the worst client are left out at backends that serve other clients.
@@ -16,15 +16,16 @@ use super::ejections::EjectedBackend;
 use super::settlement::Outcome;
 use super::{BackendId, CalledService, Client, MEMORY, Pair};
 
-/// Reports have the counts of this period.
+/// The sliding window that reports cover.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Fewer errors are not a problem, unless no connection was accepted.
+/// Minimum number of errors that counts as a problem, unless no connection was accepted.
 const MIN_ERRORS: u64 = 3;
 /// For each interval, the errors of this many clients are kept apart. One of them is the worst client.
 const MAX_CLIENTS: usize = 16;
 /// A backend that has served another client within this time is not hanging.
 const SILENCE_GRACE: Duration = Duration::from_secs(5);
-/// The same for server errors. It is longer, because most applications have a request that always fails.
+/// Server errors are blamed on the client if the backend has served another client within this
+/// time. The period is long, because most applications have a request that always fails.
 const SERVER_ERROR_GRACE: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, Default)]
@@ -184,9 +185,9 @@ impl Statistics {
         };
 
         match self.last_served_other(pair) {
-            Some(at) if at >= failed_at || now < at + grace => true,
+            Some(served_at) if served_at >= failed_at || now < served_at + grace => true,
             // The backend has other clients, and has stopped serving them.
-            Some(at) if now < at + SERVER_ERROR_GRACE => false,
+            Some(served_at) if now < served_at + SERVER_ERROR_GRACE => false,
             _ => self
                 .troublemakers
                 .get(&pair.client.host())
@@ -221,7 +222,8 @@ impl Statistics {
                     .insert(ejection.pair.client.host(), (ejection.cause, now));
             }
         }
-        self.troublemakers.retain(|_, (_, at)| now < *at + WINDOW);
+        self.troublemakers
+            .retain(|_, (_, noted_at)| now < *noted_at + WINDOW);
     }
 
     fn record_served(&mut self, now: Instant, backend: BackendId, host: Client) {
@@ -278,9 +280,9 @@ fn is_too_many(errors: &ConnectErrors, accepted: u64, health: &PassiveHealth) ->
     let not_accepted = failed_attempts.max(errors.failed);
 
     // Stalled connections are among the accepted connections.
-    let bad = not_accepted + errors.stalled;
-    let all = not_accepted + accepted.max(errors.stalled);
+    let bad_connections = not_accepted + errors.stalled;
+    let all_connections = not_accepted + accepted.max(errors.stalled);
 
-    let is_significant = bad >= MIN_ERRORS || (accepted == 0 && errors.failed > 0);
-    is_significant && bad * 100 > all * u64::from(health.max_errors_percent)
+    let is_significant = bad_connections >= MIN_ERRORS || (accepted == 0 && errors.failed > 0);
+    is_significant && bad_connections * 100 > all_connections * u64::from(health.max_errors_percent)
 }
