@@ -1,7 +1,8 @@
 //! The filters of `hubble observe`, with the same names.
 //!
-//! `--pod` and the like match the source or the destination: they need one message for each side, which has all other
-//! conditions, too. `--not` turns the next filter round, so that the order of flags matters.
+//! Flags such as `--pod` match the source or the destination. They need one `FlowFilter` message
+//! per side, and both messages carry all other conditions. `--not` negates the next filter, so the
+//! order of flags matters.
 
 mod flags;
 mod namespaces;
@@ -13,7 +14,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use landbridge_api::hubble::flow::FlowFilter;
 use prost::Message;
 
-use self::flags::{Condition, Outcome, Use, flags};
+use self::flags::{Condition, FlagSide, Outcome, flags};
 use self::namespaces::Namespaces;
 
 const HEADING: &str = "Filters";
@@ -23,21 +24,22 @@ const NOT: &str = "not";
 #[derive(Clone, Debug, Default)]
 pub struct Filters {
     shown: Sides,
-    /// A flow that matches one of them is not shown.
+    /// The negated filters. A flow that matches any of them is not shown.
     hidden: Vec<Sides>,
 }
 
-/// A filter, or one for each side.
+/// A single filter, or two filters if a flag has to match either the source or the destination.
 #[derive(Clone, Debug, Default)]
 struct Sides {
-    one: FlowFilter,
-    other: Option<FlowFilter>,
-    /// For each [`Use`].
+    primary: FlowFilter,
+    /// A copy of `primary` in which either-side flags match the destination instead of the source.
+    mirrored: Option<FlowFilter>,
+    /// The values of the namespace flags, indexed by [`FlagSide`].
     namespaces: [Namespaces; 3],
 }
 
 impl Filters {
-    /// Returns the filters as they are sent: for flows that are shown, and for those that are not.
+    /// Encodes the filters for a request. Returns the allow list and the deny list.
     pub fn encode(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let shown = self
             .shown
@@ -49,35 +51,37 @@ impl Filters {
 
     fn read(matches: &ArgMatches) -> Result<Self, Error> {
         let flags = flags();
-        let given = flags.iter().flat_map(|flag| {
-            flag.names().flat_map(move |(name, use_of)| {
+        let given_flags = flags.iter().flat_map(|flag| {
+            flag.names().flat_map(move |(name, flag_side)| {
                 let values = occurrences(matches, name);
                 values
                     .into_iter()
-                    .map(move |(at, value)| (at, Some((flag, use_of, name, value))))
+                    .map(move |(position, value)| (position, Some((flag, flag_side, name, value))))
             })
         });
         let negations = occurrences(matches, NOT)
             .into_iter()
-            .map(|(at, _)| (at, None));
-        let mut given: Vec<_> = given.chain(negations).collect();
-        given.sort_by_key(|(at, _)| *at);
+            .map(|(position, _)| (position, None));
+        let mut given_flags: Vec<_> = given_flags.chain(negations).collect();
+        given_flags.sort_by_key(|(position, _)| *position);
 
-        let (mut filters, mut is_negated) = (Self::default(), false);
-        for (_, filter) in given {
-            let Some((flag, use_of, name, value)) = filter else {
+        let mut filters = Self::default();
+        let mut is_negated = false;
+        for (_, filter) in given_flags {
+            let Some((flag, flag_side, name, value)) = filter else {
                 if std::mem::replace(&mut is_negated, true) {
                     return Err(invalid("--not: add a filter between two of them"));
                 }
                 continue;
             };
+
             let sides = if std::mem::take(&mut is_negated) {
                 filters.hidden.push(Sides::default());
                 filters.hidden.last_mut().expect("it was added")
             } else {
                 &mut filters.shown
             };
-            let applied = sides.apply(&flag.condition, use_of, &value);
+            let applied = sides.apply(&flag.condition, flag_side, &value);
             applied.map_err(|reason| {
                 invalid(format_args!("--{name}: invalid value {value:?}, {reason}"))
             })?;
@@ -85,6 +89,7 @@ impl Filters {
         if is_negated {
             return Err(invalid("--not: add a filter after it"));
         }
+
         for sides in filters.hidden.iter_mut().chain([&mut filters.shown]) {
             sides.apply_namespaces().map_err(invalid)?;
         }
@@ -93,10 +98,10 @@ impl Filters {
 }
 
 impl Sides {
-    fn apply(&mut self, condition: &Condition, use_of: Use, value: &str) -> Outcome {
-        match (condition, use_of) {
+    fn apply(&mut self, condition: &Condition, flag_side: FlagSide, value: &str) -> Outcome {
+        match (condition, flag_side) {
             (Condition::Namespace, _) => {
-                self.namespaces[use_of as usize].0.push(value.to_owned());
+                self.namespaces[flag_side as usize].0.push(value.to_owned());
                 Ok(())
             }
             (
@@ -104,52 +109,53 @@ impl Sides {
                     source,
                     destination,
                 },
-                Use::Either,
+                FlagSide::Either,
             ) => {
-                let other = self.other.get_or_insert_with(|| self.one.clone());
-                source(&mut self.one, value)?;
-                destination(other, value)
+                let mirrored = self.mirrored.get_or_insert_with(|| self.primary.clone());
+                source(&mut self.primary, value)?;
+                destination(mirrored, value)
             }
             (
                 Condition::Flow(set) | Condition::Side { source: set, .. },
-                Use::Either | Use::Source,
+                FlagSide::Either | FlagSide::Source,
             )
             | (
                 Condition::Flow(set)
                 | Condition::Side {
                     destination: set, ..
                 },
-                Use::Destination,
+                FlagSide::Destination,
             ) => {
-                set(&mut self.one, value)?;
-                self.other
+                set(&mut self.primary, value)?;
+                self.mirrored
                     .as_mut()
-                    .map_or(Ok(()), |other| set(other, value))
+                    .map_or(Ok(()), |mirrored| set(mirrored, value))
             }
         }
     }
 
     fn apply_namespaces(&mut self) -> Outcome {
         let [either, source, destination] = &self.namespaces;
-        for filter in [Some(&mut self.one), self.other.as_mut()]
+        for filter in [Some(&mut self.primary), self.mirrored.as_mut()]
             .into_iter()
             .flatten()
         {
             source.limit_source(filter)?;
             destination.limit_destination(filter)?;
         }
+
         if !either.0.is_empty() {
-            let other = self.other.get_or_insert_with(|| self.one.clone());
-            either.qualify_names(other)?;
-            either.limit_destination(other)?;
-            either.qualify_names(&mut self.one)?;
-            either.limit_source(&mut self.one)?;
+            let mirrored = self.mirrored.get_or_insert_with(|| self.primary.clone());
+            either.qualify_names(mirrored)?;
+            either.limit_destination(mirrored)?;
+            either.qualify_names(&mut self.primary)?;
+            either.limit_source(&mut self.primary)?;
         }
         Ok(())
     }
 
     fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
-        [Some(&self.one), self.other.as_ref()]
+        [Some(&self.primary), self.mirrored.as_ref()]
             .into_iter()
             .flatten()
             .map(Message::encode_to_vec)
@@ -157,42 +163,41 @@ impl Sides {
 }
 
 impl Args for Filters {
-    fn augment_args(command: Command) -> Command {
+    fn augment_args(mut command: Command) -> Command {
         let not = Arg::new(NOT)
             .long(NOT)
             .help("Hide flows that match the next filter. It needs no value, and can be repeated")
-            // It has a value, so that clap keeps its position.
+            // The flag has an implicit value, so that clap records the position of each occurrence.
             .action(ArgAction::Append)
             .num_args(0..=1)
             .require_equals(true)
             .default_missing_value("true")
             .value_name("true")
             .help_heading(HEADING);
-        flags()
-            .into_iter()
-            .fold(command, |command, flag| {
-                flag.names().fold(command, |command, (name, use_of)| {
-                    let mut arg = Arg::new(name)
-                        .long(name)
-                        .help(flag.help(use_of))
-                        .action(ArgAction::Append)
-                        .help_heading(HEADING);
-                    arg = match (flag.value, flag.implied) {
-                        ("", implied) => arg.num_args(0).default_missing_value(implied),
-                        (value, None) => arg.value_name(value),
-                        (value, implied) => arg
-                            .value_name(value)
-                            .num_args(0..=1)
-                            .require_equals(true)
-                            .default_missing_value(implied),
-                    };
-                    if use_of == Use::Either {
-                        arg = arg.short(flag.short);
-                    }
-                    command.arg(arg)
-                })
-            })
-            .arg(not)
+
+        for flag in flags() {
+            for (name, flag_side) in flag.names() {
+                let mut arg = Arg::new(name)
+                    .long(name)
+                    .help(flag.help(flag_side))
+                    .action(ArgAction::Append)
+                    .help_heading(HEADING);
+                arg = match (flag.value, flag.implied) {
+                    ("", implied) => arg.num_args(0).default_missing_value(implied),
+                    (value, None) => arg.value_name(value),
+                    (value, implied) => arg
+                        .value_name(value)
+                        .num_args(0..=1)
+                        .require_equals(true)
+                        .default_missing_value(implied),
+                };
+                if flag_side == FlagSide::Either {
+                    arg = arg.short(flag.short);
+                }
+                command = command.arg(arg);
+            }
+        }
+        command.arg(not)
     }
 
     fn augment_args_for_update(command: Command) -> Command {

@@ -24,7 +24,7 @@ impl Default for FlowJson {
 }
 
 impl FlowJson {
-    /// Converts an encoded flow. `response` is its envelope. `None` if it is malformed.
+    /// Converts the protobuf-encoded flow of `response` to JSON. Returns `None` if it is malformed.
     pub fn encode(&self, response: &GetFlowsResponse, encoded: &[u8]) -> Option<Value> {
         // Hubble keeps the names of fields, such as `node_name`.
         let options = SerializeOptions::new().use_proto_field_name(true);

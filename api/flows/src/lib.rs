@@ -1,4 +1,5 @@
-//! For clients of flows: the apiserver's relay, `clusterctl`, and `landbridge-agent monitor`.
+//! Shared code for clients of the flow API: the apiserver's relay, `clusterctl`, and
+//! `landbridge-agent monitor`.
 //!
 //! ```text
 //! flags ─► Filters ─► merged_flows ─► FlowText, FlowJson
@@ -19,5 +20,6 @@ pub use merged_traffic::merged_traffic;
 pub use text::{FlowText, loss_reason};
 pub use traffic_totals::{RequestTotals, TrafficTotals, latency_bound};
 
-/// Key of metadata. A client that reads several clusters sends it to each relay, which then leaves out connected clusters.
+/// The gRPC metadata key that tells a relay to leave out connected clusters. A client that reads
+/// several clusters itself sends this key to each relay.
 pub const OWN_NODES_ONLY: &str = "landbridge-own-nodes-only";

@@ -8,8 +8,9 @@
 //!
 //! - At most one response of each server is in memory, and up to [`MAX_NEWEST`] for a client that wants a number. When the
 //!   client does not read, the servers wait.
-//! - A client that follows waits for a quiet server until [`FOLLOW_PATIENCE`] after its last flow has arrived. So the
-//!   waits for several servers overlap. Servers that fail are asked again.
+//! - In follow mode, the merge waits for a quiet server until [`FOLLOW_PATIENCE`] after that
+//!   server's last flow arrived, so the waits for several servers overlap. Failed servers are
+//!   retried.
 //! - Connected clusters cannot hide the flows of other servers, see [`peer_limits`].
 
 mod peer_limits;
@@ -34,22 +35,24 @@ use landbridge_api::hubble::observer::observer_client::ObserverClient;
 use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_api::hubble::relay::{NodeState, NodeStatusEvent};
 
-/// Largest response. Most of it are the labels of two pods.
+/// Maximum size of a response. The labels of the two pods take up most of that space.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// A server has to find the first flow within this time.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long flows wait for older ones of another server, if it has to send its flows until now only.
+/// How long the merge waits for a server's next flow, which may be older than the flows of other
+/// servers, when the client is not in follow mode.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The same for servers that continue with new flows.
+/// How long the merge waits for a server's next flow in follow mode.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(500);
-/// The shortest wait for such a server while it sends flows from before the request. Flow control may have stopped it.
+/// Minimum wait in follow mode for a server that is still sending flows from before the request.
+/// Flow control may have paused that server.
 const HISTORY_PATIENCE: Duration = Duration::from_millis(50);
-/// The wait for the first response of such a server.
+/// How long the merge waits for a server's first response in follow mode.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2);
-/// Time between two looks for new servers and those that failed.
+/// How often new servers are discovered and failed servers are retried.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
-/// Largest number of newest flows that are selected among those of all servers. A client that wants more gets so many of
-/// each.
+/// Maximum number of most recent flows that are selected across all servers. A client that requests
+/// more gets the requested number from each server.
 pub const MAX_NEWEST: u64 = 2000;
 
 /// A server with flows: an agent, or the relay of a cluster.
@@ -57,9 +60,9 @@ pub const MAX_NEWEST: u64 = 2000;
 pub struct FlowServer {
     /// `<cluster>/<node>`, or the name of the cluster.
     pub name: String,
-    /// Whether it serves several nodes, whose states it reports itself.
+    /// Whether the server is a relay for several nodes, whose states it reports itself.
     pub is_relay: bool,
-    /// Or why there is none.
+    /// The gRPC channel to the server, or the reason why there is no channel.
     pub channel: Result<Channel, String>,
     /// Checks the responses of a server that is not trusted. An error of such a server never ends the whole stream.
     pub check: Option<ResponseCheck>,
@@ -68,7 +71,7 @@ pub struct FlowServer {
 /// Changes a response, or returns why it is refused.
 pub type ResponseCheck = Arc<dyn Fn(&mut GetFlowsResponse) -> Result<(), String> + Send + Sync>;
 
-/// Returns all servers. For clients that follow, it is called again.
+/// Returns the current list of servers. In follow mode, it is called periodically.
 pub type FlowServers = Arc<dyn Fn() -> Vec<FlowServer> + Send + Sync>;
 
 /// Returns the responses of all servers for a client. The number of flows is that of the request in total.
@@ -90,7 +93,7 @@ struct MergedFlows {
     request: GetFlowsRequest,
     metadata: MetadataMap,
     started_at: SystemTime,
-    known: BTreeMap<Server, Known>,
+    known: BTreeMap<Server, ServerState>,
     /// The next event of each server that has no item in `order`.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     order: TimeOrder<Head>,
@@ -105,13 +108,13 @@ struct MergedFlows {
 }
 
 #[derive(Default)]
-struct Known {
-    /// Whether it has a stream, or was asked for one.
+struct ServerState {
+    /// Whether a stream to the server is open or being opened.
     is_open: bool,
     is_relay: bool,
-    /// Whether the client knows that it has failed.
+    /// Whether the server's failure has been reported to the client.
     has_failed: bool,
-    /// Time of its last flow, but never in the future.
+    /// The time of the server's last flow, clamped so that it is never in the future.
     last: Option<SystemTime>,
     check: Option<ResponseCheck>,
 }
@@ -120,8 +123,8 @@ struct Known {
 struct Head {
     flow: GetFlowsResponse,
     stream: Streaming<GetFlowsResponse>,
-    /// The time by which it is sorted.
-    place: SystemTime,
+    /// The time by which the flow is sorted.
+    sort_time: SystemTime,
     arrived_at: Instant,
 }
 
@@ -134,19 +137,19 @@ enum Event {
     ),
 }
 
-/// Changes of servers that the client does not know yet.
+/// Server state changes that have not been sent to the client yet.
 #[derive(Default)]
 struct StateChanges {
     /// Number of servers that have not answered yet. Changes are sent when there is none.
     opening: usize,
     connected: Vec<String>,
-    /// Names by state and reason.
+    /// The names of failed servers, grouped by state and reason.
     failed: BTreeMap<(NodeState, String), Vec<String>>,
 }
 
 impl MergedFlows {
     fn new(servers: FlowServers, request: GetFlowsRequest, metadata: MetadataMap) -> Self {
-        let (number, first) = (request.number, request.first);
+        let GetFlowsRequest { number, first, .. } = request;
         let started_at = SystemTime::now();
         let mut merged = Self {
             peer_limits: PeerLimits::new(&request, started_at),
@@ -180,12 +183,14 @@ impl MergedFlows {
             if self.remaining == 0 {
                 return None;
             }
+
             if Instant::now() >= self.retry_at {
                 self.retry_at = Instant::now() + DISCOVERY_INTERVAL;
                 if self.request.follow {
                     self.open_missing(false);
                 }
             }
+
             let wait_until = match self.order.next(Instant::now()) {
                 Next::Item(server, head) => {
                     self.advance(server, head);
@@ -207,12 +212,14 @@ impl MergedFlows {
         }
     }
 
-    /// Asks all servers without a stream for flows: at first for those of the request, later for those after the last one.
+    /// Opens a stream to every server that has none. The first call sends the client's request.
+    /// Later calls resume after the last flow that each server has sent.
     fn open_missing(&mut self, is_first: bool) {
         let servers = (self.servers)();
         self.known.retain(|name, known| {
             known.is_open || servers.iter().any(|server| *server.name == **name)
         });
+
         for FlowServer {
             name,
             is_relay,
@@ -225,7 +232,10 @@ impl MergedFlows {
             if known.is_open {
                 continue;
             }
-            (known.is_open, known.is_relay, known.check) = (true, is_relay, check);
+            known.is_open = true;
+            known.is_relay = is_relay;
+            known.check = check;
+
             let mut message = self.request.clone();
             if !is_first {
                 message.number = 0;
@@ -239,10 +249,11 @@ impl MergedFlows {
             }
             let mut request = Request::new(message);
             *request.metadata_mut() = self.metadata.clone();
+
             let patience = match (is_first, self.request.follow) {
                 (true, true) => FIRST_PATIENCE,
                 (true, false) => PATIENCE,
-                // The server may be down: the others do not wait for it.
+                // The server may be down, so the flows of other servers do not wait for it.
                 (false, _) => Duration::ZERO,
             };
             let expected = self.order.expect(name, Instant::now() + patience);
@@ -254,28 +265,27 @@ impl MergedFlows {
     }
 
     /// Accepts the oldest flow, and reads the next response of its server.
-    fn advance(
-        &mut self,
-        server: Server,
-        Head {
+    fn advance(&mut self, server: Server, head: Head) {
+        let Head {
             flow,
             mut stream,
-            place,
+            sort_time,
             arrived_at,
-        }: Head,
-    ) {
-        self.accept(flow, place, self.is_peer(&server));
-        let until = match (self.request.follow, place > self.started_at) {
+        } = head;
+        self.accept(flow, sort_time, self.is_peer(&server));
+        let until = match (self.request.follow, sort_time > self.started_at) {
             (false, _) => Instant::now() + PATIENCE,
             (true, false) => (arrived_at + FOLLOW_PATIENCE).max(Instant::now() + HISTORY_PATIENCE),
             (true, true) => arrived_at + FOLLOW_PATIENCE,
         };
+
         let expected = self.order.expect(server, until);
         match stream.message().now_or_never() {
-            // It has waited in the buffer of the stream, so it is not new.
+            // The response was already buffered, so it inherits the previous arrival time.
             Some(received) => self.handle(Event::Received(expected, stream, received), arrived_at),
             None => self.read(expected, stream),
         }
+
         // A server whose buffer is never empty must not hide the others.
         if let Some(Some(event)) = self.events.next().now_or_never() {
             self.handle(event, Instant::now());
@@ -323,6 +333,7 @@ impl MergedFlows {
             Event::Received(expected, _, Ok(None)) => self.order.ended(expected),
             Event::Received(expected, _, Err(status)) => self.failed(expected, &status),
         }
+
         if self.changes.opening == 0 {
             self.ready.extend(self.changes.take().map(Ok));
         }
@@ -341,38 +352,41 @@ impl MergedFlows {
         {
             return self.failed(expected, &Status::data_loss(reason));
         }
-        let (is_peer, now) = (known.check.is_some(), SystemTime::now());
+
+        let is_peer = known.check.is_some();
+        let now = SystemTime::now();
         if is_peer && self.peer_limits.is_overdue(now) {
             return self.failed(expected, &unfinished());
         }
+
         if let Some(ResponseTypes::Flow(_)) = response.response_types {
             let time = time(&response);
             known.last = Some(time.min(now));
-            let place = if is_peer {
+            let sort_time = if is_peer {
                 self.peer_limits.place(time, now)
             } else {
                 time
             };
             self.order.arrived(
                 expected,
-                place,
+                sort_time,
                 Head {
                     flow: response,
                     stream,
-                    place,
+                    sort_time,
                     arrived_at,
                 },
             );
         } else {
-            // It tells about the server, and has no place in the order.
+            // Responses other than flows describe the server, and are forwarded without sorting.
             self.read(expected, stream);
             self.ready.push_back(Ok(response));
         }
     }
 
     /// Sends a flow, or keeps it while newer ones may replace it.
-    fn accept(&mut self, flow: GetFlowsResponse, place: SystemTime, is_of_peer: bool) {
-        if self.request.follow && place > self.started_at {
+    fn accept(&mut self, flow: GetFlowsResponse, sort_time: SystemTime, is_of_peer: bool) {
+        if self.request.follow && sort_time > self.started_at {
             self.send_newest();
         }
         if let Some(newest) = &mut self.newest {
@@ -405,8 +419,9 @@ impl MergedFlows {
         self.order.ended(expected);
         let known = self.known.entry(Arc::clone(&server)).or_default();
         known.is_open = false;
+
         if status.code() == Code::InvalidArgument && known.check.is_none() {
-            // All servers get the same request.
+            // All servers get the same request, so an invalid request ends the whole stream.
             self.ready
                 .push_back(Err(Status::invalid_argument(status.message())));
             self.remaining = 0;
@@ -470,7 +485,7 @@ fn unfinished() -> Status {
     Status::deadline_exceeded(format!("it has not sent all flows within {PEER_TIMEOUT:?}"))
 }
 
-/// Returns the time of a flow. Those without one come first.
+/// Returns the time of a flow. A flow without a valid time gets the Unix epoch, so it sorts first.
 fn time(response: &GetFlowsResponse) -> SystemTime {
     let time = response
         .time

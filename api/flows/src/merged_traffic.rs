@@ -6,9 +6,10 @@
 //! server ─► stream ─┘
 //! ```
 //!
-//! - All servers send at the same time. A response is complete when each has sent, and waits for late ones for up to
-//!   [`PATIENCE`]. A server that was late is not waited for until it sends again, and its traffic is never lost.
-//! - Servers that fail are named in each response, and asked again.
+//! - All servers send at the same time. A merged response is complete when every server has sent,
+//!   or after waiting [`PATIENCE`] for late servers. A server that was late is not waited for until
+//!   it sends again, and its traffic is never lost.
+//! - Failed servers are listed in each response, and retried.
 
 mod peer_response;
 
@@ -27,25 +28,26 @@ use crate::{FlowServer, FlowServers, TrafficTotals};
 use landbridge_api::traffic::traffic_client::TrafficClient;
 use landbridge_api::traffic::{WatchRequest, WatchResponse};
 
-/// Edges in a response. Each needs a few hundred bytes.
+/// Maximum number of edges in a response. Each edge takes a few hundred bytes.
 const MAX_EDGES: usize = 5000;
-/// Edges of all peers together in a response. The other places are for this cluster.
+/// Maximum number of edges from all peers in a response. The rest is reserved for this cluster.
 const MAX_PEER_EDGES: usize = MAX_EDGES / 2;
 /// How long a response waits for late servers.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// The same for the first response, which a user waits for.
+/// How long the first response waits for late servers. It is shorter, because a user is waiting.
 const FIRST_PATIENCE: Duration = Duration::from_millis(400);
-/// Relays get so many times as long, because they wait for their servers themselves.
+/// The wait for a relay is longer by this factor, because a relay first waits for its own servers.
 const RELAY_FACTOR: u32 = 2;
 /// Longest time without a response, if no server sends one.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
-/// Shortest time between two responses, so that a server with a wrong clock does not cause one of its own.
+/// Minimum time between two responses, so that a server with a wrong clock causes no extra response.
 const MIN_INTERVAL: Duration = Duration::from_millis(1500);
-/// Time between two looks for new servers and those that failed.
+/// How often new servers are discovered and failed servers are retried.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 /// A server has to send its first response within this time.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Responses of a peer that are added to one response. It sends one at a time, and more would need memory.
+/// Maximum number of responses from one peer that are merged into a response. A peer normally sends
+/// one response per interval, and the limit bounds memory use.
 const MAX_PEER_RESPONSES: u32 = 8;
 /// Number of responses after which a silent server is missing.
 const MAX_MISSED: u32 = 2;
@@ -74,15 +76,15 @@ struct MergedTraffic {
     servers: FlowServers,
     request: WatchRequest,
     metadata: MetadataMap,
-    known: BTreeMap<ServerName, Known>,
-    /// How many of them are peers.
+    known: BTreeMap<ServerName, ServerState>,
+    /// The number of servers that are relays of connected clusters.
     peers: usize,
     /// The next event of each server with a stream.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     totals: TrafficTotals,
     /// The interval that peers report. It counts only if no other server has sent.
     peer_interval_millis: u32,
-    /// When the first server has sent for the next response.
+    /// When the first data for the next merged response arrived.
     begun_at: Option<Instant>,
     last_sent_at: Option<Instant>,
     started_at: Instant,
@@ -90,19 +92,19 @@ struct MergedTraffic {
 }
 
 #[derive(Default)]
-struct Known {
-    /// Whether it has a stream, or was asked for one.
+struct ServerState {
+    /// Whether a stream to the server is open or being opened.
     is_open: bool,
     kind: ServerKind,
-    /// Whether it has sent for the next response.
+    /// Whether the server has sent data for the next merged response.
     has_sent: bool,
-    /// How often it has.
+    /// For a peer, the number of responses received since the last merged response.
     received: u32,
-    /// Edges in these responses, if it is a peer.
+    /// For a peer, the number of edges accepted since the last merged response.
     edges: usize,
-    /// Number of responses without it.
+    /// The number of consecutive merged responses without data from this server.
     missed: u32,
-    /// Clusters that it reports about.
+    /// The clusters whose traffic the server reports.
     clusters: Vec<String>,
 }
 
@@ -134,7 +136,7 @@ enum Event {
     ),
 }
 
-impl Known {
+impl ServerState {
     const fn is_awaited(&self) -> bool {
         self.is_open && !self.has_sent && self.missed == 0
     }
@@ -189,10 +191,11 @@ impl MergedTraffic {
     fn due_at(&self) -> Instant {
         let earliest = self
             .last_sent_at
-            .map_or(self.started_at, |at| at + MIN_INTERVAL);
+            .map_or(self.started_at, |sent_at| sent_at + MIN_INTERVAL);
         let Some(begun_at) = self.begun_at else {
             return self.last_sent_at.unwrap_or(self.started_at) + MAX_SILENCE;
         };
+
         let awaited = self.known.values().filter(|known| known.is_awaited());
         let patience = awaited
             .map(|known| known.kind.patience(self.last_sent_at.is_none()))
@@ -215,8 +218,10 @@ impl MergedTraffic {
                 totals.add_reporting(&known.clusters);
             }
             known.has_sent = false;
-            (known.received, known.edges) = (0, 0);
+            known.received = 0;
+            known.edges = 0;
         }
+
         self.begun_at = None;
         self.last_sent_at = Some(Instant::now());
         let mut response = totals.finish(MAX_EDGES);
@@ -237,6 +242,7 @@ impl MergedTraffic {
         self.known.retain(|name, known| {
             known.is_open || servers.iter().any(|server| *server.name == **name)
         });
+
         for FlowServer {
             name,
             is_relay,
@@ -249,12 +255,14 @@ impl MergedTraffic {
             if known.is_open {
                 continue;
             }
+
             known.is_open = true;
             known.kind = match (is_relay, check) {
                 (_, Some(_)) => ServerKind::Peer,
                 (true, None) => ServerKind::Relay,
                 (false, None) => ServerKind::Agent,
             };
+
             let mut request = Request::new(self.request.clone());
             *request.metadata_mut() = self.metadata.clone();
             self.events.push(Box::pin(async {
@@ -280,7 +288,7 @@ impl MergedTraffic {
                     .get(&name)
                     .is_some_and(|known| known.kind != ServerKind::Peer);
                 if status.code() == Code::InvalidArgument && is_trusted {
-                    // All servers get the same request.
+                    // All servers get the same request, so an invalid request ends the stream.
                     return Err(Status::invalid_argument(status.message()));
                 }
                 self.failed(&name);
@@ -307,6 +315,7 @@ impl MergedTraffic {
             let interval_millis = std::mem::take(&mut response.interval_millis);
             self.peer_interval_millis = self.peer_interval_millis.max(interval_millis);
         }
+
         known.has_sent = true;
         known.clusters.clone_from(&response.reporting_clusters);
         self.begun_at.get_or_insert_with(Instant::now);

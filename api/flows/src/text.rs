@@ -1,4 +1,4 @@
-//! Words for the parts of a flow. Those of Hubble, where it has them. Pure.
+//! Formats flows as text, using Hubble's terms where they exist. This module does no I/O.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -12,6 +12,13 @@ use landbridge_bpf_maps::Reason;
 
 /// The year 10000, in seconds since 1970.
 const MAX_SECONDS: i64 = 253_402_300_800;
+
+// The event types of Hubble flows.
+pub(crate) const EVENT_DROP: i32 = 1;
+pub(crate) const EVENT_TRACE: i32 = 4;
+pub(crate) const EVENT_POLICY_VERDICT: i32 = 5;
+pub(crate) const EVENT_TRACE_SOCK: i32 = 7;
+pub(crate) const EVENT_L7: i32 = 129;
 
 /// Numbers and names of observation points (Cilium `pkg/monitor/api/types.go`).
 pub(crate) const TRACE_POINTS: [(i32, &str); 10] = [
@@ -27,7 +34,7 @@ pub(crate) const TRACE_POINTS: [(i32, &str); 10] = [
     (11, "to-network"),
 ];
 
-/// Cilium `pkg/identity/numericidentity.go`.
+/// Numbers and names of the reserved identities (Cilium `pkg/identity/numericidentity.go`).
 pub(crate) const RESERVED_IDENTITIES: [(u32, &str); 10] = [
     (1, "host"),
     (2, "world"),
@@ -41,7 +48,8 @@ pub(crate) const RESERVED_IDENTITIES: [(u32, &str); 10] = [
     (10, "world-ipv6"),
 ];
 
-/// The texts of a flow, as tables and lines have them. They come from other machines: escape them for a terminal.
+/// The formatted fields of a flow, for table and line output. The strings come from other machines,
+/// so escape them before printing them to a terminal.
 #[derive(Debug, PartialEq, Eq)]
 pub struct FlowText {
     pub source: String,
@@ -51,7 +59,7 @@ pub struct FlowText {
     pub event: String,
     pub verdict: &'static str,
     pub summary: String,
-    /// Empty if no policy decided, or if it is unknown.
+    /// The policies that decided the verdict. Empty if there are none, or if they are unknown.
     pub policy: String,
 }
 
@@ -77,6 +85,7 @@ impl FlowText {
                 .map_or("", String::as_str),
             destination_port,
         );
+
         let is_reply = flow.is_reply == Some(true);
         let (source, destination) = if is_reply {
             (destination, source)
@@ -143,10 +152,11 @@ fn ports(flow: &Flow) -> (u32, u32) {
     }
 }
 
-/// Formats an end as `cluster/namespace/pod:port (identity)`. Without a pod, it is a service, a DNS name or an IP address.
+/// Formats an endpoint as `cluster/namespace/pod:port (identity)`. If the endpoint is not a pod,
+/// its service, DNS name or IP address is shown instead.
 fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, port: u32) -> String {
     let service = service.map(|service| format!("{}/{}", service.namespace, service.name));
-    let (name, called) = match endpoint.filter(|endpoint| !endpoint.pod_name.is_empty()) {
+    let (name, called_service) = match endpoint.filter(|endpoint| !endpoint.pod_name.is_empty()) {
         Some(Endpoint {
             cluster_name,
             namespace,
@@ -162,12 +172,14 @@ fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, po
         }
         None => (service.unwrap_or_else(|| ip.to_owned()), None),
     };
+
     let is_ipv6 = name.parse().is_ok_and(|address: IpAddr| address.is_ipv6());
-    let end = match port {
+    let name_and_port = match port {
         0 => name,
         port if is_ipv6 => format!("[{name}]:{port}"),
         port => format!("{name}:{port}"),
     };
+
     let identity = endpoint.map_or(0, |endpoint| endpoint.identity);
     let identity = match RESERVED_IDENTITIES
         .iter()
@@ -177,10 +189,11 @@ fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, po
         None if identity != 0 => format!(" (ID:{identity})"),
         None => String::new(),
     };
-    let called = called
+
+    let called_service = called_service
         .map(|service| format!(" (service {service})"))
         .unwrap_or_default();
-    format!("{end}{identity}{called}")
+    format!("{name_and_port}{identity}{called_service}")
 }
 
 fn event(flow: &Flow) -> String {
@@ -188,10 +201,10 @@ fn event(flow: &Flow) -> String {
         return "unknown".to_owned();
     };
     match event.r#type {
-        1 => u8::try_from(event.sub_type)
+        EVENT_DROP => u8::try_from(event.sub_type)
             .map_or("Unknown", |reason| Reason(reason).name())
             .to_owned(),
-        4 => {
+        EVENT_TRACE => {
             let point = TRACE_POINTS
                 .iter()
                 .find(|(point, _)| *point == event.sub_type);
@@ -200,8 +213,8 @@ fn event(flow: &Flow) -> String {
                 |(_, name)| (*name).to_owned(),
             )
         }
-        5 => format!("policy-verdict:{} {}", match_type(flow), direction(flow)),
-        7 => {
+        EVENT_POLICY_VERDICT => format!("policy-verdict:{} {}", match_type(flow), direction(flow)),
+        EVENT_TRACE_SOCK => {
             let names = [
                 "unknown",
                 "pre-xlate-fwd",
@@ -214,7 +227,7 @@ fn event(flow: &Flow) -> String {
                 .and_then(|point| names.get(point));
             (*point.unwrap_or(&"unknown")).to_owned()
         }
-        129 => {
+        EVENT_L7 => {
             let kind = if flow.is_reply == Some(true) {
                 "response"
             } else {
@@ -270,6 +283,7 @@ fn policy(flow: &Flow) -> String {
         namespace => format!("{kind} {namespace}/{name}"),
     };
     let names: Vec<_> = deciding.into_iter().flatten().map(name).collect();
+
     let verb = match (flow.verdict(), flow.policy_match_type) {
         _ if names.is_empty() => return String::new(),
         (Verdict::Forwarded, _) => "allowed by",

@@ -1,17 +1,17 @@
-//! Adds up the traffic that several nodes report. Pure.
+//! Adds up the traffic that several nodes report. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchResponse, Workload};
 
-/// Edges that are added up. Further ones are omitted, because connected clusters are not trusted.
+/// Maximum number of edges. Further edges are omitted, because connected clusters are not trusted.
 const MAX_EDGES: usize = 50_000;
-/// Policies that are named for each drop reason of an edge.
+/// Maximum number of policies listed for each drop reason of an edge.
 const MAX_POLICIES: usize = 10;
-/// Drop reasons of an edge. Cilium has fewer.
+/// Maximum number of drop reasons per edge. Cilium defines fewer reasons than this.
 const MAX_REASONS: usize = 100;
-/// Missing nodes that are named.
+/// Maximum number of missing nodes that are listed by name.
 const MAX_MISSING: usize = 1000;
 
 /// The traffic of an interval so far.
@@ -38,7 +38,7 @@ struct EdgeKey {
 #[derive(Clone, Debug, Default)]
 struct EdgeTotals {
     connections: u64,
-    /// Number of measured times by [`latency_bound`].
+    /// The latency histogram: the number of samples for each [`latency_bound`].
     latencies: BTreeMap<u32, u64>,
     drops: BTreeMap<(u32, String), Drops>,
     sent: Option<RequestTotals>,
@@ -74,6 +74,7 @@ impl TrafficTotals {
         self.interval_millis = self.interval_millis.max(interval_millis);
         self.omitted_edges = self.omitted_edges.saturating_add(omitted_edges);
         self.lost_events = self.lost_events.saturating_add(lost_events);
+
         let room = MAX_MISSING.saturating_sub(self.missing_nodes.len());
         self.missing_nodes
             .extend(missing_nodes.into_iter().take(room));
@@ -96,6 +97,7 @@ impl TrafficTotals {
             self.omitted_edges = self.omitted_edges.saturating_add(1);
             return;
         }
+
         let totals = self.edges.entry(key).or_default();
         totals.connections = totals.connections.saturating_add(edge.connections);
         add_buckets(&mut totals.latencies, &edge.latencies);
@@ -107,6 +109,7 @@ impl TrafficTotals {
                 sum.get_or_insert_default().add(&requests);
             }
         }
+
         for DropCount {
             reason,
             name,
@@ -127,8 +130,8 @@ impl TrafficTotals {
 
     /// Returns the sums, with the most important edges first and at most `max_edges` of them.
     ///
-    /// The nodes of reporting clusters count the connections of their own pods. So those that the destination has counted
-    /// are left out.
+    /// The nodes of a reporting cluster count the connections of their own pods. To avoid counting
+    /// these connections twice, the edges that the destination has counted for them are left out.
     #[must_use]
     pub fn finish(mut self, max_edges: usize) -> WatchResponse {
         let reporting = &self.reporting_clusters;
@@ -136,6 +139,7 @@ impl TrafficTotals {
             !(key.counted_by_destination && reporting.contains(&key.source.cluster))
         });
         self.assign_drops_to_services();
+
         let mut edges: Vec<_> = self
             .edges
             .into_iter()
@@ -144,6 +148,7 @@ impl TrafficTotals {
         edges.sort_unstable_by(|one, other| rank(one).cmp(&rank(other)));
         let omitted = u32::try_from(edges.len().saturating_sub(max_edges)).unwrap_or(u32::MAX);
         edges.truncate(max_edges);
+
         WatchResponse {
             interval_millis: self.interval_millis,
             edges,
@@ -187,15 +192,19 @@ impl TrafficTotals {
         if unassigned.is_empty() {
             return;
         }
+
+        // If several services connect the same workloads, the busiest service gets the drops.
         let mut services: HashMap<_, (u64, EdgeKey)> = HashMap::new();
         for (key, totals) in self.edges.iter().filter(|(key, _)| !key.service.is_empty()) {
-            let most = services
+            let (most_connections, busiest_edge) = services
                 .entry(pair(key))
                 .or_insert_with(|| (0, key.clone()));
-            if (totals.connections, &key.service) > (most.0, &most.1.service) {
-                *most = (totals.connections, key.clone());
+            if (totals.connections, &key.service) > (*most_connections, &busiest_edge.service) {
+                *most_connections = totals.connections;
+                busiest_edge.clone_from(key);
             }
         }
+
         for key in unassigned {
             let Some((_, service)) = services.get(&pair(&key)) else {
                 continue;
@@ -245,7 +254,8 @@ impl RequestTotals {
         add_buckets(&mut self.durations, &requests.durations);
     }
 
-    /// Adds the requests of an edge, each once. If both sides have seen them, the times are those of the client.
+    /// Adds the requests of an edge without counting any twice. If both sides have seen the
+    /// requests, the durations measured by the client are used.
     pub fn add_edge(&mut self, Edge { sent, received, .. }: &Edge) {
         if let Some(requests) = sent.as_ref().or(received.as_ref()) {
             self.add(requests);
@@ -263,7 +273,8 @@ impl RequestTotals {
             denied,
             durations,
         } = self;
-        let [p50_micros, p99_micros] = [50, 99].map(|percent| percentile(&durations, percent));
+        let p50_micros = percentile(&durations, 50);
+        let p99_micros = percentile(&durations, 99);
         Requests {
             count,
             failed,
@@ -296,11 +307,12 @@ fn buckets(histogram: BTreeMap<u32, u64>) -> Vec<LatencyBucket> {
         .collect()
 }
 
-/// Orders edges: those with the most connections and drops first, and equal ones by name.
+/// Returns the sort key of an edge: most connections, requests and drops first, then by name.
 fn rank(edge: &Edge) -> impl Ord + '_ {
     fn name(workload: Option<&Workload>) -> Option<(&str, &str, &str)> {
         workload.map(|workload| (&*workload.cluster, &*workload.namespace, &*workload.name))
     }
+
     let packets = edge.drops.iter().map(|drops| drops.packets);
     let requests = edge
         .sent
@@ -321,7 +333,8 @@ fn rank(edge: &Edge) -> impl Ord + '_ {
     )
 }
 
-/// Returns the largest time of the histogram's bucket for a time: at most 6 % more, and at least 1.
+/// Returns the upper bound of the histogram bucket for a latency, in microseconds. The bound is at
+/// least 1, and up to about 6 % above the latency.
 #[must_use]
 pub fn latency_bound(micros: u32) -> u32 {
     let micros = micros.max(1);
@@ -330,14 +343,14 @@ pub fn latency_bound(micros: u32) -> u32 {
     micros.checked_next_multiple_of(unit).unwrap_or(u32::MAX)
 }
 
-/// Returns the time that `percent` of the measured ones do not exceed. 0 if none was measured.
+/// Returns a percentile of a latency histogram in microseconds, or 0 if the histogram is empty.
 fn percentile(latencies: &BTreeMap<u32, u64>, percent: u64) -> u32 {
     let sum: u128 = latencies.values().map(|count| u128::from(*count)).sum();
-    let wanted = (sum * u128::from(percent)).div_ceil(100);
-    let mut seen = 0;
+    let target_count = (sum * u128::from(percent)).div_ceil(100);
+    let mut cumulative_count = 0;
     for (bound, count) in latencies {
-        seen += u128::from(*count);
-        if seen >= wanted {
+        cumulative_count += u128::from(*count);
+        if cumulative_count >= target_count {
             return *bound;
         }
     }

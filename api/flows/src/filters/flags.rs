@@ -7,7 +7,10 @@ use landbridge_api::hubble::flow::{
     TrafficDirection, Verdict, Workload,
 };
 
-use crate::text::{RESERVED_IDENTITIES, TRACE_POINTS};
+use crate::text::{
+    EVENT_DROP, EVENT_L7, EVENT_POLICY_VERDICT, EVENT_TRACE, EVENT_TRACE_SOCK, RESERVED_IDENTITIES,
+    TRACE_POINTS,
+};
 
 pub(super) type Outcome = Result<(), String>;
 
@@ -19,21 +22,21 @@ pub(super) enum Condition {
         source: fn(&mut FlowFilter, &str) -> Outcome,
         destination: fn(&mut FlowFilter, &str) -> Outcome,
     },
-    /// It applies to the pods and services of all other flags.
+    /// A namespace, which applies to the pod and service names of all other flags.
     Namespace,
 }
 
 type Names = [&'static str; 3];
 
 pub(super) struct Flag {
-    /// One name, or those for either side, the source and the destination.
+    /// The flag names for either side, the source and the destination. Unused names are empty.
     names: Names,
     pub(super) short: Option<char>,
     /// Name of the value. Empty if the flag takes none.
     pub(super) value: &'static str,
     /// The value if the user gives none.
     pub(super) implied: Option<&'static str>,
-    /// For conditions of a side, it continues "Show flows from or to …".
+    /// The help text. For a source or destination flag, it completes "Show flows from or to …".
     help: &'static str,
     pub(super) condition: Condition,
 }
@@ -45,7 +48,7 @@ pub(super) fn flags() -> Vec<Flag> {
     flags
 }
 
-/// Flags for the ends of a flow.
+/// Returns the flags that filter by the source or destination of a flow.
 fn side_flags() -> Vec<Flag> {
     vec![
         side(
@@ -373,29 +376,29 @@ const fn flow(
     }
 }
 
-/// The sides that a flag is about.
+/// The side of a flow that a flag applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum FlagSide {
     Either,
     Source,
     Destination,
 }
 
 impl Flag {
-    pub(super) fn names(&self) -> impl Iterator<Item = (&'static str, Use)> + use<> {
-        let names = self
-            .names
-            .into_iter()
-            .zip([Use::Either, Use::Source, Use::Destination]);
+    pub(super) fn names(&self) -> impl Iterator<Item = (&'static str, FlagSide)> + use<> {
+        let names =
+            self.names
+                .into_iter()
+                .zip([FlagSide::Either, FlagSide::Source, FlagSide::Destination]);
         names.filter(|(name, _)| !name.is_empty())
     }
 
-    pub(super) fn help(&self, use_of: Use) -> String {
-        match (&self.condition, use_of) {
+    pub(super) fn help(&self, flag_side: FlagSide) -> String {
+        match (&self.condition, flag_side) {
             (Condition::Flow(_), _) => self.help.to_owned(),
-            (_, Use::Either) => format!("Show flows from or to {}", self.help),
-            (_, Use::Source) => format!("Show flows from {}", self.help),
-            (_, Use::Destination) => format!("Show flows to {}", self.help),
+            (_, FlagSide::Either) => format!("Show flows from or to {}", self.help),
+            (_, FlagSide::Source) => format!("Show flows from {}", self.help),
+            (_, FlagSide::Destination) => format!("Show flows to {}", self.help),
         }
     }
 }
@@ -444,17 +447,18 @@ fn event_type(value: &str) -> Result<EventTypeFilter, String> {
         .split_once(':')
         .map_or((value, None), |(kind, rest)| (kind, Some(rest)));
     let r#type = match kind {
-        "drop" => 1,
-        "trace" => 4,
-        "policy-verdict" => 5,
-        "trace-sock" => 7,
-        "l7" => 129,
+        "drop" => EVENT_DROP,
+        "trace" => EVENT_TRACE,
+        "policy-verdict" => EVENT_POLICY_VERDICT,
+        "trace-sock" => EVENT_TRACE_SOCK,
+        "l7" => EVENT_L7,
         _ => return Err("use drop, trace, policy-verdict, trace-sock or l7".to_owned()),
     };
+
     let sub_type = sub_type.map(|sub_type| {
         let point = TRACE_POINTS
             .iter()
-            .find(|(_, name)| r#type == 4 && *name == sub_type);
+            .find(|(_, name)| r#type == EVENT_TRACE && *name == sub_type);
         point.map_or_else(
             || parse(sub_type, "use a point such as trace:to-endpoint"),
             |(point, _)| Ok(*point),

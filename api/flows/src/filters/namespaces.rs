@@ -1,10 +1,10 @@
-//! Applies `--namespace` and its variants to the names of pods and services. Pure.
+//! Applies `--namespace` and its variants to the names of pods and services.
 
 use landbridge_api::hubble::flow::FlowFilter;
 
 use super::flags::Outcome;
 
-/// The namespaces of one kind of flag. An empty name stands for all.
+/// The namespaces given with one kind of flag. An empty name matches all namespaces.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Namespaces(pub(super) Vec<String>);
 
@@ -23,7 +23,7 @@ impl Namespaces {
             return Ok(());
         }
         if pods.is_empty() && services.is_empty() {
-            // The prefix of all names.
+            // The empty string is a prefix of every pod name.
             pods.push(String::new());
         }
         self.qualify_all([pods, services])
@@ -46,7 +46,8 @@ impl Namespaces {
         Ok(())
     }
 
-    /// Returns a name without a namespace in each of the namespaces. Other names have to be in one of them.
+    /// Prefixes an unqualified name with each namespace. A name that already has a namespace is
+    /// kept, or is an error if that namespace is not among the selected namespaces.
     fn qualify(&self, name: &str) -> Result<Vec<String>, String> {
         let name = name.strip_prefix('/').unwrap_or(name);
         match name.rsplit('/').nth(1) {
@@ -55,11 +56,11 @@ impl Namespaces {
                 .iter()
                 .map(|namespace| format!("{namespace}/{name}"))
                 .collect()),
-            Some(own)
+            Some(given_namespace)
                 if self
                     .0
                     .iter()
-                    .any(|namespace| namespace.is_empty() || namespace == own) =>
+                    .any(|namespace| namespace.is_empty() || namespace == given_namespace) =>
             {
                 Ok(vec![name.to_owned()])
             }

@@ -1,4 +1,4 @@
-//! Keeps connected clusters from hiding the flows of this cluster. Pure.
+//! Prevents connected clusters from crowding out the flows of this cluster. This module does no I/O.
 //!
 //! A peer is not trusted: it chooses the times, the number and the pace of its flows.
 
@@ -10,17 +10,18 @@ use landbridge_api::hubble::observer::GetFlowsRequest;
 
 /// How long new flows of this cluster wait for older ones of a peer.
 const MAX_LAG: Duration = Duration::from_secs(2);
-/// Longest silence of a peer if the client does not follow, and its time for a small number of flows.
+/// How long a peer may stay silent when the client is not in follow mode. It is also the peer's
+/// total deadline if the client requests at most `MAX_NEWEST` flows.
 ///
-/// It is longer than the peer's own wait for a node.
+/// The timeout is longer than the time that the peer itself waits for one of its nodes.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The limits of all peers for one request.
 pub(super) struct PeerLimits {
-    /// Until then, peers can send flows from before the request.
+    /// The time until which peers may send flows from before the request.
     history_until: SystemTime,
     deadline: Option<SystemTime>,
-    /// How many more of the first flows can be those of peers.
+    /// If the client requests the first N flows, how many more of them may come from peers.
     first_places: u64,
 }
 
@@ -64,40 +65,47 @@ impl PeerLimits {
     }
 }
 
-/// The newest flows so far. Peers cannot take the half of the places that belongs to this cluster.
+/// The most recent flows so far. Peers cannot displace local flows from their half of the buffer.
 pub(super) struct Newest<T> {
-    /// Each with whether it comes from a peer.
-    flows: VecDeque<(T, bool)>,
-    number: u64,
-    own: u64,
+    flows: VecDeque<BufferedFlow<T>>,
+    capacity: u64,
+    /// The number of buffered flows that come from the local cluster.
+    local_count: u64,
+}
+
+struct BufferedFlow<T> {
+    flow: T,
+    is_from_peer: bool,
 }
 
 impl<T> Newest<T> {
-    pub(super) const fn new(number: u64) -> Self {
+    pub(super) const fn new(capacity: u64) -> Self {
         Self {
             flows: VecDeque::new(),
-            number,
-            own: 0,
+            capacity,
+            local_count: 0,
         }
     }
 
-    pub(super) fn push(&mut self, flow: T, is_of_peer: bool) {
-        self.flows.push_back((flow, is_of_peer));
-        self.own += u64::from(!is_of_peer);
-        if self.flows.len() as u64 > self.number {
-            let may_lose_own = self.own > self.number / 2;
-            let oldest = self
+    pub(super) fn push(&mut self, flow: T, is_from_peer: bool) {
+        self.flows.push_back(BufferedFlow { flow, is_from_peer });
+        self.local_count += u64::from(!is_from_peer);
+
+        if self.flows.len() as u64 > self.capacity {
+            let may_evict_local = self.local_count > self.capacity / 2;
+            let oldest_index = self
                 .flows
                 .iter()
-                .position(|(_, is_of_peer)| *is_of_peer || may_lose_own);
-            if let Some((_, false)) = oldest.and_then(|oldest| self.flows.remove(oldest)) {
-                self.own -= 1;
+                .position(|entry| entry.is_from_peer || may_evict_local);
+            let evicted_flow = oldest_index.and_then(|index| self.flows.remove(index));
+            if evicted_flow.is_some_and(|entry| !entry.is_from_peer) {
+                self.local_count -= 1;
             }
         }
     }
 
     pub(super) fn into_flows(self) -> impl Iterator<Item = T> {
-        self.flows.into_iter().map(|(flow, _)| flow)
+        self.flows.into_iter().map(|entry| entry.flow)
     }
 }
 

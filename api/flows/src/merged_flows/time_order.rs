@@ -1,4 +1,4 @@
-//! Sorts the items of several servers by time. Pure.
+//! Merges the items of several servers in time order. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use tokio::time::Instant;
 /// Name of a server.
 pub(super) type Server = Arc<str>;
 
-/// The next item of each server. Each sends its items in the order of their time.
+/// Holds the next item of each server. Every server sends its items in time order.
 #[derive(Debug)]
 pub(super) struct TimeOrder<T> {
     heads: BTreeMap<(SystemTime, Server), T>,
-    /// Servers whose next item may be older than the heads, sorted by the end of the wait for it.
+    /// Servers whose next item may be older than the items in `heads`, sorted by wait deadline.
     expected: BTreeSet<(Instant, Server)>,
 }
 
@@ -26,9 +26,9 @@ pub(super) struct Expected {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next<T> {
-    /// The oldest item. The server has no other one here.
+    /// The oldest item and its server. No other item of that server is buffered.
     Item(Server, T),
-    /// Nothing until then, unless an expected item arrives.
+    /// No item can be released before this deadline, unless an expected item arrives.
     Wait(Instant),
     /// There is no item.
     Idle,
@@ -42,7 +42,7 @@ impl<T> TimeOrder<T> {
         }
     }
 
-    /// Lets the items of other servers wait for the next one of `server`.
+    /// Holds back all items until the next item of `server` arrives or the deadline passes.
     pub(super) fn expect(&mut self, server: Server, until: Instant) -> Expected {
         self.expected.insert((until, Arc::clone(&server)));
         Expected { server, until }
@@ -67,6 +67,7 @@ impl<T> TimeOrder<T> {
         {
             self.expected.pop_first();
         }
+
         if let Some((until, _)) = self.expected.last() {
             return Next::Wait(*until);
         }

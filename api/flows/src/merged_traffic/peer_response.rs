@@ -1,75 +1,92 @@
-//! Checks the responses of a connected cluster, which is not trusted. Pure.
+//! Sanitizes the responses of a connected cluster, which is not trusted. This module does no I/O.
 
 use landbridge_api::traffic::{Edge, WatchResponse, Workload};
 
-/// Largest count. Sums of many are still numbers of 64 bits.
+/// Upper bound for each count, so that the sum of many counts still fits into 64 bits.
 const MAX_COUNT: u64 = 1 << 32;
 /// The longest time that a response can cover.
 const MAX_INTERVAL_MILLIS: u32 = 60_000;
 
-/// Removes what `peer` may not report: connections of other clusters, and texts that control terminals.
+/// Removes what `peer` may not report: connections of other clusters, and strings with control
+/// characters.
 ///
 /// Keeps the first `max_edges` edges, which have the most traffic.
 pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usize) {
     response
         .edges
-        .retain(|edge| is_own(peer, edge) && texts(edge).all(|text| is_text(text)));
+        .retain(|edge| may_report(peer, edge) && texts(edge).all(|text| is_text(text)));
     let omitted = u32::try_from(response.edges.len().saturating_sub(max_edges)).unwrap_or(u32::MAX);
     response.omitted_edges = response.omitted_edges.saturating_add(omitted);
     response.edges.truncate(max_edges);
-    let is_own = |name: &String| {
+
+    let is_peer_node = |name: &String| {
         name.split_once('/')
             .map_or(name.as_str(), |(cluster, _)| cluster)
             == peer
     };
     response
         .missing_nodes
-        .retain(|name| is_own(name) && is_text(name));
+        .retain(|name| is_peer_node(name) && is_text(name));
     response
         .reporting_clusters
         .retain(|cluster| cluster == peer);
     response.interval_millis = response.interval_millis.min(MAX_INTERVAL_MILLIS);
+
     for edge in &mut response.edges {
-        let source = edge.source.as_ref().map_or("", |source| &source.cluster);
-        if !edge.counted_by_destination && !source.is_empty() && source != peer {
-            // The cluster of the source measures these times.
-            edge.latencies.clear();
-        }
-        edge.sent = edge.sent.take().filter(|_| source == peer);
-        edge.received = edge.received.take().filter(|_| {
-            edge.destination
-                .as_ref()
-                .is_some_and(|side| side.cluster == peer)
+        remove_foreign_measurements(peer, edge);
+        clamp_counts(edge);
+    }
+}
+
+/// Removes the latencies and request counts of an edge that only another cluster can have measured.
+fn remove_foreign_measurements(peer: &str, edge: &mut Edge) {
+    let source = edge.source.as_ref().map_or("", |source| &source.cluster);
+    if !edge.counted_by_destination && !source.is_empty() && source != peer {
+        // Latencies are measured by the source cluster.
+        edge.latencies.clear();
+    }
+    if source != peer {
+        edge.sent = None;
+    }
+    if edge
+        .destination
+        .as_ref()
+        .is_none_or(|side| side.cluster != peer)
+    {
+        edge.received = None;
+    }
+}
+
+/// Limits every count of an edge to [`MAX_COUNT`].
+fn clamp_counts(edge: &mut Edge) {
+    let requests = edge
+        .sent
+        .iter_mut()
+        .chain(&mut edge.received)
+        .flat_map(|requests| {
+            let durations = requests
+                .durations
+                .iter_mut()
+                .map(|bucket| &mut bucket.count);
+            durations.chain([
+                &mut requests.count,
+                &mut requests.failed,
+                &mut requests.denied,
+            ])
         });
-        let requests = edge
-            .sent
-            .iter_mut()
-            .chain(&mut edge.received)
-            .flat_map(|requests| {
-                let durations = requests
-                    .durations
-                    .iter_mut()
-                    .map(|bucket| &mut bucket.count);
-                durations.chain([
-                    &mut requests.count,
-                    &mut requests.failed,
-                    &mut requests.denied,
-                ])
-            });
-        let packets = edge.drops.iter_mut().map(|drops| &mut drops.packets);
-        let latencies = edge.latencies.iter_mut().map(|bucket| &mut bucket.count);
-        for count in packets
-            .chain(latencies)
-            .chain(requests)
-            .chain([&mut edge.connections])
-        {
-            *count = MAX_COUNT.min(*count);
-        }
+    let packets = edge.drops.iter_mut().map(|drops| &mut drops.packets);
+    let latencies = edge.latencies.iter_mut().map(|bucket| &mut bucket.count);
+    for count in packets
+        .chain(latencies)
+        .chain(requests)
+        .chain([&mut edge.connections])
+    {
+        *count = MAX_COUNT.min(*count);
     }
 }
 
 /// Whether a node of `peer` can have reported the edge.
-fn is_own(peer: &str, edge: &Edge) -> bool {
+fn may_report(peer: &str, edge: &Edge) -> bool {
     let is_in_peer =
         |side: &Option<Workload>| side.as_ref().is_some_and(|side| side.cluster == peer);
     let is_from_outside = edge
