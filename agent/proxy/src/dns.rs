@@ -1,4 +1,4 @@
-//! Rules for DNS: checks the queries of pods, and lets them connect to the addresses in the answers.
+//! DNS policies: checks the queries of pods, and lets pods connect to the addresses in the answers.
 //!
 //! ```text
 //! udp, tcp ─► DnsProxy ─┬─► message (pure)   questions, answers and denials
@@ -6,8 +6,9 @@
 //!                       └─► names (pure)     what each pod has learned ─► NAMED_ADDRESSES
 //! ```
 //!
-//! - The map has an address before the pod gets the answer.
-//! - There is no cache, and records stay as they are. A query goes to the server and over the transport that the pod has chosen.
+//! - An address is written to the BPF map before the pod receives the answer.
+//! - Records are neither cached nor modified. A query goes to the server that the pod chose, over
+//!   the transport that the pod chose.
 
 mod message;
 mod names;
@@ -39,20 +40,21 @@ use crate::rules::Rules;
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often expired addresses are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
-/// How often names are saved, for the successor of a proxy that crashes. Less often if it takes long.
+/// Minimum interval between saves of the learned names, which a new proxy restores after a crash.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between saves is at least this many times the duration of the last save.
 const PAUSE_RATIO: u32 = 200;
-/// Events between two requests of the agent, which come ten times a second.
+/// Maximum number of events buffered between two polls. The agent polls ten times a second.
 const MAX_EVENTS: usize = 1000;
-/// Addresses and aliases in an event.
+/// Maximum number of addresses in an event.
 const MAX_EVENT_RECORDS: usize = 64;
-/// No events are kept once the agent has not asked for so long.
+/// The proxy stops recording events if the agent has not polled for this long.
 const EVENTS_LEASE: Duration = Duration::from_secs(5);
 
-/// What happens with a message.
+/// What the proxy does with a DNS query or answer.
 enum Action<T> {
     Forward(T),
-    /// The client gets this one instead.
+    /// Send this reply to the client instead of forwarding the message.
     Reply(Vec<u8>),
     Ignore,
 }
@@ -61,14 +63,14 @@ enum Action<T> {
 pub(crate) struct DnsProxy {
     folder: Folder,
     state: RefCell<State>,
-    /// Number of queries without an answer, and of TCP connections.
+    /// Number of pending UDP queries plus open TCP connections.
     open: Cell<usize>,
 }
 
 struct State {
     maps: ProxyMaps,
     rules: Arc<Rules>,
-    /// By the ID of their rule set.
+    /// The `toFQDNs` selectors, keyed by rule set ID.
     selectors: BTreeMap<u32, RuleSet>,
     rules_file: FollowedFile,
     names: Names,
@@ -82,10 +84,11 @@ struct State {
 
 impl DnsProxy {
     pub(crate) fn new(folder: Folder, maps: ProxyMaps) -> Self {
-        // Without them, addresses stay allowed, but have no names.
+        // If the saved names are lost, learned addresses stay allowed, but their names are unknown.
         let saved = fs::read(folder.names())
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok());
+
         let now = Instant::now();
         let state = State {
             maps,
@@ -99,6 +102,7 @@ impl DnsProxy {
             events: DnsEvents::default(),
             events_until: now + EVENTS_LEASE,
         };
+
         Self {
             folder,
             state: RefCell::new(state),
@@ -106,19 +110,20 @@ impl DnsProxy {
         }
     }
 
-    /// Saves names, reads new rules, removes expired addresses, and tells the programs that the proxy runs.
+    /// Saves the learned names, reloads the rules, removes expired addresses, and tells the BPF
+    /// programs that the proxy is alive.
     pub(crate) fn maintain(&self) -> Result<(), MapError> {
-        let begin = Instant::now();
-        if self.state.borrow().is_unsaved && begin >= self.state.borrow().next_save {
+        let started_at = Instant::now();
+        if self.state.borrow().is_unsaved && started_at >= self.state.borrow().next_save {
             self.save_names();
             let mut state = self.state.borrow_mut();
-            (state.is_unsaved, state.next_save) = (
-                false,
-                begin + SAVE_INTERVAL.max(begin.elapsed() * PAUSE_RATIO),
-            );
+            state.is_unsaved = false;
+            state.next_save = started_at + SAVE_INTERVAL.max(started_at.elapsed() * PAUSE_RATIO);
         }
+
         let state = &mut *self.state.borrow_mut();
         state.follow_rules(&self.folder);
+
         if Instant::now() >= state.next_cleanup {
             state.next_cleanup = Instant::now() + CLEANUP_INTERVAL;
             let entries = state.maps.addresses()?;
@@ -136,6 +141,7 @@ impl DnsProxy {
                 ProxyMaps::now(),
             );
         }
+
         state.maps.keep_alive()
     }
 
@@ -176,19 +182,18 @@ impl DnsProxy {
     }
 
     pub(crate) fn save_names(&self) {
-        let (path, text) = (
-            self.folder.names(),
-            serde_json::to_vec(&self.names()).unwrap_or_default(),
-        );
-        let unfinished = path.with_extension("new");
+        let path = self.folder.names();
+        let text = serde_json::to_vec(&self.names()).unwrap_or_default();
+
+        let temporary_path = path.with_extension("new");
         if let Err(error) =
-            fs::write(&unfinished, text).and_then(|()| fs::rename(unfinished, &path))
+            fs::write(&temporary_path, text).and_then(|()| fs::rename(temporary_path, &path))
         {
             warn!(%error, path = %path.display(), "names not saved for the next proxy");
         }
     }
 
-    /// Returns the present rules.
+    /// Returns the current rules, after reloading them if the rules file has changed.
     pub(crate) fn rules(&self) -> Arc<Rules> {
         let mut state = self.state.borrow_mut();
         state.follow_rules(&self.folder);
@@ -197,19 +202,23 @@ impl DnsProxy {
 
     /// Returns the numbers of the `toFQDNs` selectors that match a name of the server.
     pub(crate) fn selectors(&self, packet: &Intercepted) -> Vec<u32> {
+        let is_external = matches!(packet.peer, identity::WORLD | identity::FIRST_LOCAL);
+        if packet.is_ingress || !is_external {
+            return Vec::new();
+        }
+
         let state = self.state.borrow();
-        let pod = state
-            .rules
-            .egress_of(packet.client.ip())
-            .filter(|(_, set)| !packet.is_ingress && !set.selectors.is_empty());
-        let key = pod.map(|(pod, _)| NameKey {
+        let Some((pod, rule_set)) = state.rules.egress_of(packet.client.ip()) else {
+            return Vec::new();
+        };
+        if rule_set.selectors.is_empty() {
+            return Vec::new();
+        }
+
+        let entry = state.maps.address(&NameKey {
             address: packet.server.ip().into(),
             endpoint_tag: pod.tag.into(),
         });
-        let is_outside = matches!(packet.peer, identity::WORLD | identity::FIRST_LOCAL);
-        let entry = key
-            .filter(|_| is_outside)
-            .and_then(|key| state.maps.address(&key));
         let entry = entry.filter(|entry| ProxyMaps::now() <= entry.expires_at);
         entry
             .into_iter()
@@ -218,21 +227,23 @@ impl DnsProxy {
             .collect()
     }
 
-    fn check_query(&self, from: &Intercepted, query: &[u8]) -> Action<Question> {
+    /// Checks a query against the DNS policies and records the verdict.
+    fn check_query(&self, packet: &Intercepted, query: &[u8]) -> Action<Question> {
         let Some(question) = read_query(query) else {
             return Action::Ignore;
         };
+
         let mut state = self.state.borrow_mut();
         state.follow_rules(&self.folder);
-        let access = state.rules.for_new(from, &[]);
-        let verdict = access.verdict(
-            question.is_lookup
-                && access
-                    .lists
-                    .iter()
-                    .any(|list| list.query_pattern(&question.name).is_some()),
-        );
-        state.record(from, verdict, &question, None);
+        let access = state.rules.for_new(packet, &[]);
+        let is_matched = question.is_lookup
+            && access
+                .lists
+                .iter()
+                .any(|list| list.query_pattern(&question.name).is_some());
+        let verdict = access.verdict(is_matched);
+        state.record(packet, verdict, &question, None);
+
         if verdict != Verdict::Denied {
             return Action::Forward(question);
         }
@@ -242,30 +253,40 @@ impl DnsProxy {
     }
 
     /// Learns the addresses in the answer to a query that was forwarded.
-    fn check_answer(&self, to: &Intercepted, question: &Question, message: &[u8]) -> Action<()> {
+    fn check_answer(
+        &self,
+        packet: &Intercepted,
+        question: &Question,
+        message: &[u8],
+    ) -> Action<()> {
         let Some(answer) = read_answer(message, question) else {
             return Action::Ignore;
         };
+
         let state = &mut *self.state.borrow_mut();
         let pod = state
             .rules
-            .egress_of(to.client.ip())
+            .egress_of(packet.client.ip())
             .and_then(|(pod, _)| Some((pod, state.selectors.get(&pod.egress)?)));
         let is_learned = pod.is_none_or(|(pod, rules)| {
             let expires_at = ProxyMaps::now() + ProxyMaps::time(answer.ttl) + NameEntry::GRACE;
             state.names.learn(
                 &mut state.maps,
-                (pod.tag, rules),
+                pod.tag,
+                rules,
                 &question.name,
                 &answer.addresses,
                 expires_at,
             )
         });
+
         state.is_unsaved |= !answer.addresses.is_empty();
-        state.record(to, Verdict::Allowed, question, Some(answer));
+        state.record(packet, Verdict::Allowed, question, Some(answer));
+
         if is_learned {
             return Action::Forward(());
         }
+
         debug!(name = question.name, "addresses do not fit into the map");
         Failure::Server
             .reply_to(message)
@@ -278,6 +299,7 @@ impl DnsProxy {
 }
 
 impl State {
+    /// Reloads the rules if their file has changed, and applies them to the learned addresses.
     fn follow_rules(&mut self, folder: &Folder) {
         let Some(settings) = self.rules_file.changed(|| folder.rules()) else {
             return;
@@ -288,24 +310,25 @@ impl State {
         let rules = settings
             .map(|settings| self.rules.followed_by(settings))
             .unwrap_or_default();
-        let (old, new) = (&self.rules.settings.rules, &rules.settings.rules);
-        if old != new {
-            self.selectors = new
+
+        let old_rules = &self.rules.settings.rules;
+        let new_rules = &rules.settings.rules;
+        if old_rules != new_rules {
+            self.selectors = new_rules
                 .rule_sets
                 .iter()
                 .map(|(id, set)| (*id, RuleSet::new(set.selectors.clone())))
                 .collect();
         }
-        for (_, pod) in new
-            .pods
-            .iter()
-            .filter(|(address, pod)| old.pods.get(address) != Some(pod))
-        {
-            if let Some(selectors) = self.selectors.get(&pod.egress) {
+
+        for (address, pod) in &new_rules.pods {
+            let has_changed = old_rules.pods.get(address) != Some(pod);
+            if has_changed && let Some(selectors) = self.selectors.get(&pod.egress) {
                 self.names
                     .apply_rules(&mut self.maps, pod.tag, selectors, ProxyMaps::now());
             }
         }
+
         self.rules = Arc::new(rules);
     }
 
@@ -323,26 +346,27 @@ impl State {
             self.events.lost += 1;
             return;
         }
+
         if let Some(answer) = answer
             .as_mut()
             .filter(|answer| answer.addresses.len() > MAX_EVENT_RECORDS)
         {
             answer.addresses = answer.addresses[..MAX_EVENT_RECORDS].to_vec();
         }
+
         let Intercepted {
             client,
             server,
             is_tcp,
             ..
         } = *packet;
-        let (time, question) = (SystemTime::now(), question.clone());
         self.events.events.push(DnsEvent {
-            time,
+            time: SystemTime::now(),
             client,
             server,
             is_tcp,
             verdict,
-            question,
+            question: question.clone(),
             answer,
         });
     }

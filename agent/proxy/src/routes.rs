@@ -45,18 +45,19 @@ struct Compiled {
     keys: Arc<Keys>,
 }
 
-/// The settings of TLS, built at their first use. They outlast changes of routes, and so do the sessions of clients.
+/// TLS configurations, built on first use. They survive route changes, which preserves the TLS
+/// sessions of clients.
 #[derive(Default)]
 struct Keys {
-    /// Without routes.
+    /// The routing configuration that the TLS configurations are built from, with routes removed.
     source: Routing,
-    /// By Gateway and listener.
+    /// Server configurations, keyed by Gateway and listener name.
     servers: Built<(NamespacedName, String), ServerConfig>,
-    /// By Gateway, policy, and whether they are for HTTP/2.
+    /// Client configurations, keyed by Gateway, backend TLS policy, and whether HTTP/2 is used.
     clients: Built<(NamespacedName, schema::BackendTls, bool), BackendTls>,
 }
 
-/// `None` stands for settings that are invalid.
+/// A cache of TLS configurations, in which `None` marks an invalid configuration.
 type Built<K, V> = Mutex<HashMap<K, Option<Arc<V>>>>;
 
 impl GatewayPort {
@@ -89,14 +90,17 @@ pub(crate) fn draw_backend(rule: &schema::RouteRule) -> Option<&schema::RouteBac
 }
 
 impl Routes {
+    /// Returns the next version of the routes. An argument of `None` leaves that part unchanged.
     pub(crate) fn followed_by(
         &self,
         routing: Option<Routing>,
         services: Option<&BalancedServices>,
     ) -> Self {
         let mut next = self.clone();
+
         if let Some(mut source) = routing {
-            let (tables, mut keys) = (RouteTables::new(&source), Arc::clone(&self.compiled.keys));
+            let tables = RouteTables::new(&source);
+            let mut keys = Arc::clone(&self.compiled.keys);
             source.routes.clear();
             if keys.source != source {
                 keys = Arc::new(Keys {
@@ -106,6 +110,7 @@ impl Routes {
             }
             next.compiled = Arc::new(Compiled { tables, keys });
         }
+
         if let Some(BalancedServices {
             gateways,
             pod_namespaces,
@@ -127,6 +132,7 @@ impl Routes {
                 );
             }
         }
+
         next
     }
 
@@ -151,7 +157,7 @@ impl Routes {
         self.pod_namespaces.get(&pod)
     }
 
-    /// `None` if a certificate is missing or unusable.
+    /// Returns a listener's TLS configuration, or `None` if a certificate is missing or unusable.
     pub(crate) fn server_tls(
         &self,
         gateway: &NamespacedName,
@@ -170,7 +176,8 @@ impl Routes {
             .clone()
     }
 
-    /// `None` if a CA or the Gateway's own certificate is missing or unusable.
+    /// Returns the TLS configuration for connecting to a backend, or `None` if a CA or the
+    /// Gateway's client certificate is missing or unusable.
     pub(crate) fn backend_tls(
         &self,
         gateway: &NamespacedName,
@@ -180,10 +187,10 @@ impl Routes {
         let Keys {
             source, clients, ..
         } = &*self.compiled.keys;
-        // The status of the policy says what is wrong.
+        // Errors are not logged, because the policy's status already reports them.
         let new = || {
-            let own = source.gateways.get(gateway)?.client_certificate.as_ref();
-            BackendTls::new(policy, (own, is_http2), &source.certificates)
+            let client_certificate = source.gateways.get(gateway)?.client_certificate.as_ref();
+            BackendTls::new(policy, (client_certificate, is_http2), &source.certificates)
                 .ok()
                 .map(Arc::new)
         };

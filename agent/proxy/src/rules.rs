@@ -19,9 +19,10 @@ pub(crate) struct Rules {
     pub(crate) settings: Settings,
     /// The lists of each rule set.
     lists: BTreeMap<u32, Vec<Arc<List>>>,
-    /// New rules arrive before the maps have them. Until then, the programs send the packets that these have needed.
-    before: Option<Box<Self>>,
-    /// False while the agent has written none that this version can read.
+    /// The previous version of the rules. The proxy receives new rules before the BPF maps do, and
+    /// until then the BPF programs redirect packets according to the previous version.
+    previous: Option<Box<Self>>,
+    /// False until the agent has written rules that this version of the proxy can read.
     is_known: bool,
 }
 
@@ -44,14 +45,14 @@ pub(crate) struct Access {
     pub(crate) lists: Vec<Arc<List>>,
 }
 
-/// Patterns by their [suffix](DnsPattern::suffix), so that a name is compared with few of them.
+/// DNS patterns indexed by [suffix](DnsPattern::suffix), so that a lookup tests few patterns.
 #[derive(Debug)]
 pub(crate) struct Patterns<T>(HashMap<String, Vec<(DnsPattern, T)>>);
 
 impl Rules {
     /// Returns the next version. Lists that have not changed stay compiled.
     pub(crate) fn followed_by(&self, settings: Settings) -> Self {
-        let mut known: BTreeMap<_, _> = self
+        let mut compiled_lists: BTreeMap<_, _> = self
             .lists
             .values()
             .flatten()
@@ -66,97 +67,101 @@ impl Rules {
                         names: OnceLock::new(),
                     })
                 };
-                Arc::clone(known.entry(source).or_insert_with(new))
+                Arc::clone(compiled_lists.entry(source).or_insert_with(new))
             });
             (*id, lists.collect())
         });
         let lists = lists.collect();
-        let before = if settings.rules == self.settings.rules {
-            self.before.as_deref()
+
+        let previous = if settings.rules == self.settings.rules {
+            self.previous.as_deref()
         } else {
             Some(self)
         };
-        let before = before.map(|before| Self {
-            settings: before.settings.clone(),
-            lists: before.lists.clone(),
-            before: None,
+        let previous = previous.map(|previous| Self {
+            settings: previous.settings.clone(),
+            lists: previous.lists.clone(),
+            previous: None,
             is_known: true,
         });
+
         Self {
             settings,
             lists,
-            before: before.map(Box::new),
+            previous: previous.map(Box::new),
             is_known: true,
         }
     }
 
-    /// Returns a pod with its egress rules, if these have any for layer 7.
+    /// Returns a pod and its egress rule set, if the pod has L7 egress rules.
     pub(crate) fn egress_of(&self, pod: IpAddr) -> Option<(&ProxiedPod, &ProxyRuleSet)> {
         let pod = self.settings.rules.pods.get(&pod)?;
         Some((pod, self.settings.rules.rule_sets.get(&pod.egress)?))
     }
 
-    /// Returns what a new connection or a datagram may carry. `selectors` are those that match a name of the server.
+    /// Returns what a new connection or a datagram may carry. `selectors` are the `toFQDNs`
+    /// selectors that match a name of the server.
     pub(crate) fn for_new(&self, packet: &Intercepted, selectors: &[u32]) -> Access {
-        let earlier = || self.before.as_ref()?.find(packet, selectors);
         self.find(packet, selectors)
-            .or_else(earlier)
+            .or_else(|| self.previous.as_ref()?.find(packet, selectors))
             .unwrap_or_default()
     }
 
-    /// Returns what a connection may carry from now on. `None` if that stays as it was.
+    /// Returns what an established connection may carry from now on, or `None` for no change.
     pub(crate) fn for_open(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
-        // The programs check each of its packets.
+        // A connection without L7 rules is left to the BPF programs, which check every packet.
         let without_rules = || self.settings.are_in_maps.then(Access::everything);
         self.find(packet, selectors).or_else(without_rules)
     }
 
-    /// Returns what a pod may send to a backend that the proxy has selected. The programs check only its address and port.
+    /// Returns what a pod may send to a backend that the proxy has selected. The BPF programs check
+    /// only the backend's address and port.
     pub(crate) fn for_backend(&self, packet: &Intercepted) -> Access {
-        let earlier = || {
-            self.before
-                .as_ref()
-                .filter(|_| !self.settings.are_in_maps)?
-                .find(packet, &[])
-        };
-        let found = self
+        let access = self
             .find(packet, &[])
-            .or_else(earlier)
-            .filter(|_| !packet.is_hairpin());
-        found.unwrap_or_else(|| Access {
-            allows_all: self.is_known,
-            ..Access::default()
-        })
+            .or_else(|| self.previous_in_maps()?.find(packet, &[]));
+        match access {
+            Some(access) if !packet.is_hairpin() => access,
+            _ => Access {
+                allows_all: self.is_known,
+                ..Access::default()
+            },
+        }
     }
 
-    /// For a connection with the rules of its server: whether the maps have enforced rules of its client for it, too.
+    /// Returns whether the client's egress rules, in the version that the BPF maps hold, are also
+    /// enforced on a connection that was intercepted for the server's ingress rules.
     pub(crate) fn has_client_rules(&self, packet: &Intercepted) -> bool {
-        let in_maps = self
-            .before
-            .as_deref()
-            .filter(|_| !self.settings.are_in_maps)
-            .unwrap_or(self);
-        let server = in_maps.settings.rules.pods.get(&packet.server.ip());
-        let of_client = |server: &ProxiedPod| {
-            in_maps.find(
-                &Intercepted {
-                    is_ingress: false,
-                    peer: server.identity,
-                    ..*packet
-                },
-                &[],
-            )
+        let rules_in_maps = self.previous_in_maps().unwrap_or(self);
+        let Some(server) = rules_in_maps.settings.rules.pods.get(&packet.server.ip()) else {
+            return false;
         };
-        server
-            .and_then(of_client)
+
+        let egress_packet = Intercepted {
+            is_ingress: false,
+            peer: server.identity,
+            ..*packet
+        };
+        rules_in_maps
+            .find(&egress_packet, &[])
             .is_some_and(|access| access.is_enforced())
     }
 
-    /// `None` if the pod has no rules for layer 7 or mTLS at the port.
+    /// Returns the previous version of the rules while the BPF maps do not have this version yet.
+    fn previous_in_maps(&self) -> Option<&Self> {
+        if self.settings.are_in_maps {
+            None
+        } else {
+            self.previous.as_deref()
+        }
+    }
+
+    /// Looks up what the rules allow. Returns `None` if the pod has no L7 or mTLS rules for the
+    /// port.
     fn find(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
         let rules = &self.settings.rules;
         let pod = rules.pods.get(&packet.pod())?;
-        let (direction, set, other) = if packet.is_ingress {
+        let (direction, rule_set_id, peer_address) = if packet.is_ingress {
             (Direction::Ingress, pod.ingress, packet.client)
         } else {
             (Direction::Egress, pod.egress, packet.server)
@@ -165,22 +170,20 @@ impl Rules {
             pod: packet.pod().into(),
             direction,
             peer: packet.peer,
-            peer_address: other.ip().into(),
+            peer_address: peer_address.ip().into(),
             protocol: if packet.is_tcp { TCP } else { UDP },
             port: packet.server.port().to_be_bytes(),
         };
-        let (allowed, lists) = (
-            rules
-                .rule_sets
-                .get(&set)?
-                .find(&lookup, selectors, rules.identity_bits)?,
-            self.lists.get(&set)?,
-        );
+
+        let rule_set = rules.rule_sets.get(&rule_set_id)?;
+        let allowed = rule_set.find(&lookup, selectors, rules.identity_bits)?;
+        let lists = self.lists.get(&rule_set_id)?;
         let lists = allowed
             .lists
             .into_iter()
-            .filter_map(|at| lists.get(at).cloned())
+            .filter_map(|index| lists.get(index).cloned())
             .collect();
+
         let is_excused = pod.is_audited && is_plain(direction, packet.peer, packet.client.port());
         let is_authenticated = allowed.is_authenticated && !is_excused;
         Some(Access {
@@ -200,7 +203,7 @@ impl Access {
         }
     }
 
-    /// Returns the verdict on a request that a rule matches, or none.
+    /// Returns the verdict on a request, given whether any rule matches the request.
     pub(crate) const fn verdict(&self, is_matched: bool) -> Verdict {
         match (is_matched || self.allows_all, self.is_audited) {
             (true, _) => Verdict::Allowed,
@@ -216,10 +219,10 @@ impl Access {
 
     /// Whether everything that `other` allows is also allowed here.
     pub(crate) fn includes(&self, other: &Self) -> bool {
-        let has_list = |wanted: &Arc<List>| {
+        let has_list = |other_list: &Arc<List>| {
             self.lists
                 .iter()
-                .any(|list| list.source.rules == wanted.source.rules)
+                .any(|list| list.source.rules == other_list.source.rules)
         };
         self.allows_all || (!other.allows_all && other.lists.iter().all(has_list))
     }
@@ -263,36 +266,37 @@ impl List {
 
     fn pattern<'a>(
         &'a self,
-        all: impl IntoIterator<Item = &'a DnsPattern>,
+        sources: impl IntoIterator<Item = &'a DnsPattern>,
         name: &'a str,
     ) -> Option<&'a DnsPattern> {
-        let patterns = self
-            .names
-            .get_or_init(|| Patterns::new(all.into_iter().map(|one| (one.clone(), ()))));
+        let patterns = self.names.get_or_init(|| {
+            Patterns::new(sources.into_iter().map(|pattern| (pattern.clone(), ())))
+        });
         patterns.matching(name).next().map(|(pattern, ())| pattern)
     }
 }
 
 impl<T> Patterns<T> {
     pub(crate) fn new(patterns: impl IntoIterator<Item = (DnsPattern, T)>) -> Self {
-        let mut all = Self(HashMap::new());
+        let mut index = Self(HashMap::new());
         for (pattern, value) in patterns {
-            all.0
+            index
+                .0
                 .entry(pattern.suffix().to_owned())
                 .or_default()
                 .push((pattern, value));
         }
-        all
+        index
     }
 
     pub(crate) fn matching<'a>(
         &'a self,
         name: &'a str,
     ) -> impl Iterator<Item = &'a (DnsPattern, T)> {
-        let shorter = |suffix: &&'a str| {
+        let parent_domain = |suffix: &&'a str| {
             (!suffix.is_empty()).then(|| suffix.split_once('.').map_or("", |(_, rest)| rest))
         };
-        let candidates = std::iter::successors(Some(name), shorter)
+        let candidates = std::iter::successors(Some(name), parent_domain)
             .filter_map(|suffix| self.0.get(suffix))
             .flatten();
         candidates.filter(|(pattern, _)| pattern.matches(name))
@@ -326,8 +330,8 @@ pub(crate) mod tests {
     }
 
     fn packet(peer: u32) -> Intercepted {
-        let [client, server] =
-            ["10.0.0.1:999", "10.0.0.2:80"].map(|address| address.parse().unwrap());
+        let client = "10.0.0.1:999".parse().unwrap();
+        let server = "10.0.0.2:80".parse().unwrap();
         Intercepted {
             client,
             server,

@@ -10,14 +10,16 @@ use landbridge_kvstore_schema::DnsPattern;
 use landbridge_proxy_contract::control::DnsDenial;
 use landbridge_proxy_contract::dns::{Answer, Question};
 
-/// Longer chains of aliases teach nothing. BIND follows 11.
+/// No addresses are learned from a CNAME chain longer than this. BIND follows 11 aliases.
 const MAX_ALIASES: usize = 16;
-/// Resolvers do not keep records for longer (Unbound, `cache-max-ttl`).
+/// Upper limit for TTLs, in seconds. Resolvers cache records no longer (Unbound, `cache-max-ttl`).
 const MAX_TTL: u32 = 86_400;
-/// Different types of records that are noted for an answer.
+/// Maximum number of distinct record types that are reported for an answer.
 const MAX_TYPES: usize = 8;
+/// The UDP payload size, in bytes, that a denial advertises through EDNS.
+const EDNS_PAYLOAD_SIZE: u16 = 1232;
 
-/// An answer of the proxy itself.
+/// An error reply that the proxy generates itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Failure {
     Denied(DnsDenial),
@@ -26,7 +28,7 @@ pub(super) enum Failure {
 
 type Name<'a> = ParsedName<&'a [u8]>;
 
-/// `None` if the message is no query with one question.
+/// Parses a query. Returns `None` unless the message is a query with exactly one question.
 pub(super) fn read_query(message: &[u8]) -> Option<Question> {
     let message = Message::from_slice(message)
         .ok()
@@ -44,7 +46,8 @@ fn question_of(message: &Message<[u8]>) -> Option<Question> {
     })
 }
 
-/// `None` if the message is no answer to `question`. One with malformed records has no addresses.
+/// Parses an answer. Returns `None` if the message does not answer `question`. An answer with
+/// malformed records yields no addresses.
 pub(super) fn read_answer(message: &[u8], question: &Question) -> Option<Answer> {
     let message = Message::from_slice(message)
         .ok()
@@ -53,6 +56,7 @@ pub(super) fn read_answer(message: &[u8], question: &Question) -> Option<Answer>
         code: message.header().rcode().to_int(),
         ..Answer::default()
     };
+
     // Some servers do not repeat a question that they refuse.
     if message.is_error() && message.header_counts().qdcount() == 0 {
         return Some(empty);
@@ -60,56 +64,50 @@ pub(super) fn read_answer(message: &[u8], question: &Question) -> Option<Answer>
     if question_of(message)? != *question {
         return None;
     }
-    let has_records = message.no_error() && question.is_lookup;
-    Some(
-        has_records
-            .then(|| read_records(message))
-            .flatten()
-            .unwrap_or(empty),
-    )
+
+    if message.no_error() && question.is_lookup {
+        Some(read_records(message).unwrap_or(empty))
+    } else {
+        Some(empty)
+    }
 }
 
+/// Follows the CNAME chain from the queried name and collects the addresses at its end.
 fn read_records(message: &Message<[u8]>) -> Option<Answer> {
     let mut answer = Answer {
         ttl: MAX_TTL,
         ..Answer::default()
     };
-    let (mut aliases, mut addresses) = (Vec::new(), Vec::new());
+    let mut aliases = Vec::new();
+    let mut addresses = Vec::new();
+
     for record in message.answer().ok()? {
         let record = record.ok()?;
         let kind = record.rtype();
         if !answer.record_types.contains(&kind.to_int()) && answer.record_types.len() < MAX_TYPES {
             answer.record_types.push(kind.to_int());
         }
-        let (owner, ttl) = (record.owner(), record.ttl());
+
+        let owner = record.owner();
+        let ttl = record.ttl();
         match kind {
             _ if record.class() != Class::IN => {}
-            Rtype::CNAME => aliases.push((
-                owner,
-                ttl,
-                record
-                    .into_record::<Cname<Name<'_>>>()
-                    .ok()??
-                    .into_data()
-                    .into_cname(),
-            )),
+            Rtype::CNAME => {
+                let cname = record.into_record::<Cname<Name<'_>>>().ok()??.into_data();
+                aliases.push((owner, ttl, cname.into_cname()));
+            }
             Rtype::A => {
-                addresses.push((
-                    owner,
-                    ttl,
-                    IpAddr::from(record.into_record::<A>().ok()??.data().addr()),
-                ));
+                let address = record.into_record::<A>().ok()??.data().addr();
+                addresses.push((owner, ttl, IpAddr::from(address)));
             }
             Rtype::AAAA => {
-                addresses.push((
-                    owner,
-                    ttl,
-                    record.into_record::<Aaaa>().ok()??.data().addr().into(),
-                ));
+                let address = record.into_record::<Aaaa>().ok()??.data().addr();
+                addresses.push((owner, ttl, IpAddr::from(address)));
             }
             _ => {}
         }
     }
+
     // The records may have any order.
     let mut name = message.first_question()?.into_qname();
     while let Some((_, ttl, target)) = aliases.iter().find(|(owner, ..)| *owner == name) {
@@ -120,6 +118,7 @@ fn read_records(message: &Message<[u8]>) -> Option<Answer> {
         answer.aliases.push(text(target));
         answer.ttl = answer.ttl.min(ttl.as_secs());
     }
+
     for (_, ttl, address) in addresses.into_iter().filter(|(owner, ..)| *owner == name) {
         answer.addresses.push(address);
         answer.ttl = answer.ttl.min(ttl.as_secs());
@@ -131,7 +130,7 @@ fn read_records(message: &Message<[u8]>) -> Option<Answer> {
 }
 
 impl Failure {
-    /// Returns the answer for the ID and the question of a message.
+    /// Builds the error reply, with the same ID and question as `message`.
     pub(super) fn reply_to(self, message: &[u8]) -> Option<Vec<u8>> {
         let message = Message::from_slice(message).ok()?;
         let code = match self {
@@ -139,15 +138,17 @@ impl Failure {
             Self::Denied(DnsDenial::Refused) => Rcode::REFUSED,
             Self::Server => Rcode::SERVFAIL,
         };
+
         let mut reply = MessageBuilder::new_vec()
             .start_answer(message, code)
             .ok()?
             .additional();
         reply.header_mut().set_ra(true);
+
         if message.opt().is_some() && matches!(self, Self::Denied(_)) {
-            // RFC 8914. `dig` prints it.
+            // Add an Extended DNS Error (RFC 8914), which `dig` shows to the user.
             let blocked = reply.opt(|options| {
-                options.set_udp_payload_size(1232);
+                options.set_udp_payload_size(EDNS_PAYLOAD_SIZE);
                 options
                     .extended_error::<&[u8]>(ExtendedErrorCode::BLOCKED, None)
                     .or(Ok(()))
@@ -158,12 +159,12 @@ impl Failure {
     }
 }
 
-/// The ID of a message, which has been read before.
+/// Returns the ID field of a message that has already been parsed.
 pub(super) fn id(message: &mut [u8]) -> Option<&mut [u8; 2]> {
     message.first_chunk_mut()
 }
 
-/// See [`Question::name`].
+/// Formats a domain name as described at [`Question::name`].
 fn text(name: &Name<'_>) -> String {
     let mut text = String::with_capacity(64);
     for label in name.iter().filter(|label| !label.is_root()) {

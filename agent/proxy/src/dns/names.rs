@@ -1,7 +1,9 @@
 //! The addresses that pods have learned, with their names. Pure.
 //!
-//! - An address is in the map if a selector of its pod matches one of its names. The others are remembered for new rules.
-//! - Each pod has a quota. Its oldest addresses make room, whose open connections go on.
+//! - An address is in the BPF map if one of the pod's selectors matches one of its names. Other
+//!   addresses are remembered in case new rules allow them.
+//! - Each pod has a memory quota. At the quota, the pod's oldest addresses are evicted, which does
+//!   not affect established connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,10 +18,10 @@ use super::rules::RuleSet;
 const QUOTA: usize = 1 << 20;
 /// Memory of an address, without the text of its names.
 const ADDRESS_BYTES: usize = 224;
-/// Names that are remembered for an address. The selectors of earlier ones stay in the map.
+/// Maximum number of names remembered per address. The selectors of older names stay in the map.
 const MAX_NAMES: usize = 4;
 
-/// The `NAMED_ADDRESSES` map. Methods that change it return whether they have.
+/// The `NAMED_ADDRESSES` BPF map. `set` and `remove` return whether they changed the map.
 pub(super) trait AddressMap {
     fn get(&self, key: &NameKey) -> Option<NameEntry>;
     fn set(&mut self, key: &NameKey, entry: &NameEntry) -> bool;
@@ -35,7 +37,7 @@ pub(super) struct Names {
 
 #[derive(Debug, Default)]
 struct PodNames {
-    /// The oldest one first.
+    /// The learned addresses, keyed by a sequence number so that the oldest address comes first.
     addresses: BTreeMap<u64, LearnedAddress>,
     positions: BTreeMap<IpAddr, u64>,
     bytes: usize,
@@ -63,7 +65,8 @@ impl PodNames {
         Some(learned)
     }
 
-    /// Forgets the oldest address. Returns whether it was in the map; `None` without addresses.
+    /// Evicts the oldest address. Returns whether it was in the BPF map, or `None` if the pod has
+    /// no addresses.
     fn evict(&mut self, map: &mut impl AddressMap) -> Option<bool> {
         let oldest = self.addresses.first_key_value()?.1.address;
         Some(map.remove(&self.take(oldest)?.key()))
@@ -88,11 +91,13 @@ impl Names {
             .collect()
     }
 
-    /// Notes the addresses of a name. Returns false if the map has refused one that the pod may connect to.
+    /// Records the addresses that a name resolved to. Returns false if an address that the pod may
+    /// connect to could not be written to the BPF map.
     pub(super) fn learn(
         &mut self,
         map: &mut impl AddressMap,
-        (tag, rules): (u16, &RuleSet),
+        tag: u16,
+        rules: &RuleSet,
         name: &str,
         addresses: &[IpAddr],
         expires_at: u32,
@@ -106,13 +111,16 @@ impl Names {
                 names: Vec::new(),
                 expires_at,
             });
+
             if learned.names.first().is_none_or(|latest| latest != name) {
                 learned.names.retain(|other| other != name);
                 learned.names.truncate(MAX_NAMES - 1);
                 learned.names.insert(0, name.to_owned());
             }
             learned.expires_at = learned.expires_at.max(expires_at);
+
             while pod.bytes + memory_of(&learned) > QUOTA && pod.evict(map).is_some() {}
+
             let key = learned.key();
             let is_written = allow(map, &key, rules, &selectors, expires_at)
                 || self.make_room(map) && allow(map, &key, rules, &selectors, expires_at);
@@ -166,7 +174,8 @@ impl Names {
         }
     }
 
-    /// Removes expired addresses, and those of pods that had no rules at this call and the one before.
+    /// Removes expired addresses, and the addresses of pods that had no rules in both this cleanup
+    /// and the previous cleanup.
     pub(super) fn clean_up(
         &mut self,
         map: &mut impl AddressMap,
@@ -174,13 +183,15 @@ impl Names {
         tags: &BTreeSet<u16>,
         now: u32,
     ) {
-        let before = std::mem::replace(&mut self.known_tags, tags.clone());
-        let exists = |tag: u16| tags.contains(&tag) || before.contains(&tag);
+        let previous_tags = std::mem::replace(&mut self.known_tags, tags.clone());
+        let exists = |tag: u16| tags.contains(&tag) || previous_tags.contains(&tag);
+
         for (key, entry) in entries {
             if entry.expires_at < now || !u16::try_from(key.endpoint_tag).is_ok_and(exists) {
                 map.remove(&key);
             }
         }
+
         self.pods.retain(|tag, pod| {
             let expired = pod
                 .addresses
@@ -194,7 +205,7 @@ impl Names {
     }
 }
 
-/// Adds selectors to the entry of an address. Returns false if the map refuses that.
+/// Adds selectors to the map entry of an address. Returns false if the entry cannot be written.
 fn allow(
     map: &mut impl AddressMap,
     key: &NameKey,
@@ -205,11 +216,13 @@ fn allow(
     if selectors.is_empty() {
         return true;
     }
-    let before = map.get(key).unwrap_or_default();
+
+    let old_entry = map.get(key).unwrap_or_default();
     let mut entry = NameEntry {
-        expires_at: expires_at.max(before.expires_at),
-        ..before
+        expires_at: expires_at.max(old_entry.expires_at),
+        ..old_entry
     };
+
     for selector in selectors {
         if !entry
             .selectors
@@ -217,15 +230,16 @@ fn allow(
             .any(|number| rules.ports_of(*number) == Some(selector.ports))
         {
             // Selectors of earlier rules stay while there is room, because the maps may still have those rules.
-            let place = entry
+            let unused_slot = entry
                 .selectors
                 .iter()
                 .rposition(|number| rules.ports_of(*number).is_none());
-            entry.selectors[..=place.unwrap_or(NameEntry::SELECTORS - 1)].rotate_right(1);
+            entry.selectors[..=unused_slot.unwrap_or(NameEntry::SELECTORS - 1)].rotate_right(1);
             entry.selectors[0] = selector.number;
         }
     }
-    entry == before || map.set(key, &entry)
+
+    entry == old_entry || map.set(key, &entry)
 }
 
 #[cfg(test)]
@@ -286,10 +300,11 @@ mod tests {
 
     #[test]
     fn an_address_has_a_selector_for_each_list_of_ports_also_of_later_rules() {
-        let (mut names, mut map) = (Names::default(), Map(BTreeMap::new(), 10));
+        let mut names = Names::default();
+        let mut map = Map(BTreeMap::new(), 10);
         let first = rules(&[("a.x.io", 1, 443), ("*.x.io", 2, 443), ("b.x.io", 3, 22)]);
         for (name, number) in [("a.x.io", 1), ("b.x.io", 1), ("y.io", 2)] {
-            assert!(names.learn(&mut map, (7, &first), name, &[address(number)], 100));
+            assert!(names.learn(&mut map, 7, &first, name, &[address(number)], 100));
         }
         assert_eq!(
             [
@@ -325,17 +340,15 @@ mod tests {
     #[test]
     fn a_name_with_endless_addresses_costs_only_its_own_pod() {
         for size in [100, usize::MAX] {
-            let (mut names, mut map, rules) = (
-                Names::default(),
-                Map(BTreeMap::new(), size),
-                rules(&[("*", 1, 0)]),
-            );
-            assert!(names.learn(&mut map, (1, &rules), "x.io", &[address(1)], 100));
+            let mut names = Names::default();
+            let mut map = Map(BTreeMap::new(), size);
+            let rules = rules(&[("*", 1, 0)]);
+            assert!(names.learn(&mut map, 1, &rules, "x.io", &[address(1)], 100));
             for number in 1..10_000 {
-                assert!(names.learn(&mut map, (2, &rules), "s3.io", &[address(number)], 100));
+                assert!(names.learn(&mut map, 2, &rules, "s3.io", &[address(number)], 100));
                 assert_eq!(map.selectors(2, number), [1]);
             }
-            assert!(names.learn(&mut map, (3, &rules), "x.io", &[address(1)], 100));
+            assert!(names.learn(&mut map, 3, &rules, "x.io", &[address(1)], 100));
             assert!(map.0.len() < 5000 && map.0.len() == names.list().len());
             assert_eq!([map.selectors(1, 1), map.selectors(3, 1)], [[1], [1]]);
         }

@@ -1,4 +1,4 @@
-//! Queries over TCP (RFC 7766). Those of a connection are answered one after the other.
+//! DNS over TCP (RFC 7766). The queries on a connection are answered sequentially.
 
 use std::io;
 use std::rc::Rc;
@@ -15,8 +15,8 @@ use super::message::Failure;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same after the proxy has begun to stop. Resolvers send A and AAAA right after each other.
-const LAST_CALL: Duration = Duration::from_millis(200);
+/// Idle timeout during shutdown. Resolvers send their A and AAAA queries back to back.
+const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Answers the queries of a connection until it is idle. `ends` returns the ends of the connection, and
 /// `connect` opens a connection to the server.
@@ -28,13 +28,13 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stop: &CancellationToken,
 ) {
     proxy.count_open(1);
-    if let Err(error) = converse(&proxy, stream, &ends, &connect, stop).await {
+    if let Err(error) = answer_queries(&proxy, stream, &ends, &connect, stop).await {
         debug!(%error, client = %ends().client, "connection closed");
     }
     proxy.count_open(-1);
 }
 
-async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
+async fn answer_queries<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: &DnsProxy,
     mut stream: TcpStream,
     ends: &impl Fn() -> Intercepted,
@@ -43,19 +43,19 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> io::Result<()> {
     let mut server = None;
     loop {
-        let last_call = async {
+        let shutdown = async {
             stop.cancelled().await;
-            sleep(LAST_CALL).await;
+            sleep(SHUTDOWN_IDLE_TIMEOUT).await;
         };
         let query = tokio::select! {
             query = timeout(IDLE_TIMEOUT, read(&mut stream)) => query??,
-            () = last_call => return Ok(()),
+            () = shutdown => return Ok(()),
         };
 
         // The identity of the server may have changed since the last query.
         let packet = ends();
 
-        // Its rules are gone. The client connects again.
+        // The DNS rules for this connection were removed. Closing it makes the client reconnect.
         if proxy
             .rules()
             .for_open(&packet, &[])
@@ -63,30 +63,34 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         {
             return Ok(());
         }
+
         let answer = match proxy.check_query(&packet, &query) {
             Action::Ignore => return Err(io::ErrorKind::InvalidData.into()),
             Action::Reply(reply) => reply,
             Action::Forward(question) => {
-                let asked = timeout(
+                let result = timeout(
                     SERVER_TIMEOUT,
-                    ask(proxy, (&mut server, connect), &packet, &question, &query),
+                    forward_query(proxy, &mut server, connect, &packet, &question, &query),
                 )
                 .await;
-                asked
+                result
                     .ok()
                     .and_then(Result::ok)
                     .or_else(|| Failure::Server.reply_to(&query))
                     .ok_or(io::ErrorKind::InvalidData)?
             }
         };
+
         timeout(IDLE_TIMEOUT, write(&mut stream, &answer)).await??;
     }
 }
 
-/// Returns the answer for the client. `server` keeps the connection after a success.
-async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
+/// Forwards a query and returns the answer for the client. On success, the server connection is
+/// left in `server` for reuse.
+async fn forward_query<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: &DnsProxy,
-    (server, connect): (&mut Option<S>, &impl AsyncFn() -> io::Result<S>),
+    server: &mut Option<S>,
+    connect: &impl AsyncFn() -> io::Result<S>,
     packet: &Intercepted,
     question: &Question,
     query: &[u8],
@@ -95,6 +99,7 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
         write(&mut stream, query).await?;
         io::Result::Ok((read(&mut stream).await?, stream))
     };
+
     // The server may have closed an idle connection.
     let (answer, stream) = if let Some(stream) = server.take()
         && let Ok(exchanged) = exchange(stream).await
@@ -103,9 +108,12 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     } else {
         exchange(connect().await?).await?
     };
+
+    // The first two bytes are the message ID.
     if answer.first_chunk::<2>() != query.first_chunk() {
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let answer = match proxy.check_answer(packet, question, &answer) {
         Action::Forward(()) => answer,
         Action::Reply(reply) => reply,

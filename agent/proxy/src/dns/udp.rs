@@ -1,7 +1,8 @@
 //! Queries over UDP.
 //!
-//! Each pod has its own socket towards the servers, with its address and a random port that changes. So answers for one pod do not
-//! fill the queue of another. A query gets a random ID, and only its server can answer it (RFC 5452).
+//! Each pod has its own upstream socket, bound to the pod IP and to a random port that is rotated,
+//! so answers for one pod cannot fill the receive queue of another pod. Each query gets a random
+//! ID, and only the server that it was sent to can answer it (RFC 5452).
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -25,19 +26,20 @@ use super::message::id;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
 use crate::sockets::DatagramListener;
 
-/// How long a socket gets new queries.
+/// How long an upstream socket is used for new queries before it is replaced.
 const SOCKET_LIFETIME: Duration = Duration::from_secs(10);
-/// Queries without an answer at a socket. Beyond that, those older than [`SHORT_TIMEOUT`] make room.
+/// Maximum number of pending queries per socket. At the limit, queries older than
+/// [`SHORT_TIMEOUT`] are dropped to make room.
 const MAX_PENDING: usize = 1024;
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DATAGRAM: usize = 1 << 16;
 
-/// The way from a pod to its servers.
+/// The socket that carries one pod's queries to its DNS servers.
 struct Upstream {
     socket: UdpSocket,
-    /// From then on, new queries use another one.
+    /// The time after which new queries use a new socket.
     retires_at: Instant,
-    /// By the ID that the server has got.
+    /// Unanswered queries, keyed by the message ID that was sent to the server.
     pending: RefCell<HashMap<[u8; 2], Pending>>,
 }
 
@@ -53,7 +55,7 @@ struct Pending {
 struct Shared {
     proxy: Rc<DnsProxy>,
     listener: DatagramListener,
-    /// For answers. No task waits while it has it.
+    /// The receive buffer for answers. It is never borrowed across an `await`.
     buffer: RefCell<Vec<u8>>,
 }
 
@@ -68,11 +70,14 @@ pub(crate) async fn serve(
         listener,
         buffer: RefCell::new(vec![0; MAX_DATAGRAM]),
     });
-    let (mut upstreams, mut tasks) = (HashMap::<IpAddr, Rc<Upstream>>::new(), JoinSet::new());
-    // SipHash with a secret key, over a counter.
-    let (secret, mut counter) = (RandomState::new(), 0_u64);
+    let mut upstreams = HashMap::<IpAddr, Rc<Upstream>>::new();
+    let mut tasks = JoinSet::new();
+    // Unpredictable message IDs come from hashing a counter with SipHash and a secret key.
+    let secret = RandomState::new();
+    let mut counter = 0_u64;
     let mut buffer = vec![0; MAX_DATAGRAM];
     let mut stopped = std::pin::pin!(stop.cancelled());
+
     loop {
         let received = tokio::select! {
             biased;
@@ -86,26 +91,23 @@ pub(crate) async fn serve(
         let Ok((len, packet)) = received else {
             continue;
         };
+
         let query = &mut buffer[..len];
         let sent = match shared.proxy.check_query(&packet, query) {
             Action::Ignore => continue,
             Action::Reply(reply) => shared.listener.reply(&packet, &reply),
             Action::Forward(question) => {
-                let (pod, now) = (packet.client.ip(), Instant::now());
-                let known = upstreams
-                    .get(&pod)
-                    .filter(|upstream| now < upstream.retires_at)
-                    .cloned();
-                let upstream = known.map_or_else(
-                    || {
-                        let upstream = Rc::new(Upstream::open(pod, now)?);
-                        tasks.spawn_local(Rc::clone(&upstream).receive(Rc::clone(&shared)));
-                        upstreams.insert(pod, Rc::clone(&upstream));
-                        Ok(upstream)
-                    },
-                    Ok,
-                );
-                let random = || {
+                let pod = packet.client.ip();
+                let now = Instant::now();
+                let upstream = match upstreams.get(&pod) {
+                    Some(upstream) if now < upstream.retires_at => Ok(Rc::clone(upstream)),
+                    _ => Upstream::open(pod, now).map(Rc::new).inspect(|upstream| {
+                        tasks.spawn_local(Rc::clone(upstream).receive(Rc::clone(&shared)));
+                        upstreams.insert(pod, Rc::clone(upstream));
+                    }),
+                };
+
+                let random_id = || {
                     counter += 1;
                     let [first, second, ..] = secret.hash_one(counter).to_le_bytes();
                     [first, second]
@@ -116,13 +118,15 @@ pub(crate) async fn serve(
                     id: [0; 2],
                     sent_at: now,
                 };
-                upstream.and_then(|upstream| upstream.send(&shared.proxy, pending, query, random))
+                upstream
+                    .and_then(|upstream| upstream.send(&shared.proxy, pending, query, random_id))
             }
         };
         if let Err(error) = sent {
             debug!(%error, client = %packet.client, "query dropped");
         }
     }
+
     tasks.join_all().await;
 }
 
@@ -136,12 +140,13 @@ impl Upstream {
         })
     }
 
+    /// Sends a query to its server under an unused random ID, and records the query as pending.
     fn send(
         &self,
         proxy: &DnsProxy,
         mut query: Pending,
         message: &mut [u8],
-        mut random: impl FnMut() -> [u8; 2],
+        mut random_id: impl FnMut() -> [u8; 2],
     ) -> io::Result<()> {
         let mut pending = self.pending.borrow_mut();
         if pending.len() >= MAX_PENDING {
@@ -151,20 +156,22 @@ impl Upstream {
         if pending.len() >= MAX_PENDING {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
+
         let entry = loop {
-            if let Entry::Vacant(entry) = pending.entry(random()) {
+            if let Entry::Vacant(entry) = pending.entry(random_id()) {
                 break entry;
             }
         };
         query.id = std::mem::replace(id(message).ok_or(io::ErrorKind::InvalidData)?, *entry.key());
-        // Not `try_send_to`, which refuses until the runtime has seen that a new socket is writable.
+
+        // `try_send_to` would fail until the runtime has seen that a new socket is writable.
         socket2::SockRef::from(&self.socket).send_to(message, &query.packet.server.into())?;
         entry.insert(query);
         proxy.count_open(1);
         Ok(())
     }
 
-    /// Passes answers on, until the last query has had its time.
+    /// Forwards answers to the pod until the last query that could use this socket has timed out.
     async fn receive(self: Rc<Self>, shared: Rc<Shared>) {
         let answers = async {
             while self.socket.readable().await.is_ok() {
@@ -186,19 +193,23 @@ impl Upstream {
             buffer,
         }: &Shared,
     ) -> Option<()> {
-        let (mut buffer, mut pending) = (buffer.borrow_mut(), self.pending.borrow_mut());
+        let mut buffer = buffer.borrow_mut();
+        let mut pending = self.pending.borrow_mut();
         let (len, server) = self.socket.try_recv_from(&mut buffer).ok()?;
         let answer = &mut buffer[..len];
+
         let key = *id(answer)?;
         let query = pending
             .get(&key)
             .filter(|query| query.packet.server == server)?;
         *id(answer)? = query.id;
+
         let sent = match proxy.check_answer(&query.packet, &query.question, answer) {
             Action::Forward(()) => listener.reply(&query.packet, answer),
             Action::Reply(reply) => listener.reply(&query.packet, &reply),
             Action::Ignore => return None,
         };
+
         pending.remove(&key);
         proxy.count_open(-1);
         sent.inspect_err(|error| debug!(%error, "answer dropped"))
