@@ -1,8 +1,9 @@
 //! What changes in the records of services while a connected cluster runs Cilium.
 //!
-//! - It gets endpoint slices, too. Its versions after 1.20 read these instead of services.
-//! - It does not know drains, so drained backends are withheld from it. Its clients have no last resort, so these backends
-//!   return if it has the service without backends of its own.
+//! - Endpoint slices are published too, because Cilium after 1.20 reads them instead of services.
+//! - Cilium does not support drains, so drained backends are withheld from it. Its clients have no
+//!   last-resort backends, so a fully drained service gets its backends back if the Cilium cluster
+//!   has the service without local backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,16 +17,17 @@ use serde::de::IgnoredAny;
 
 use crate::store::{PeerExports, RecordFeed};
 
-/// A share that changes counts with its start, until its ramp is settled.
+/// The time at which drains are evaluated. A traffic share that is ramping keeps its initial value
+/// until the ramp is settled.
 const SETTLED: i64 = i64::MIN;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CiliumPeers {
-    /// Whether there are any.
+    /// Whether any connected cluster runs Cilium.
     pub exist: bool,
-    /// Of this cluster. Empty without such peers.
+    /// The drains of this cluster. Empty if no peer runs Cilium.
     pub drains: Drains,
-    /// The shared names of services that one of them has without backends.
+    /// The shared names of the services that have no backends in some Cilium cluster.
     pub without_backends: BTreeSet<NamespacedName>,
 }
 
@@ -56,14 +58,15 @@ impl CiliumPeers {
 /// Follows the records that [`CiliumPeers`] depends on.
 pub(super) struct CiliumWatch {
     drains: RecordFeed<Drains>,
-    /// The services of peers without backends. Only while something is drained.
+    /// The services of peers that have no backends. They are watched only while a drain is active.
     empty: Option<RecordFeed<(ClusterName, NamespacedName)>>,
 }
 
 impl CiliumWatch {
     pub(super) async fn open(client: &KvClient) -> Self {
-        // The other fields change more often, and all services would be computed again.
-        let decode = |found: &KeyValue| {
+        // Keep only the fields that are needed here. The other fields change more often, and each
+        // change would recompute all services.
+        let decode = |key_value: &KeyValue| {
             let Drains {
                 cluster,
                 nodes,
@@ -71,7 +74,7 @@ impl CiliumWatch {
                 forced,
                 forced_on_nodes,
                 ..
-            } = Drains::decode(&found.key, &found.value).ok()?;
+            } = Drains::decode(&key_value.key, &key_value.value).ok()?;
             Some(Drains {
                 cluster,
                 nodes,
@@ -87,7 +90,7 @@ impl CiliumWatch {
         }
     }
 
-    /// Cancel safe.
+    /// Waits until a watched record changes. This method is cancel safe.
     pub(super) async fn changed(&mut self) {
         match &mut self.empty {
             Some(empty) => {
@@ -103,6 +106,7 @@ impl CiliumWatch {
             .filter(|(_, peer)| peer.is_cilium)
             .map(|(name, _)| name)
             .collect();
+
         let drains = self
             .drains
             .records()
@@ -121,6 +125,7 @@ impl CiliumWatch {
                 .await,
             );
         }
+
         let empty = self.empty.iter().flat_map(|empty| empty.records().values());
         CiliumPeers {
             exist: !peers.is_empty(),
@@ -133,16 +138,16 @@ impl CiliumWatch {
     }
 }
 
-fn empty_service(found: &KeyValue) -> Option<(ClusterName, NamespacedName)> {
+fn empty_service(key_value: &KeyValue) -> Option<(ClusterName, NamespacedName)> {
     #[derive(Deserialize)]
     #[expect(clippy::zero_sized_map_values, reason = "JSON has an object there")]
     struct Record {
         backends: Option<BTreeMap<String, IgnoredAny>>,
     }
-    let (keyspace, RecordName::Service(name)) = Layout::Cache.parse(&found.key)? else {
+    let (keyspace, RecordName::Service(name)) = Layout::Cache.parse(&key_value.key)? else {
         return None;
     };
-    let record: Record = serde_json::from_slice(&found.value).ok()?;
+    let record: Record = serde_json::from_slice(&key_value.value).ok()?;
     record
         .backends
         .is_none_or(|backends| backends.is_empty())

@@ -1,4 +1,5 @@
-//! Adds what Gateways and routes need to the objects: Services, a pod on each node, and balancing per request. Pure.
+//! Adds what Gateways and routes need to the objects: Services, a pod on each node, and L7 load
+//! balancing. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use crate::objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
 use crate::objects::{Node, Objects, Pod, Service};
 use crate::pki::unix_seconds;
 
-/// Tenants can cause any number of them.
+/// Maximum number of reported problems. Tenants can cause any number of problems.
 const MAX_PROBLEMS: usize = 20;
 
 /// The plan is computed again only if its inputs have changed.
@@ -24,19 +25,21 @@ pub(super) struct Gateways {
     plan: Arc<Plan>,
 }
 
-/// What the Kubernetes API should have.
+/// The desired state of the Gateway API objects in Kubernetes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayObjects {
     pub plan: Arc<Plan>,
-    /// Those of Gateways. The plan has the others.
+    /// The statuses of Gateways. The statuses of other kinds are in `plan`.
     pub statuses: Vec<Status>,
-    /// Each with its manifest, and with what it is now. One without a manifest is deleted.
+    /// The desired manifest and the current state of each Gateway's Service. A Service without a
+    /// manifest is deleted.
     pub services: BTreeMap<NamespacedName, (Option<Value>, Option<Arc<Service>>)>,
     pub lacks_class: bool,
 }
 
 impl Gateways {
-    /// Call it before the objects get their addresses.
+    /// Updates the plan, enables L7 load balancing for routed ports, and adds the Services of
+    /// Gateways. Call this before addresses are assigned to the objects.
     pub(super) fn add_services(&mut self, objects: &mut Objects, facts: &ClusterFacts) {
         if !Plan::is_same_for(&self.inputs, objects) {
             self.plan = Arc::new(Plan::new(
@@ -45,6 +48,7 @@ impl Gateways {
             ));
         }
         self.inputs = objects.clone();
+
         for (name, routed) in &self.plan.routed_ports {
             let Some(service) = objects.services.get_mut(name).map(Arc::make_mut) else {
                 continue;
@@ -59,34 +63,37 @@ impl Gateways {
                 }));
             settings.opaque_ports.retain(|port| !routed.contains(port));
         }
-        for gateway in self
-            .plan
-            .gateways
-            .values()
-            .filter(|_| !objects.has_control_plane)
-        {
+
+        // On Kubernetes, the Gateway controller creates the Services through the API.
+        if objects.has_control_plane {
+            return;
+        }
+        for gateway in self.plan.gateways.values() {
             let Some(name) = gateway
                 .service_name()
                 .filter(|name| !objects.services.contains_key(name))
             else {
                 continue;
             };
-            let read = serde_json::from_value(gateway.service())
+            let parsed_service = serde_json::from_value(gateway.service())
                 .ok()
-                .and_then(|one| Service::from_kubernetes(one, &mut Vec::new()).ok()?);
+                .and_then(|manifest| Service::from_kubernetes(manifest, &mut Vec::new()).ok()?);
             objects
                 .services
-                .extend(read.map(|service| (name, Arc::new(service))));
+                .extend(parsed_service.map(|service| (name, Arc::new(service))));
         }
     }
 
-    /// Call it afterwards, so that no other Service selects the pods. `reports` are by key.
+    /// Adds a pod for each Gateway on each node. `reports` are the nodes' reports by store key.
+    ///
+    /// Call this after addresses are assigned, so that no other Service selects the pods.
     pub(super) fn add_pods(
         &self,
         objects: &mut Objects,
         reports: &BTreeMap<String, NodeGateways>,
     ) -> GatewayObjects {
-        let (mut statuses, mut services) = (Vec::new(), BTreeMap::new());
+        let mut statuses = Vec::new();
+        let mut services = BTreeMap::new();
         let nodes = objects
             .nodes
             .values()
@@ -99,6 +106,7 @@ impl Gateways {
                 )
             })
             .collect();
+
         for (name, gateway) in &self.plan.gateways {
             let Some(service_name) = gateway.service_name() else {
                 statuses.push(gateway.status(None, false));
@@ -109,10 +117,10 @@ impl Gateways {
                     .iter()
                     .filter_map(|report| report.addresses.get(name))
                     .flatten();
-                // A node must not give its Gateway the address of another one.
+                // A node may only report addresses from its own pod CIDRs.
                 let addresses: Vec<_> = addresses
                     .copied()
-                    .filter(|address| has_for_pods(node, *address))
+                    .filter(|address| is_pod_address(node, *address))
                     .take(2)
                     .collect();
                 gateway
@@ -123,8 +131,9 @@ impl Gateways {
                     )
                     .map(Arc::new)
             });
-            let (pods, service): (Vec<Arc<Pod>>, _) =
-                (pods.collect(), objects.services.get(&service_name).cloned());
+            let pods: Vec<Arc<Pod>> = pods.collect();
+            let service = objects.services.get(&service_name).cloned();
+
             statuses.push(gateway.status(
                 service.as_deref(),
                 pods.iter().any(|pod| pod.readiness.ready),
@@ -139,8 +148,10 @@ impl Gateways {
                 .pods
                 .extend(pods.into_iter().map(|pod| (pod.name.clone(), pod)));
         }
+
         let classes = &objects.gateway_classes;
-        // Kubernetes deletes that of a deleted Gateway by itself.
+        // Mark Gateway Services that are no longer planned for deletion. Kubernetes itself deletes
+        // the Service of a deleted Gateway.
         for (name, service) in objects
             .services
             .iter()
@@ -157,6 +168,7 @@ impl Gateways {
                     .or_insert_with(|| (None, Some(Arc::clone(service))));
             }
         }
+
         let lacks_class = !classes.keys().any(|name| name.as_str() == DEFAULT_CLASS);
         GatewayObjects {
             plan: Arc::clone(&self.plan),
@@ -170,15 +182,16 @@ impl Gateways {
 impl GatewayObjects {
     /// Returns what is wrong, one sentence each.
     pub(super) fn problems(&self, now: SystemTime) -> Vec<String> {
-        let of_certificates = self.plan.validity_warnings(unix_seconds(now));
-        let of_gateways: Vec<_> = self
+        let certificate_warnings = self.plan.validity_warnings(unix_seconds(now));
+        let gateway_problems: Vec<_> = self
             .statuses
             .iter()
             .flat_map(Status::problems)
-            .chain(of_certificates)
+            .chain(certificate_warnings)
             .collect();
-        let more = (of_gateways.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
-        let first = of_gateways
+
+        let more = (gateway_problems.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
+        let first = gateway_problems
             .iter()
             .chain(&self.plan.problems)
             .take(MAX_PROBLEMS)
@@ -189,7 +202,7 @@ impl GatewayObjects {
     }
 }
 
-fn has_for_pods(node: &Node, address: IpAddr) -> bool {
+fn is_pod_address(node: &Node, address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => {
             node.pod_cidr.is_some_and(|cidr| cidr.contains(ip))

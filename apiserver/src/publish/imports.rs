@@ -12,9 +12,9 @@ use crate::objects::{Objects, Service};
 #[derive(Default)]
 pub struct ImportedServices {
     objects: Objects,
-    of_peers: Arc<Exports>,
+    peer_exports: Arc<Exports>,
     services: Vec<Arc<Service>>,
-    /// About the exports of this cluster, one sentence each.
+    /// Problems with the exports of this cluster, one sentence each.
     pub problems: Vec<String>,
 }
 
@@ -24,7 +24,7 @@ impl ImportedServices {
         &mut self,
         declared: &Objects,
         facts: &ClusterFacts,
-        of_peers: Arc<Exports>,
+        peer_exports: Arc<Exports>,
     ) -> Objects {
         let Objects {
             namespaces,
@@ -40,10 +40,12 @@ impl ImportedServices {
             service_exports,
             ..self.objects.clone()
         };
-        if !inputs.is_same(&self.objects) || !Arc::ptr_eq(&of_peers, &self.of_peers) {
-            (self.objects, self.of_peers) = (inputs, of_peers);
+        if !inputs.is_same(&self.objects) || !Arc::ptr_eq(&peer_exports, &self.peer_exports) {
+            self.objects = inputs;
+            self.peer_exports = peer_exports;
             self.update(facts);
         }
+
         let mut objects = declared.clone();
         for service in &self.services {
             objects.services.remove(&*service.name.shared_name());
@@ -55,17 +57,19 @@ impl ImportedServices {
     }
 
     fn update(&mut self, facts: &ClusterFacts) {
-        let (objects, keyspace) = (&self.objects, &facts.origin.keyspace);
+        let objects = &self.objects;
+        let keyspace = &facts.origin.keyspace;
         let exports = objects.service_exports.values();
         if !facts.has_mcs_api {
-            // Another controller may serve them.
+            // An export that has a status may be handled by another controller.
             let ignored = exports.filter(|export| !export.has_status).map(|export| {
                 format!("ServiceExport {} is ignored; an administrator can set clustermesh.mcsapi.enabled, or --mcs-api", export.name)
             });
             self.problems = ignored.collect();
             return;
         }
-        let imports = imports(objects, keyspace, &facts.cidrs, &self.of_peers);
+
+        let imports = imports(objects, keyspace, &facts.cidrs, &self.peer_exports);
         let problem = |name: &NamespacedName, text: &dyn std::fmt::Display| {
             format!("ServiceExport {name}: {text}")
         };
@@ -80,6 +84,7 @@ impl ImportedServices {
                 },
             );
         self.problems = problems.collect();
+
         self.services.clear();
         for (name, import) in &imports {
             let mut warnings = Vec::new();
@@ -88,12 +93,14 @@ impl ImportedServices {
                     .service(objects, &keyspace.cluster, &mut warnings)
                     .map(Arc::new),
             );
-            // Only the cluster that can correct them reports them.
-            let warnings = warnings
-                .iter()
-                .filter(|_| import.exports[0].0 == keyspace.cluster);
-            self.problems
-                .extend(warnings.map(|warning| problem(name, warning)));
+
+            // Warnings are reported only by the cluster that can correct the export.
+            for warning in &warnings {
+                if import.exports[0].0 == keyspace.cluster {
+                    self.problems.push(problem(name, warning));
+                }
+            }
+
             let blocked = |service| {
                 format!("ServiceImport {name}: it needs the name of Service {service}; rename that")
             };

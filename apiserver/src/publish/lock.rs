@@ -27,8 +27,10 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// Waits until this replica holds the lock. `holder` is the value of the key, for humans. `can_publish` is whether it reads
-    /// current objects. It calls `waits` once the store has responded.
+    /// Waits until this replica holds the lock.
+    ///
+    /// `holder` names this replica and becomes the value of the key. `can_publish` tells whether
+    /// this replica can read current objects. `on_waiting` is called once the store has responded.
     ///
     /// # Errors
     /// [`ClientError`] if the store does not respond. This replica may then hold the lock until its lease
@@ -38,14 +40,14 @@ impl Lock {
         holder: &str,
         ttl: Duration,
         can_publish: &watch::Receiver<bool>,
-        waits: &(dyn Fn() + Sync),
+        on_waiting: &(dyn Fn() + Sync),
     ) -> Result<Self, ClientError> {
         let mut lease = client.keep_lease(ttl).await?;
-        waits();
+        on_waiting();
         let id = lease.id();
         let create_revision = tokio::select! {
             taken = take(client, holder, id, can_publish) => taken?,
-            () = lease.lost() => return Box::pin(Self::acquire(client, holder, ttl, can_publish, waits)).await,
+            () = lease.lost() => return Box::pin(Self::acquire(client, holder, ttl, can_publish, on_waiting)).await,
         };
         update_candidate(client, holder, id, false).await?;
         Ok(Self {
@@ -81,14 +83,15 @@ impl Lock {
     }
 }
 
-/// Waits until this replica could not read current objects for `patience`, and another one can.
+/// Waits until this replica has been unable to read current objects for `patience`, and another
+/// replica can read them.
 pub(super) async fn is_better_elsewhere(
     client: &KvClient,
     holder: &str,
     mut can_publish: watch::Receiver<bool>,
     patience: Duration,
 ) {
-    // Without a sender, the source of the objects is always there.
+    // A closed channel means that the object source is always available.
     while can_publish
         .wait_for(|can_publish| !can_publish)
         .await
@@ -119,7 +122,7 @@ fn candidate_key() -> String {
         .to_string()
 }
 
-/// Writes or deletes the key of the candidate. Another replica keeps it.
+/// Creates or deletes this replica's candidate key. A key that another replica holds is left alone.
 async fn update_candidate(
     client: &KvClient,
     holder: &str,
@@ -129,7 +132,9 @@ async fn update_candidate(
     let key = candidate_key();
     match client.get(&key).await? {
         None if is_candidate => client.create(&key, holder, Some(lease)).await.map(drop),
-        Some(found) if !is_candidate && found.lease == lease => client.delete(&key).await.map(drop),
+        Some(record) if !is_candidate && record.lease == lease => {
+            client.delete(&key).await.map(drop)
+        }
         _ => Ok(()),
     }
 }
@@ -186,9 +191,9 @@ async fn take(
 async fn key_lost(client: &KvClient, lease: i64) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        // If the store does not respond, the lease decides.
-        if let Ok(found) = client.get(PUBLISHER_LOCK).await
-            && found.is_none_or(|found| found.lease != lease)
+        // Errors are ignored: if the store stays unreachable, the lease expires and ends the lock.
+        if let Ok(record) = client.get(PUBLISHER_LOCK).await
+            && record.is_none_or(|record| record.lease != lease)
         {
             return;
         }

@@ -28,10 +28,10 @@ pub fn policy_records(
 ) -> Vec<(NamespacedName, Policy)> {
     let rules = policy.rules.iter().enumerate();
     rules
-        .map(|(at, rule)| {
+        .map(|(index, rule)| {
             let namespace = policy.name.namespace.as_ref();
             (
-                record_name(&policy.name, at),
+                record_name(&policy.name, index),
                 normalise(rule, namespace, cluster),
             )
         })
@@ -45,25 +45,26 @@ pub(crate) fn published_records(
     facts: &ClusterFacts,
     problems: &mut Vec<String>,
 ) -> Vec<(NamespacedName, Policy)> {
-    let (name, mut records) = (
-        &policy.name,
-        policy_records(policy, &facts.origin.keyspace.cluster),
-    );
+    let name = &policy.name;
+    let mut records = policy_records(policy, &facts.origin.keyspace.cluster);
     for (_, rule) in &mut records {
         problems.extend(
             super::references::resolve(rule, objects)
                 .iter()
                 .map(|problem| format!("{name} {problem}")),
         );
+
         if let Some(label) = remove_unauthenticable(rule, &facts.identity_labels) {
             problems.push(format!(
                 "{name} allows nothing in a rule with authentication: a certificate cannot prove the label {label}, because \
                  identities leave it out; select by another label"
             ));
         }
+
         if rule.encode().len() > MAX_RECORD_BYTES {
             let closed = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
-            let (ingress, egress) = (closed(&rule.ingress), closed(&rule.egress));
+            let ingress = closed(&rule.ingress);
+            let egress = closed(&rule.egress);
             *rule = Policy {
                 subject: rule.subject.clone(),
                 ingress,
@@ -74,6 +75,7 @@ pub(crate) fn published_records(
                 "{name} is too large and denies all traffic; split it into several policies"
             ));
         }
+
         rule.pod_labels = labels_besides_identities(rule, &facts.identity_labels)
             .map(str::to_owned)
             .collect();
@@ -86,17 +88,22 @@ pub(crate) fn published_records(
 
 /// Removes the rules with mTLS that depend on a label that identities leave out. Returns one such label.
 fn remove_unauthenticable(policy: &mut Policy, identity_labels: &LabelFilter) -> Option<String> {
-    let mut found = None;
+    let mut first_label = None;
     for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
         rules.retain(|rule| {
+            if !rule.is_authenticated {
+                return true;
+            }
+
             let selectors = [&policy.subject].into_iter().chain(selectors_of(rule));
-            let label =
-                left_out(selectors.filter(|_| rule.is_authenticated), identity_labels).next();
-            found = found.take().or_else(|| label.map(str::to_owned));
+            let label = left_out(selectors, identity_labels).next();
+            if first_label.is_none() {
+                first_label = label.map(str::to_owned);
+            }
             label.is_none()
         });
     }
-    found
+    first_label
 }
 
 /// Returns the keys in the selectors of a policy that identities leave out.
@@ -111,15 +118,16 @@ pub(super) fn labels_besides_identities<'a>(
     )
 }
 
-/// Likewise for the selectors that may select pods outside of the cluster `own`. The policy must be [normalised](normalise).
+/// Returns the label keys that identities leave out, from the peer selectors that may match pods
+/// outside of `local_cluster`. The policy must be [normalised](normalise).
 pub(crate) fn labels_of_other_clusters<'a>(
     policy: &'a Policy,
     identity_labels: &'a LabelFilter,
-    own: &ClusterName,
+    local_cluster: &ClusterName,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
-    let of_own_cluster = is(CLUSTER_LABEL, own.as_str());
+    let local_cluster_match = label_equals(CLUSTER_LABEL, local_cluster.as_str());
     let selectors = peer_selectors(policy)
-        .filter(move |selector| !selector.expressions.contains(&of_own_cluster));
+        .filter(move |selector| !selector.expressions.contains(&local_cluster_match));
     left_out(selectors, identity_labels)
 }
 
@@ -220,15 +228,17 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
     // Add to the author's expressions, do not replace them. The same manifest may be in several clusters: if
     // it selects pods of another cluster, it must select no pod here.
     let mut subject = policy.subject.clone();
-    let of_namespace = namespace.map(|namespace| is(NAMESPACE_LABEL, namespace.as_str()));
-    for origin in of_namespace
+    let namespace_match =
+        namespace.map(|namespace| label_equals(NAMESPACE_LABEL, namespace.as_str()));
+    for origin in namespace_match
         .into_iter()
-        .chain([is(CLUSTER_LABEL, cluster.as_str())])
+        .chain([label_equals(CLUSTER_LABEL, cluster.as_str())])
     {
         if subject.on_nodes().is_none() && !subject.expressions.contains(&origin) {
             subject.expressions.push(origin);
         }
     }
+
     let rules = |rules: &Option<Vec<PolicyRule>>| {
         let rules = rules.as_ref()?.iter();
         Some(
@@ -281,19 +291,20 @@ fn normalise_peer(
     cluster: &ClusterName,
 ) -> Selector {
     let mut selector = selector.clone();
-    let has = |selector: &Selector, fits: &dyn Fn(&str) -> bool| {
+    let has_key = |selector: &Selector, fits: &dyn Fn(&str) -> bool| {
         selector
             .expressions
             .iter()
             .any(|expression| is_kubernetes(&expression.key) && fits(&expression.key.key))
     };
-    let names_namespace = has(&selector, &|key| key == NAMESPACE_LABEL);
-    let names_labels = has(&selector, &|key| key.starts_with(NAMESPACE_LABELS_PREFIX));
+    let names_namespace = has_key(&selector, &|key| key == NAMESPACE_LABEL);
+    let names_labels = has_key(&selector, &|key| key.starts_with(NAMESPACE_LABELS_PREFIX));
+
     match namespace {
         Some(namespace) if !names_namespace && !names_labels => {
             selector
                 .expressions
-                .push(is(NAMESPACE_LABEL, namespace.as_str()));
+                .push(label_equals(NAMESPACE_LABEL, namespace.as_str()));
         }
         None if !names_namespace => selector.expressions.push(LabelExpression {
             key: kubernetes_key(NAMESPACE_LABEL),
@@ -302,10 +313,11 @@ fn normalise_peer(
         }),
         _ => {}
     }
-    if !has(&selector, &|key| key == CLUSTER_LABEL) {
+
+    if !has_key(&selector, &|key| key == CLUSTER_LABEL) {
         selector
             .expressions
-            .push(is(CLUSTER_LABEL, cluster.as_str()));
+            .push(label_equals(CLUSTER_LABEL, cluster.as_str()));
     }
     selector
 }
@@ -315,7 +327,7 @@ fn is_kubernetes(key: &LabelKey) -> bool {
     key.source.as_deref().is_none_or(|source| source == "k8s")
 }
 
-fn is(key: &str, value: &str) -> LabelExpression {
+fn label_equals(key: &str, value: &str) -> LabelExpression {
     LabelExpression {
         key: kubernetes_key(key),
         operator: LabelOperator::In,

@@ -52,7 +52,7 @@ use crate::objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
 /// Longest labels of a pod, in bytes. 256 identities have to fit into a Kubernetes object.
 const MAX_LABEL_BYTES: usize = 3 << 10;
 
-/// Records that are written together.
+/// Number of changed records at which a batch of writes is complete.
 const BATCH_RECORDS: usize = 2_000;
 
 /// Something that has records of its own, in the order in which they are written.
@@ -62,7 +62,7 @@ enum Subject {
     Allocations,
     /// Written when an identity is released, so that the next publisher does not reuse its number.
     IdentityCursor,
-    /// Before pods: a pod can start as soon as its record is in the store.
+    /// Policies are written before pods, because a pod can start as soon as its record exists.
     Policy(PolicyName),
     WantedLabels,
     AuthenticationRules,
@@ -88,13 +88,13 @@ pub struct Publication {
     /// Labels that identities leave out, but policies use, or have used. While a policy changes, pods need both the old and the
     /// new ones.
     policy_labels: BTreeSet<String>,
-    /// Those that policies need of other clusters.
+    /// The non-identity labels that each local policy needs from other clusters.
     wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
-    /// Those that other clusters need of this one.
+    /// The non-identity labels that other clusters need from this cluster.
     labels_for_peers: BTreeSet<String>,
     /// The rules for mTLS that other clusters have to know.
     authentication_rules: BTreeMap<PolicyName, Vec<AuthenticationRule>>,
-    /// What the agents have published.
+    /// The public keys that the agent of each node has published.
     node_keys: BTreeMap<ObjectName, NodeKeys>,
     /// Endpoint slices by service.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
@@ -183,10 +183,11 @@ impl Publication {
         if self.node_keys.get(&node) == keys.as_ref() {
             return false;
         }
+
         self.node_keys.remove(&node);
         self.node_keys.extend(keys.map(|keys| (node.clone(), keys)));
         if let Some(value) = value {
-            // It is deleted unless the node exists.
+            // The next pass deletes the record unless its node exists.
             self.stored.insert(key, value);
             self.earlier_keys.insert(key.to_owned());
         }
@@ -195,8 +196,8 @@ impl Publication {
     }
 
     /// Replaces the known content of the store.
-    pub fn replace_stored<'a>(&mut self, found: impl Iterator<Item = (&'a str, &'a [u8])>) {
-        let (is_different, unknown) = self.stored.replace(found);
+    pub fn replace_stored<'a>(&mut self, records: impl Iterator<Item = (&'a str, &'a [u8])>) {
+        let (is_different, unknown) = self.stored.replace(records);
         self.earlier_keys.extend(unknown);
         self.compares_all |= is_different;
     }
@@ -216,16 +217,16 @@ impl Publication {
     }
 
     pub fn set_gateways(&mut self, plan: &Arc<Plan>) {
-        let before = std::mem::replace(&mut self.gateways, Arc::clone(plan));
-        if !Arc::ptr_eq(&before, plan) {
+        let old_plan = std::mem::replace(&mut self.gateways, Arc::clone(plan));
+        if !Arc::ptr_eq(&old_plan, plan) {
             let changed = plan
                 .records
                 .iter()
-                .filter(|(key, value)| before.records.get(*key) != Some(value));
+                .filter(|(key, value)| old_plan.records.get(*key) != Some(value));
             self.affected
                 .extend(changed.map(|(key, _)| Subject::Routing(key.clone())));
             self.earlier_keys.extend(
-                before
+                old_plan
                     .records
                     .keys()
                     .filter(|key| !plan.records.contains_key(*key))
@@ -245,10 +246,37 @@ impl Publication {
         let service_cidrs = |objects| service_cidrs(&self.facts.cidrs, Some(objects));
         self.compares_all |=
             protected != self.protected || service_cidrs(&objects) != service_cidrs(&self.objects);
-        (self.protected, self.allocations) = (protected, allocations);
-        let before = std::mem::replace(&mut self.objects, objects);
+        self.protected = protected;
+        self.allocations = allocations;
+        let old_objects = std::mem::replace(&mut self.objects, objects);
 
-        for change in before.endpoint_slices.diff(&self.objects.endpoint_slices) {
+        self.update_slice_index(&old_objects);
+        self.move_identity_keys(&old_objects);
+        self.add_policy_labels(&old_objects);
+        self.update_wanted_labels(&old_objects);
+        self.update_authentication_rules(&old_objects);
+
+        for subject in affected(&old_objects, &self.objects) {
+            if let Subject::Pod(name) = &subject {
+                self.update_pod(&old_objects, name);
+            }
+            if let Subject::Service(name) = &subject {
+                self.earlier_keys
+                    .extend(self.slice_keys.remove(name).unwrap_or_default());
+            }
+            self.earlier_keys.extend(self.keys(&subject, &old_objects));
+            if !self.compares_all {
+                self.affected.insert(subject);
+            }
+        }
+    }
+
+    /// Updates the index of endpoint slices by service.
+    fn update_slice_index(&mut self, old_objects: &Objects) {
+        for change in old_objects
+            .endpoint_slices
+            .diff(&self.objects.endpoint_slices)
+        {
             let (old, new) = affected::sides(&change);
             if let Some(old) = old
                 && let Some(slices) = self.slices.get_mut(&old.service_name())
@@ -265,14 +293,20 @@ impl Publication {
                     .insert(new.name.name.clone(), new.clone());
             }
         }
-        let (old, new) = (&before.namespaces, &self.objects.namespaces);
-        let changes = old.diff(new).map(|change| affected::sides(&change));
-        let moves: BTreeSet<&ObjectName> = (changes.filter_map(|(old, new)| old.or(new)))
+    }
+
+    /// Schedules a full comparison if a namespace has started or stopped being global, because its
+    /// identities then move to different keys.
+    fn move_identity_keys(&mut self, old_objects: &Objects) {
+        let has_scope_changed = old_objects
+            .namespaces
+            .diff(&self.objects.namespaces)
+            .map(|change| affected::sides(&change))
+            .filter_map(|(old, new)| old.or(new))
             .map(|namespace| &namespace.name)
-            .filter(|name| before.is_global(name) != self.objects.is_global(name))
-            .collect();
-        if !moves.is_empty() {
-            // Its identities get other keys.
+            .any(|name| old_objects.is_global(name) != self.objects.is_global(name));
+
+        if has_scope_changed {
             let keys: Vec<_> = self
                 .identities
                 .iter()
@@ -281,27 +315,11 @@ impl Publication {
             self.earlier_keys.extend(keys);
             self.compares_all = true;
         }
-        self.add_policy_labels(&before);
-        self.update_wanted_labels(&before);
-        self.update_authentication_rules(&before);
-        for subject in affected(&before, &self.objects) {
-            if let Subject::Pod(name) = &subject {
-                self.update_pod(&before, name);
-            }
-            if let Subject::Service(name) = &subject {
-                self.earlier_keys
-                    .extend(self.slice_keys.remove(name).unwrap_or_default());
-            }
-            self.earlier_keys.extend(self.keys(&subject, &before));
-            if !self.compares_all {
-                self.affected.insert(subject);
-            }
-        }
     }
 
     /// Publishes the labels of pods that new policies need.
-    fn add_policy_labels(&mut self, before: &Objects) {
-        let changes = before
+    fn add_policy_labels(&mut self, old_objects: &Objects) {
+        let changes = old_objects
             .policies
             .diff(&self.objects.policies)
             .map(|change| affected::sides(&change));
@@ -310,23 +328,24 @@ impl Publication {
             .flat_map(|policy| &policy.rules);
         let labels =
             rules.flat_map(|rule| labels_besides_identities(rule, &self.facts.identity_labels));
-        let new: BTreeSet<String> = labels
+        let new_labels: BTreeSet<String> = labels
             .filter(|label| !self.policy_labels.contains(*label))
             .map(str::to_owned)
             .collect();
-        if new.is_empty() {
+        if new_labels.is_empty() {
             return;
         }
-        let has_one = |pod: &&Arc<Pod>| !self.labels_with(pod, &new).is_empty();
+
+        let has_new_label = |pod: &&Arc<Pod>| !self.labels_with(pod, &new_labels).is_empty();
         let pods = self
             .objects
             .pods
             .values()
-            .filter(has_one)
+            .filter(has_new_label)
             .map(|pod| Subject::Pod(pod.name.clone()));
         let pods: Vec<_> = pods.collect();
         self.affected.extend(pods);
-        self.policy_labels.extend(new);
+        self.policy_labels.extend(new_labels);
     }
 
     fn labels_with(&self, pod: &Pod, keys: &BTreeSet<String>) -> BTreeMap<String, String> {
@@ -341,20 +360,25 @@ impl Publication {
     }
 
     /// Updates the owners of addresses and the users of identities after a change of a pod.
-    fn update_pod(&mut self, before: &Objects, name: &NamespacedName) {
-        let old = before.pods.get(name).filter(|pod| pod.has_own_network());
+    fn update_pod(&mut self, old_objects: &Objects, name: &NamespacedName) {
+        let old = old_objects
+            .pods
+            .get(name)
+            .filter(|pod| pod.has_own_network());
         let new = self
             .objects
             .pods
             .get(name)
             .filter(|pod| pod.has_own_network());
+
         // Add first, so that labels that stay in use are never unused.
         if let Some(labels) = new.and_then(|pod| self.labels(&self.objects, pod).ok()) {
             self.identities.add_user(labels);
         }
-        if let Some(labels) = old.and_then(|pod| self.labels(before, pod).ok()) {
+        if let Some(labels) = old.and_then(|pod| self.labels(old_objects, pod).ok()) {
             self.identities.remove_user(&labels);
         }
+
         for address in old.iter().flat_map(|pod| &pod.addresses) {
             self.addresses.remove(address, name);
         }
@@ -363,6 +387,7 @@ impl Publication {
                 .iter()
                 .for_each(|address| self.addresses.insert(*address, pod));
         }
+
         // Another pod with the same address may get it, or lose it.
         for address in old.into_iter().chain(new).flat_map(|pod| &pod.addresses) {
             let others = self
@@ -390,6 +415,7 @@ impl Publication {
                 ));
             }
         }
+
         let namespace = objects.namespace_labels(&pod.name.namespace);
         let cluster = &self.facts.origin.keyspace.cluster;
         identity_labels(pod, &namespace, cluster, &self.facts.identity_labels)
@@ -413,7 +439,8 @@ impl Publication {
         }
     }
 
-    /// Likewise for an identity. Its pods are in one namespace, unless identities leave out the namespace.
+    /// Returns the origin with the keyspace for an identity record. The pods of an identity share a
+    /// namespace, unless identities leave out the namespace label.
     fn origin_of_identity(&self, labels: &Labels) -> Origin {
         let namespace = labels
             .get(NAMESPACE_LABEL)
@@ -503,6 +530,7 @@ impl Publication {
                 self.earlier_keys.extend(keys);
             }
         }
+
         self.stored.start_pass();
         let compares_all = std::mem::take(&mut self.compares_all);
         let affected = std::mem::take(&mut self.affected);
@@ -527,7 +555,8 @@ impl Publication {
             .filter(|(key, value)| self.stored.update(key, value))
             .collect();
         for (key, value) in canaries(&self.facts, now) {
-            // An existing canary keeps its value. A new one would say that all records are there.
+            // An existing canary keeps its value. No canary is created while objects may be missing,
+            // because it tells readers that all records are present.
             if !self.stored.confirm(&key) && !self.protected.everything {
                 self.stored.update(&key, &value);
                 changed.push((key, value));
@@ -588,6 +617,7 @@ impl Publication {
             .cloned()
             .map(Subject::Routing)
             .collect();
+
         first
             .chain([Subject::WantedLabels, Subject::AuthenticationRules])
             .chain(nodes)
@@ -604,7 +634,7 @@ impl Publication {
         if self.stored.contains(&key) {
             return None;
         }
-        // It is protected, and deleted when the policy is gone.
+        // The record is protected for now, and is deleted once the policy is gone.
         self.earlier_keys.insert(key.clone());
         let value = policy.encode();
         self.stored.insert(&key, &value);
@@ -618,6 +648,7 @@ impl Publication {
             mut problems,
         } = self.records(&subject);
         let is_waiting = records.is_empty() && self.lacks_identity(&subject);
+
         if let Subject::Policy(name) = &subject
             && self.objects.unreadable_policies.contains(name)
         {
@@ -628,6 +659,7 @@ impl Publication {
         {
             self.stored.confirm(&NodeKeys::key(name).to_string());
         }
+
         if let Subject::Service(name) = &subject {
             let prefix = self
                 .facts
@@ -642,12 +674,14 @@ impl Publication {
                 .collect();
             self.earlier_keys
                 .extend(self.slice_keys.remove(name).unwrap_or_default());
-            self.slice_keys
-                .extend((!keys.is_empty()).then(|| (name.clone(), keys)));
+            if !keys.is_empty() {
+                self.slice_keys.insert(name.clone(), keys);
+            }
         }
+
         for (key, value) in records {
             if value.len() > MAX_RECORD_BYTES {
-                // The store would refuse it, with all other changes. Its earlier version stays.
+                // The store would reject the whole batch, so keep the record's previous version.
                 self.stored.confirm(&key);
                 problems.push(format!(
                     "{key} is not updated, because it has {} bytes",
@@ -657,6 +691,7 @@ impl Publication {
                 upserts.push((key, value));
             }
         }
+
         if is_waiting {
             self.waiting_pods.insert(subject.clone());
         } else {
@@ -761,6 +796,7 @@ impl Publication {
             }
             return;
         };
+
         let Some(node) = &pod.node else { return };
         let local = LocalPod {
             node: node.clone(),
@@ -772,6 +808,7 @@ impl Publication {
             labels: self.labels_with(pod, &self.policy_labels),
         };
         records.landbridge(&LocalPod::key(&pod.name), &local);
+
         let Some(host) = self.objects.nodes.get(node) else {
             records.problems.push(format!(
                 "pod {} is on node {node}, which does not exist; add the Node, or correct spec.nodeName",
@@ -780,11 +817,14 @@ impl Publication {
             return;
         };
         let Some(host_ip) = host.internal_ip() else {
+            // The missing node IP is already reported as a problem of the node.
             return;
-        }; // already a problem of the node
+        };
+
         for address in &pod.addresses {
             if let Some(owner) = self.other_owner(address, pod) {
-                let (name, owner) = (&pod.name, &owner.name);
+                let name = &pod.name;
+                let owner = &owner.name;
                 records.problems.push(format!(
                     "pod {name} has address {address}, which pod {owner} uses"
                 ));
@@ -830,6 +870,7 @@ impl Publication {
         if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
             return;
         }
+
         let slices = self
             .slices
             .get(service.export.as_ref().map_or(name, |export| &export.name))
@@ -839,20 +880,22 @@ impl Publication {
             .collect::<Vec<_>>();
         let policy = self.objects.service_policy(service);
         let settings = policy.map(|(policy, _)| &policy.failover);
-        let served = ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
-        let local = served.local(&self.facts);
+        let backends = ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
+
+        let local = backends.local(&self.facts);
         records.landbridge(&LocalService::key(name), &local);
-        records.problems.extend(served.problems(&self.facts));
+        records.problems.extend(backends.problems(&self.facts));
         if let Some((used, Some(other))) = policy {
-            let [used, other] = [used, other].map(|policy| &policy.name.name);
+            let used = &used.name.name;
+            let other = &other.name.name;
             records.problems.push(format!(
                 "service {name} ignores GlobalServicePolicy {other}, because {used} selects it in the same way; let only one of \
                  them select it"
             ));
         }
-        if let Some(exported) = served
-            .exported(&self.cilium)
-            .filter(|_| self.objects.is_global(&name.namespace))
+
+        if let Some(exported) = backends.exported(&self.cilium)
+            && self.objects.is_global(&name.namespace)
         {
             let origin = &self.facts.origin;
             records.add(
@@ -882,7 +925,7 @@ impl Publication {
     }
 }
 
-/// Writes in batches, because the first ones contain all records of the cluster.
+/// The writes of one pass, in batches, because the first pass may write every record of the cluster.
 pub struct Writes<'a> {
     publication: &'a mut Publication,
     now: SystemTime,

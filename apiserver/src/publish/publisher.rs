@@ -28,7 +28,8 @@ pub struct Timing {
     pub heartbeat_interval: Duration,
     /// Pause after the store failed.
     pub retry_interval: Duration,
-    /// Wait for the first objects before this replica tries to get the lock. Another one may have them.
+    /// How long to wait for the first objects before competing for the lock. Another replica may
+    /// already have the objects.
     pub objects_timeout: Duration,
     /// A publisher whose source of objects does not respond for this time gives the lock to a replica that can read them.
     pub source_timeout: Duration,
@@ -114,7 +115,7 @@ impl Publisher {
         stop: CancellationToken,
     ) -> PublisherHandle {
         let (state, state_receiver) = watch::channel(PublisherState::default());
-        // 1 ms to 16 s.
+        // The buckets range from 1 ms to 16 s.
         let pass_seconds = Histogram::new(exponential_buckets(0.001, 4.0, 8));
         let (fence, fence_receiver) = watch::channel(None);
         let pass = pass_seconds.clone();
@@ -147,9 +148,10 @@ impl Publisher {
         {
             return;
         }
+
         loop {
             let state = self.state.clone();
-            // Only the publisher would notice that they are solved.
+            // A standby replica would never notice that its old problems are solved, so clear them.
             let forget_problems = move || state.send_modify(|state| state.problems.clear());
             let acquired = Lock::acquire(
                 &self.client,
@@ -174,10 +176,13 @@ impl Publisher {
                     continue;
                 }
             };
+
             info!(holder, "got the publisher lock");
             self.fence.send_replace(Some(lock.fence()));
             self.state.send_modify(|state| state.publishing = true);
-            let (client, source) = (self.client.clone(), self.is_source_available.clone());
+
+            let client = self.client.clone();
+            let source = self.is_source_available.clone();
             let is_better_elsewhere =
                 is_better_elsewhere(&client, &holder, source, self.timing.source_timeout);
             // Losing the lock drops `publish`, with all writes in progress.
@@ -191,9 +196,12 @@ impl Publisher {
                 () = lock.lost() => false,
                 () = self.publish() => false,
             };
+
             self.fence.send_replace(None);
-            self.state
-                .send_modify(|state| (state.publishing, state.synced) = (false, false));
+            self.state.send_modify(|state| {
+                state.publishing = false;
+                state.synced = false;
+            });
             if is_released {
                 release(lock, self.timing.lock_ttl).await;
                 // The other replica gets the lock first.
@@ -244,7 +252,7 @@ impl Publisher {
     }
 }
 
-/// After `ttl`, the lease of the lock expires anyway.
+/// Releases the lock. Gives up after `ttl`, when the lock's lease expires anyway.
 async fn release(lock: Lock, ttl: Duration) {
     match timeout(ttl, lock.release()).await {
         Ok(Ok(())) => {}

@@ -32,7 +32,7 @@ pub struct ClusterFacts {
     /// Labels that define identities.
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
-    /// Within the cluster.
+    /// Encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
     /// The ports at which nodes call apiservers.
     pub ports: BTreeSet<u16>,
@@ -49,7 +49,7 @@ pub(super) const MAX_RECORD_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Records {
     pub(super) records: Vec<(String, Vec<u8>)>,
-    /// One sentence each.
+    /// Publishing problems, one sentence each.
     pub(super) problems: Vec<String>,
 }
 
@@ -79,6 +79,7 @@ impl Records {
                 node.name
             ));
         }
+
         let routers = node
             .router()
             .map(IpAddr::V4)
@@ -103,13 +104,13 @@ impl Records {
             wireguard_public_key: String::new(),
             boot_id: node.boot_id.clone(),
         };
+
         if facts.cidrs.ipam == Ipam::Chained {
-            // Other nodes probe the node itself.
-            (
-                record.addresses,
-                record.ipv4_pod_cidrs,
-                record.ipv6_pod_cidrs,
-            ) = (node.addresses.clone(), Vec::new(), Vec::new());
+            record.addresses.clone_from(&node.addresses);
+            record.ipv4_pod_cidrs = Vec::new();
+            record.ipv6_pod_cidrs = Vec::new();
+
+            // Health probes from other nodes go to the node IP.
             let internal = node
                 .addresses
                 .iter()
@@ -129,6 +130,7 @@ impl Records {
                 }
             });
         }
+
         record.set_wireguard_endpoints(&node.wireguard_endpoints());
         if let Some(keys) = keys {
             record.set_wireguard_keys(keys);
@@ -199,6 +201,7 @@ pub(super) fn cluster_records(
         cidrs: service_cidrs(&facts.cidrs, Some(objects)),
         load_balancer_pool: pool.iter().flat_map(AddressRange::cidrs).collect(),
     };
+
     [
         (ServiceCidrs::key().to_string(), services.encode()),
         (cluster_config_key(&keyspace.cluster), config.encode()),

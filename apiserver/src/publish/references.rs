@@ -17,7 +17,8 @@ pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference
         .flat_map(|rule| &rule.references)
 }
 
-/// Returns the problems, each as the end of a sentence about the policy.
+/// Resolves the references of a policy in place. Returns the problems, each worded to follow the
+/// policy's name in a sentence.
 pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
     let mut problems = Vec::new();
     for rule in policy
@@ -89,17 +90,17 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
 }
 
 fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
-    let has = |range: &IpPrefix, inner: &IpPrefix| {
+    let covers = |range: &IpPrefix, inner: &IpPrefix| {
         range.len() <= inner.len() && range.contains(inner.network())
     };
     let ranges = group
         .cidrs
         .iter()
-        .filter(|range| !except.iter().any(|exception| has(exception, range)));
+        .filter(|range| !except.iter().any(|exception| covers(exception, range)));
     let peers = ranges.map(|range| {
         let except = except
             .iter()
-            .filter(|exception| has(range, exception))
+            .filter(|exception| covers(range, exception))
             .copied()
             .collect();
         PolicyPeer::Addresses {
@@ -108,9 +109,11 @@ fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
             mesh: false,
         }
     });
-    let unknown = (rule.deny && group.is_damaged)
-        .then_some(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
-    rule.peers
-        .get_or_insert_default()
-        .extend(peers.chain(unknown));
+
+    let rule_peers = rule.peers.get_or_insert_default();
+    rule_peers.extend(peers);
+    // The CIDRs of a damaged group are unknown, so a deny rule fails closed.
+    if rule.deny && group.is_damaged {
+        rule_peers.push(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
+    }
 }

@@ -24,7 +24,7 @@ pub(super) struct ReplacedNodes {
     nodes: ObjectMap<ObjectName, Node>,
     /// The internal addresses that several nodes have, with these nodes.
     rivals: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
-    /// The rivals that have had no agent at some time since they became rivals.
+    /// The nodes that have been without an agent at some time since they began to share an address.
     seen_without_agent: BTreeSet<ObjectName>,
     replaced: BTreeMap<ObjectName, Replacement>,
 }
@@ -73,7 +73,8 @@ impl ReplacedNodes {
         self.rivals.values().flatten().collect()
     }
 
-    /// Decides which nodes are replaced, given the rivals whose agents report. Returns whether the decision has changed.
+    /// Decides which nodes are replaced, given the competing nodes whose agents report. Returns
+    /// whether the decision has changed.
     pub(super) fn decide(&mut self, with_agent: &BTreeSet<ObjectName>) -> bool {
         let rivals = self.rivals().into_iter().cloned();
         self.seen_without_agent = rivals

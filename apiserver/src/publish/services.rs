@@ -40,6 +40,7 @@ impl<'a> ServiceBackends<'a> {
         if let Some(policy) = policy {
             policy.apply_to(&mut balance);
         }
+
         let mut served = Self {
             service,
             balance,
@@ -64,6 +65,7 @@ impl<'a> ServiceBackends<'a> {
             ))
         });
         let ports: BTreeMap<_, _> = ports.collect();
+
         for endpoint in &slice.endpoints {
             for address in &endpoint.addresses {
                 let backend = ServiceBackend::new(endpoint, ports.clone());
@@ -81,16 +83,14 @@ impl<'a> ServiceBackends<'a> {
         let Some(export) = &self.service.export else {
             return Some(name);
         };
-        let own = export
+        let exported_port = export
             .properties
             .ports
             .iter()
             .find(|port| port.name == name)?;
-        let merged = self
-            .service
-            .ports
-            .iter()
-            .find(|port| (port.protocol, port.port) == (own.protocol, own.port))?;
+        let merged = self.service.ports.iter().find(|port| {
+            (port.protocol, port.port) == (exported_port.protocol, exported_port.port)
+        })?;
         Some(&merged.name)
     }
 
@@ -105,7 +105,7 @@ impl<'a> ServiceBackends<'a> {
         let is_assigned = |address: &IpAddr| {
             load_balancer
                 .iter()
-                .any(|found| found.assigned.contains(address))
+                .any(|balancer| balancer.assigned.contains(address))
         };
         external_ips
             .intersection(&external.addresses)
@@ -129,7 +129,7 @@ impl<'a> ServiceBackends<'a> {
                 "external IPs are turned off in this cluster; an administrator can set externalIPs.enabled, or --external-ips"
             } else if facts.cidrs.load_balancers.contains(address) {
                 "it is in the load balancer pool; use type LoadBalancer, and request it with loadBalancerIP"
-            } else if facts.cidrs.service_cidrs().chain(facts.cidrs.pods.iter().copied()).any(|own| own.contains(address)) {
+            } else if facts.cidrs.service_cidrs().chain(facts.cidrs.pods.iter().copied()).any(|cidr| cidr.contains(address)) {
                 "it is in a service CIDR or pod CIDR of this cluster"
             } else if !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(address)) {
                 "it is not in the allowed ranges; an administrator can add it to externalIPs.cidrs, or --external-ip-cidr"
@@ -160,30 +160,42 @@ impl<'a> ServiceBackends<'a> {
             port: port.port,
             node_port: port.node_port.given(),
         };
-        let (mut backends, mut more_backends) = (BTreeMap::new(), BTreeMap::new());
-        for (address, found) in &self.backends {
-            let mut found: Vec<_> = found.iter().map(|backend| backend.local.clone()).collect();
-            found.sort_by_key(|backend| !backend.ready);
-            let more = found.split_off(1);
-            backends.extend(found.into_iter().map(|first| (*address, first)));
-            if !more.is_empty() {
-                more_backends.insert(*address, more);
+
+        // The record has one backend per address, a ready backend if possible. Further backends at
+        // the same address are listed separately.
+        let mut backends = BTreeMap::new();
+        let mut more_backends = BTreeMap::new();
+        for (address, address_backends) in &self.backends {
+            let mut records: Vec<_> = address_backends
+                .iter()
+                .map(|backend| backend.local.clone())
+                .collect();
+            records.sort_by_key(|backend| !backend.ready);
+            let more_records = records.split_off(1);
+            backends.extend(records.into_iter().map(|first| (*address, first)));
+            if !more_records.is_empty() {
+                more_backends.insert(*address, more_records);
             }
         }
+
         let mut external = external.clone();
         external.assigned = &external.addresses - &self.declared_addresses().collect();
         for (address, _) in self.refused_external_ips(facts) {
             external.addresses.remove(&address);
         }
+
         let load_balancer = self
             .service
             .load_balancer
             .iter()
-            .filter(|found| pool.serves(found));
-        let assigned = load_balancer.flat_map(|found| &found.assigned).copied();
+            .filter(|balancer| pool.serves(balancer));
+        let assigned = load_balancer
+            .flat_map(|balancer| &balancer.assigned)
+            .copied();
         external.announced = assigned
             .filter(|address| external.addresses.contains(address) && pool.contains(*address))
             .collect();
+
         LocalService {
             addresses: self.service.cluster_ips.given().collect(),
             ports: ports.iter().map(port).collect(),
@@ -203,6 +215,7 @@ impl<'a> ServiceBackends<'a> {
         if !(self.service.global && self.service.shared) {
             return None;
         }
+
         let ports = self.service.ports.iter().map(|port| {
             (
                 port.name.clone(),
@@ -213,24 +226,37 @@ impl<'a> ServiceBackends<'a> {
             )
         });
         let ports: BTreeMap<_, _> = ports.collect();
-        let ready = self.backends.iter().flat_map(|(address, found)| {
-            let ready = found.iter().filter(|backend| backend.local.ready);
-            ready.flat_map(|backend| {
-                backend
-                    .local
-                    .ports
-                    .keys()
-                    .map(|name| (address.is_ipv4(), name.as_str()))
-            })
-        });
+
+        let ready = self
+            .backends
+            .iter()
+            .flat_map(|(address, address_backends)| {
+                let ready = address_backends
+                    .iter()
+                    .filter(|backend| backend.local.ready);
+                ready.flat_map(|backend| {
+                    backend
+                        .local
+                        .ports
+                        .keys()
+                        .map(|name| (address.is_ipv4(), name.as_str()))
+                })
+            });
         let ready: BTreeSet<(bool, &str)> = ready.collect();
-        let backends = self.backends.iter().filter_map(|(address, found)| {
-            Some((
-                *address,
-                exported(found, |name| ready.contains(&(address.is_ipv4(), name)))?,
-            ))
-        });
+
+        let backends = self
+            .backends
+            .iter()
+            .filter_map(|(address, address_backends)| {
+                Some((
+                    *address,
+                    exported(address_backends, |name| {
+                        ready.contains(&(address.is_ipv4(), name))
+                    })?,
+                ))
+            });
         let backends: BTreeMap<_, _> = backends.collect();
+
         let nodes = backends
             .keys()
             .map(|address| (*address, self.backends[address][0].local.node.as_ref()));
@@ -250,8 +276,9 @@ impl<'a> ServiceBackends<'a> {
         })
     }
 
-    /// Returns the number of pods that other clusters do not see because they are not ready. It is 0 if the service does not
-    /// need it, because the record would change more often.
+    /// Returns the number of pods that other clusters do not see because they are not ready.
+    ///
+    /// Returns 0 unless the service sets `min_healthy_percent`, to avoid needless record updates.
     fn not_ready(&self) -> u32 {
         if self.balance.failover.min_healthy_percent == 0 {
             return 0;
@@ -261,7 +288,7 @@ impl<'a> ServiceBackends<'a> {
         let missing = self
             .backends
             .iter()
-            .filter(|(_, found)| found.iter().all(is_missing));
+            .filter(|(_, address_backends)| address_backends.iter().all(is_missing));
         u32::try_from(count_backends(missing.map(|(address, _)| address))).unwrap_or(u32::MAX)
     }
 
@@ -280,6 +307,7 @@ impl<'a> ServiceBackends<'a> {
         let has_levels = *affinity != Affinity::None
             || !self.balance.failover.order.is_empty()
             || !self.balance.weights.is_empty();
+
         let failover = if !global && (declares_minimum || declares_order) {
             Some(
                 "landbridge.io/order and min-healthy, because it is not global; annotate it with service.cilium.io/global=true",
@@ -292,17 +320,20 @@ impl<'a> ServiceBackends<'a> {
             None
         };
         let failover = failover.map(|problem| format!("service {name} ignores {problem}"));
-        // One of them is enough: a service can have thousands.
+
+        // Report only the first refused IP, because a service can have thousands.
         let refused = self.refused_external_ips(facts).next();
         let refused = refused.map(|(address, reason)| {
             format!("service {name} ignores its external IP {address}, because {reason}")
         });
+
         let slices = (self.service.syncs_slices && !facts.syncs_slices).then(|| {
             format!(
                 "service {name} ignores global-sync-endpoint-slices; an administrator can set \
                  clustermesh.enableEndpointSliceSynchronization, or --sync-endpoint-slices"
             )
         });
+
         [
             slices,
             self.sctp_problem(),
@@ -331,6 +362,7 @@ impl<'a> ServiceBackends<'a> {
         let missing = ports
             .iter()
             .find(|port| !cluster_ips.is_headless() && !declared.contains(&port.name))?;
+
         for port in ports {
             declared.remove(&port.name);
         }
@@ -341,7 +373,8 @@ impl<'a> ServiceBackends<'a> {
         ))
     }
 
-    /// Describes an SCTP port whose packets would need another port. Nodes can only replace their addresses.
+    /// Describes an SCTP port that would need port translation. Nodes can only translate the
+    /// addresses of SCTP packets.
     fn sctp_problem(&self) -> Option<String> {
         let Service { name, ports, .. } = self.service;
         ports.iter().filter(|port| port.protocol == Protocol::Sctp).find_map(|port| {
@@ -395,7 +428,8 @@ impl ServiceBackend {
     /// Slices with the same ports overlap while an endpoint moves between them, or when a new pod gets the
     /// address of a terminating one. Slices with different port names are parts of one endpoint.
     fn is_same(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.local, &other.local);
+        let ours = &self.local;
+        let theirs = &other.local;
         let state = |backend: &LocalBackend| (backend.ready, backend.serving, backend.terminating);
         let is_compatible = |(name, port)| ours.ports.get(name).is_none_or(|ours| ours == port);
         ours.ports == theirs.ports
@@ -425,11 +459,11 @@ impl ServiceBackend {
 ///
 /// Cilium's record has one port for each port name. If several backends have the same port name, it has the
 /// port of a ready one.
-fn exported(found: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Option<Backend> {
-    let mut by_readiness: Vec<_> = found.iter().collect();
+fn exported(backends: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Option<Backend> {
+    let mut by_readiness: Vec<_> = backends.iter().collect();
     by_readiness.sort_by_key(|backend| !backend.local.ready);
     let mut ports = BTreeMap::new();
-    let mut first = None;
+    let mut first_used_backend = None;
     for backend in by_readiness {
         let LocalBackend {
             ready,
@@ -438,7 +472,7 @@ fn exported(found: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Option
             ..
         } = backend.local;
         if ready {
-            first.get_or_insert(backend);
+            first_used_backend.get_or_insert(backend);
         }
         let is_used = |name: &str| ready || (serving && terminating && !is_ready(name));
         for (name, port) in backend.local.ports.iter().filter(|(name, _)| is_used(name)) {
@@ -446,14 +480,15 @@ fn exported(found: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Option
                 protocol: port.protocol,
                 port: port.port,
             });
-            first.get_or_insert(backend);
+            first_used_backend.get_or_insert(backend);
         }
     }
+
     let ServiceBackend {
         hostname,
         zone,
         local,
-    } = first?;
+    } = first_used_backend?;
     Some(Backend {
         ports,
         hostname: hostname.as_deref().map(str::to_owned),

@@ -27,7 +27,7 @@ use tracing::{debug, info, warn};
 
 use super::admission::Admission;
 use super::cilium_peers::CiliumWatch;
-use super::gateways::Gateways;
+use super::gateways::{GatewayObjects, Gateways};
 use super::imports::ImportedServices;
 use super::keys::publisher_keys;
 use super::publication::Publication;
@@ -54,11 +54,12 @@ pub(crate) fn problems_key() -> String {
         .expect("the segment is valid")
         .to_string()
 }
+
 const MAX_SHARED_PROBLEMS: usize = 100;
 
 /// TTL of the heartbeat. Readers wait for the next one this long.
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
-/// How often the end of a delay is checked.
+/// How often the publisher checks whether a hold on mass deletions has ended.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two passes for the keys of nodes, or for records of peers.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,6 +67,12 @@ const PASS_INTERVAL: Duration = Duration::from_millis(100);
 const RIVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of identities that are created in parallel.
 const MAX_PARALLEL_CREATIONS: usize = 64;
+
+/// Guards against deleting most of what the previous publisher wrote.
+struct StartupCheck {
+    published: PublishedNames,
+    brake: Brake,
+}
 
 pub(super) struct Session<'a> {
     client: &'a KvClient,
@@ -93,7 +100,6 @@ impl<'a> Session<'a> {
         state: &'a watch::Sender<PublisherState>,
     ) -> Self {
         let publication = Publication::new(facts.clone(), RandomState::new());
-        let (imports, gateways, allocations) = Default::default();
         Self {
             client,
             objects,
@@ -101,11 +107,11 @@ impl<'a> Session<'a> {
             timing,
             state,
             publication,
-            imports,
-            gateways,
+            imports: ImportedServices::default(),
+            gateways: Gateways::default(),
             replaced_nodes: ReplacedNodes::default(),
             admission: Admission::default(),
-            allocations,
+            allocations: Allocations::default(),
             exhausted: None,
             revision: 0,
         }
@@ -120,92 +126,77 @@ impl<'a> Session<'a> {
         prune: &mut watch::Receiver<u64>,
         pass_seconds: &Histogram,
     ) -> Result<Infallible, ClientError> {
-        let found = self.read_store().await?;
-        self.restore_allocations(&found);
-        self.set_labels_for_peers(&found);
-        let of_nodes = NodeKeys::prefix();
-        for found in found
-            .iter()
-            .filter(|found| of_nodes.contains(found.key.as_bytes()))
-        {
-            self.publication
-                .set_node_keys(&found.key, Some(&found.value));
-        }
+        let records = self.read_store().await?;
+        self.restore_allocations(&records);
+        self.set_labels_for_peers(&records);
+        self.restore_node_keys(&records);
+
+        // Changes of watched records are rate limited: each kind has a flag for pending changes, and
+        // the earliest time of its next pass.
         let mut wanted_labels = self.client.feed(WantedLabels::copies().as_str());
-        let (mut may_want_others, mut next_labels) = (false, tokio::time::Instant::now());
+        let mut may_labels_have_changed = false;
+        let mut next_labels_pass = tokio::time::Instant::now();
         let mut node_keys = self.client.feed(NodeKeys::prefix().as_str());
-        let (mut has_new_keys, mut next_keys) = (false, tokio::time::Instant::now());
+        let mut has_new_keys = false;
+        let mut next_keys_pass = tokio::time::Instant::now();
+
         let first_heartbeat = async {
             let lease = self.client.keep_lease(HEARTBEAT_TTL).await?;
             self.write_heartbeat(&lease).await.map(|()| lease)
         };
         let problems = async { self.client.get(&problems_key()).await };
-        let of_gateways = NodeGateways::prefix();
+        let gateways_prefix = NodeGateways::prefix();
         let (mut node_gateways, mut mesh, mut cilium, heartbeat, problems) = tokio::join!(
-            RecordFeed::open(self.client, &of_gateways, |found| NodeGateways::decode(
-                &found.key,
-                &found.value
-            )
-            .ok()),
+            RecordFeed::open(self.client, &gateways_prefix, |record| {
+                NodeGateways::decode(&record.key, &record.value).ok()
+            }),
             PeerExports::open(self.client),
             CiliumWatch::open(self.client),
             first_heartbeat,
             problems
         );
-        let (mut has_mesh_changed, mut next_mesh) = (false, tokio::time::Instant::now());
+        let mut has_mesh_changed = false;
+        let mut next_mesh_pass = tokio::time::Instant::now();
         let heartbeat = heartbeat?;
-        let published = PublishedNames::of(&self.facts.origin.keyspace, &found);
+
+        let published = PublishedNames::of(&self.facts.origin.keyspace, &records);
         let mut is_announced = false;
         let mut shared_problems = problems?
-            .map(|found| found.value.to_vec())
+            .map(|record| record.value.to_vec())
             .unwrap_or_default();
-        let mut earlier = Some((published, Brake::default()));
-        drop(found);
-        let [mut resyncs, mut heartbeats, mut rival_checks] = [
-            self.timing.resync_interval,
-            self.timing.heartbeat_interval,
-            RIVAL_CHECK_INTERVAL,
-        ]
-        .map(|period| {
-            let mut ticks = interval(period);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            ticks.reset();
-            ticks
+        let mut startup_check = Some(StartupCheck {
+            published,
+            brake: Brake::default(),
         });
+        drop(records);
+
+        let mut resyncs = delayed_interval(self.timing.resync_interval);
+        let mut heartbeats = delayed_interval(self.timing.heartbeat_interval);
+        let mut rival_checks = delayed_interval(RIVAL_CHECK_INTERVAL);
         loop {
-            self.wait_for_plausible_objects(&mut earlier, prune, &heartbeat)
+            self.wait_for_plausible_objects(&mut startup_check, prune, &heartbeat)
                 .await?;
+
             let started = Instant::now();
             self.publication
                 .set_cilium_peers(cilium.read(self.client, &mesh).await);
             self.publication.set_peers(mesh.peers());
             self.reconcile(&mut mesh, node_gateways.records(), SystemTime::now())
                 .await?;
+
             if !is_announced && self.state.borrow().synced {
                 self.client
                     .put(&published_key(), rfc3339(SystemTime::now()), None)
                     .await?;
                 is_announced = true;
             }
-            let problems: Vec<_> = self
-                .state
-                .borrow()
-                .problems
-                .iter()
-                .take(MAX_SHARED_PROBLEMS)
-                .cloned()
-                .collect();
-            let problems = problems.join("\n");
-            if problems.as_bytes() != shared_problems {
-                shared_problems = problems.into_bytes();
-                self.client
-                    .put(&problems_key(), shared_problems.clone(), None)
-                    .await?;
-            }
+            self.share_problems(&mut shared_problems).await?;
             pass_seconds.observe(started.elapsed().as_secs_f64());
+
+            // Wait for a reason to run the next pass.
             loop {
                 tokio::select! {
-                    // The source limits how often this happens.
+                    // The object source limits the rate of its own updates.
                     Ok(()) = self.objects.changed() => break,
                     _ = resyncs.tick() => {
                         drop(self.read_store().await?);
@@ -218,30 +209,32 @@ impl<'a> Session<'a> {
                         }
                     }
                     Some(event) = node_keys.next() => has_new_keys |= match event {
-                        FeedEvent::Upsert(found) => self.publication.set_node_keys(&found.key, Some(&found.value)),
+                        FeedEvent::Upsert(record) => self.publication.set_node_keys(&record.key, Some(&record.value)),
                         FeedEvent::Delete { key, .. } => self.publication.set_node_keys(&key, None),
                         _ => false,
                     },
-                    () = sleep_until(next_keys), if has_new_keys => {
-                        (has_new_keys, next_keys) = (false, tokio::time::Instant::now() + PASS_INTERVAL);
+                    () = sleep_until(next_keys_pass), if has_new_keys => {
+                        has_new_keys = false;
+                        next_keys_pass = tokio::time::Instant::now() + PASS_INTERVAL;
                         break;
                     }
                     () = mesh.changed() => has_mesh_changed = true,
                     () = node_gateways.changed() => has_mesh_changed = true,
                     () = cilium.changed() => has_mesh_changed = true,
-                    () = sleep_until(next_mesh), if has_mesh_changed => {
-                        (has_mesh_changed, next_mesh) = (false, tokio::time::Instant::now() + PASS_INTERVAL);
+                    () = sleep_until(next_mesh_pass), if has_mesh_changed => {
+                        has_mesh_changed = false;
+                        next_mesh_pass = tokio::time::Instant::now() + PASS_INTERVAL;
                         break;
                     }
                     Some(event) = wanted_labels.next() => {
-                        may_want_others |= !matches!(event, FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. });
+                        may_labels_have_changed |= !matches!(event, FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. });
                     }
-                    () = sleep_until(next_labels), if may_want_others => {
-                        may_want_others = false;
+                    () = sleep_until(next_labels_pass), if may_labels_have_changed => {
+                        may_labels_have_changed = false;
                         let copies = self.client.list(WantedLabels::copies().as_str()).await?;
                         if self.set_labels_for_peers(&copies.key_values) {
                             // This writes all address records again, so a peer must not cause it often.
-                            next_labels = tokio::time::Instant::now() + self.timing.resync_interval;
+                            next_labels_pass = tokio::time::Instant::now() + self.timing.resync_interval;
                             break;
                         }
                     }
@@ -250,43 +243,76 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether peers ask for other labels than before.
-    fn set_labels_for_peers(&mut self, found: &[KeyValue]) -> bool {
-        let prefix = WantedLabels::copies();
-        let copies = found
-            .iter()
-            .filter(|found| prefix.contains(found.key.as_bytes()));
-        self.publication
-            .set_labels_for_peers(copies.map(|found| (found.key.as_str(), &*found.value)))
+    /// Loads the public keys that agents have already written to the store.
+    fn restore_node_keys(&mut self, records: &[KeyValue]) {
+        let prefix = NodeKeys::prefix();
+        for record in records {
+            if prefix.contains(record.key.as_bytes()) {
+                self.publication
+                    .set_node_keys(&record.key, Some(&record.value));
+            }
+        }
     }
 
-    /// Waits while much is missing of what an earlier publisher has written: the directory may be half copied.
+    /// Writes the current problems to the store for the other replicas, if they differ from
+    /// `shared_problems`, the value that the store has.
+    async fn share_problems(&self, shared_problems: &mut Vec<u8>) -> Result<(), ClientError> {
+        let problems: Vec<_> = self
+            .state
+            .borrow()
+            .problems
+            .iter()
+            .take(MAX_SHARED_PROBLEMS)
+            .cloned()
+            .collect();
+        let problems = problems.join("\n");
+        if problems.as_bytes() != shared_problems.as_slice() {
+            *shared_problems = problems.into_bytes();
+            self.client
+                .put(&problems_key(), shared_problems.clone(), None)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether peers ask for other labels than before.
+    fn set_labels_for_peers(&mut self, records: &[KeyValue]) -> bool {
+        let prefix = WantedLabels::copies();
+        let copies = records
+            .iter()
+            .filter(|record| prefix.contains(record.key.as_bytes()));
+        self.publication
+            .set_labels_for_peers(copies.map(|record| (record.key.as_str(), &*record.value)))
+    }
+
+    /// Waits while many previously published objects are missing, because the manifest directory
+    /// may be only half copied.
     ///
-    /// `earlier` becomes `None` with the first complete objects that are plausible.
+    /// `startup_check` becomes `None` with the first complete objects that are plausible.
     async fn wait_for_plausible_objects(
         &mut self,
-        earlier: &mut Option<(PublishedNames, Brake)>,
+        startup_check: &mut Option<StartupCheck>,
         prune: &mut watch::Receiver<u64>,
         heartbeat: &LeaseKeeper,
     ) -> Result<(), ClientError> {
-        let Some((published, brake)) = earlier else {
+        let Some(StartupCheck { published, brake }) = startup_check else {
             return Ok(());
         };
         let mut heartbeats = interval(self.timing.heartbeat_interval);
         heartbeats.reset();
-        // Earlier requests were about something else.
+        // Ignore prune requests that were made before this hold began.
         prune.borrow_and_update();
         loop {
             let objects = self.objects.borrow().clone();
             match objects {
                 None => {}
-                // Then nothing is deleted.
+                // Nothing is deleted while the objects are incomplete, so publishing is safe.
                 Some(objects) if !objects.is_complete => return Ok(()),
                 Some(objects) => {
                     let removals =
                         published.removals(&objects, &self.facts.origin.keyspace.cluster);
                     if !brake.holds(removals, Instant::now()) {
-                        *earlier = None;
+                        *startup_check = None;
                         return Ok(());
                     }
                     self.report_hold(removals.iter().map(|removal| removal.missing).sum());
@@ -326,32 +352,39 @@ impl<'a> Session<'a> {
 
     /// Reads all keys that the publisher owns.
     async fn read_store(&mut self) -> Result<Vec<KeyValue>, ClientError> {
-        let own = publisher_keys(&self.facts.origin.keyspace);
-        // All at once: nothing is published meanwhile, and a busy store takes half a second for each request.
+        let owned_keys = publisher_keys(&self.facts.origin.keyspace);
+        // Send the requests concurrently: nothing is published in the meantime, and a busy store
+        // takes half a second per request.
         let (listings, single) = tokio::try_join!(
-            try_join_all(own.prefixes.iter().map(|prefix| self.client.list(prefix))),
-            try_join_all(own.keys.iter().map(|key| self.client.get(key))),
+            try_join_all(
+                owned_keys
+                    .prefixes
+                    .iter()
+                    .map(|prefix| self.client.list(prefix))
+            ),
+            try_join_all(owned_keys.keys.iter().map(|key| self.client.get(key))),
         )?;
+
         self.revision = listings
             .iter()
             .map(|listing| listing.revision)
             .max()
             .unwrap_or(self.revision);
         let listed = listings.into_iter().flat_map(|listing| listing.key_values);
-        let found: Vec<_> = listed.chain(single.into_iter().flatten()).collect();
+        let records: Vec<_> = listed.chain(single.into_iter().flatten()).collect();
         self.publication.replace_stored(
-            found
+            records
                 .iter()
-                .map(|found| (found.key.as_str(), &*found.value)),
+                .map(|record| (record.key.as_str(), &*record.value)),
         );
-        Ok(found)
+        Ok(records)
     }
 
     /// Continues with the allocations of an earlier publisher.
-    fn restore_allocations(&mut self, found: &[KeyValue]) {
+    fn restore_allocations(&mut self, records: &[KeyValue]) {
         let released_key = ReuseRecord::Allocations.key().to_string();
 
-        for KeyValue { key, value, .. } in found {
+        for KeyValue { key, value, .. } in records {
             if let Some((number, labels)) = self.parse_identity(key, value) {
                 self.publication.insert_identity(number, labels);
             } else if let Some((service, address)) = parse_cluster_ip::<Ipv4Addr>(key, value) {
@@ -373,7 +406,7 @@ impl<'a> Session<'a> {
         }
 
         let cursor_key = ReuseRecord::IdentityCursor.key().to_string();
-        if let Some(record) = found.iter().find(|record| record.key == cursor_key)
+        if let Some(record) = records.iter().find(|record| record.key == cursor_key)
             && let Ok(cursor) = String::from_utf8_lossy(&record.value).parse()
         {
             self.publication.restore_identity_cursor(cursor);
@@ -409,6 +442,7 @@ impl<'a> Session<'a> {
         Ok(self.replaced_nodes.decide(&with_agent))
     }
 
+    /// Runs one publishing pass: brings the store in line with the latest objects.
     async fn reconcile(
         &mut self,
         mesh: &mut PeerExports,
@@ -416,7 +450,8 @@ impl<'a> Session<'a> {
         now: SystemTime,
     ) -> Result<(), ClientError> {
         let Some(declared) = self.objects.borrow_and_update().clone() else {
-            return Ok(()); // the source could not read them yet
+            // The source has not read the objects yet.
+            return Ok(());
         };
         if self.replaced_nodes.set_nodes(&declared.nodes) {
             self.find_replaced_nodes().await?;
@@ -426,6 +461,7 @@ impl<'a> Session<'a> {
         self.replaced_nodes.remove_from(&mut declared);
         compute(|| self.admission.apply_to(&mut declared));
         compute(|| self.gateways.add_services(&mut declared, self.facts));
+
         let (mut objects, allocations, mut problems) = if declared.has_control_plane {
             (declared, Allocations::default(), Vec::new())
         } else {
@@ -442,7 +478,10 @@ impl<'a> Session<'a> {
                     .to_owned(),
             );
         }
+
         let gateways = Arc::new(self.gateways.add_pods(&mut objects, reports));
+
+        // Delete the Gateway reports of nodes that no longer exist.
         let has_node = |key: &&String| {
             key.rsplit('/')
                 .next()
@@ -458,12 +497,14 @@ impl<'a> Session<'a> {
         if !orphans.is_empty() {
             self.client.apply(orphans).await?;
         }
+
         problems.extend(self.replaced_nodes.problems());
         problems.extend(gateways.problems(now));
         self.publication.set_gateways(&gateways.plan);
         self.allocations = allocations.clone();
         self.publication.set_objects(objects, allocations);
         self.allocate().await?;
+
         let mut batches = self
             .publication
             .writes(now)
@@ -478,6 +519,12 @@ impl<'a> Session<'a> {
         problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
         problems.extend(self.publication.problems().cloned());
         problems.extend(self.admission.problems());
+        self.report_synced(problems, gateways);
+        Ok(())
+    }
+
+    /// Updates the publisher's state after a successful pass, and logs new problems.
+    fn report_synced(&self, problems: Vec<String>, gateways: Arc<GatewayObjects>) {
         let revision = self.revision;
         self.state.send_if_modified(|state| {
             let new = PublisherState {
@@ -500,7 +547,6 @@ impl<'a> Session<'a> {
             *state = new;
             is_new
         });
-        Ok(())
     }
 
     /// Allocates an identity for each set of labels that has none, unless all are in use.
@@ -511,12 +557,14 @@ impl<'a> Session<'a> {
             // Pods without an identity may get one now.
             self.publication.compare_all();
         }
+
         loop {
             let missing = self.publication.identities().missing();
             let missing: Vec<_> = missing.take(MAX_PARALLEL_CREATIONS).cloned().collect();
             if missing.is_empty() || self.exhausted.is_some() {
                 return Ok(());
             }
+
             let mut creations = JoinSet::new();
             for labels in missing {
                 if !self.publication.identities().has_budget_for(&labels) {
@@ -538,6 +586,7 @@ impl<'a> Session<'a> {
                     (number, labels, key, value, created)
                 });
             }
+
             while let Some(ended) = creations.join_next().await {
                 let (number, labels, key, value, created) = match ended {
                     Ok(created) => created,
@@ -550,11 +599,13 @@ impl<'a> Session<'a> {
                         self.publication.insert_stored(&key, &value);
                     }
                     // The number is in use. Keep a valid identity, and overwrite anything else.
-                    Creation::Exists(found) => {
-                        if let Some((number, labels)) = self.parse_identity(&key, &found.value) {
+                    Creation::Exists(existing_record) => {
+                        if let Some((number, labels)) =
+                            self.parse_identity(&key, &existing_record.value)
+                        {
                             self.publication.insert_identity(number, labels);
                         }
-                        self.publication.insert_stored(&key, &found.value);
+                        self.publication.insert_stored(&key, &existing_record.value);
                     }
                 }
             }
@@ -562,7 +613,16 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Runs work that may take a second. Other tasks leave the thread before, because those of Raft would miss their heartbeats.
+/// Returns a timer whose first tick comes after one full `period`.
+fn delayed_interval(period: Duration) -> tokio::time::Interval {
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks.reset();
+    ticks
+}
+
+/// Runs CPU-bound work that may take a second. Other tasks are moved off the thread first, because
+/// Raft would otherwise miss heartbeats.
 fn compute<T>(work: impl FnOnce() -> T) -> T {
     if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         block_in_place(work)

@@ -15,7 +15,7 @@ pub struct PublisherState {
     pub synced: bool,
     /// Store revision after the last write or read.
     pub revision: i64,
-    /// One sentence each.
+    /// Current publishing problems, one sentence each.
     pub problems: Vec<String>,
     pub refused_policies: BTreeMap<PolicyName, OverBudget>,
     pub gateways: Arc<GatewayObjects>,

@@ -44,6 +44,7 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
             }
         }
     }
+
     let mut moved_nodes = BTreeSet::new();
     for (old, new) in before.nodes.diff(&after.nodes).map(|change| sides(&change)) {
         let address = |node: Option<&Arc<Node>>| node.map(|node| node.internal_ip());
@@ -59,9 +60,11 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
         let pods = after.pods.values().filter(|pod| is_on(pod.node.as_ref()));
         affected.extend(pods.map(|pod| Subject::Pod(pod.name.clone())));
     }
+
     for (old, new) in before.pods.diff(&after.pods).map(|change| sides(&change)) {
         affected.extend(old.or(new).map(|pod| Subject::Pod(pod.name.clone())));
     }
+
     for (old, new) in before
         .services
         .diff(&after.services)
@@ -72,6 +75,7 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
                 .map(|service| Subject::Service(service.name.clone())),
         );
     }
+
     for (old, new) in before
         .service_policies
         .diff(&after.service_policies)
@@ -105,6 +109,7 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
                 .map(|policy| Subject::Policy(policy.name.clone())),
         );
     }
+
     for (old, new) in before
         .prefilters
         .diff(&after.prefilters)
@@ -115,6 +120,7 @@ pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
                 .map(|prefilter| Subject::Prefilter(prefilter.name.clone())),
         );
     }
+
     affected.extend(referring_policies(before, after));
     affected
 }
@@ -124,8 +130,8 @@ fn services_of_moved_pods(before: &Objects, after: &Objects) -> BTreeSet<Namespa
     let mut moved = BTreeMap::<_, BTreeSet<_>>::new();
     for change in before.pods.diff(&after.pods) {
         let (old, new) = sides(&change);
-        let [old_network, new_network] = [old, new]
-            .map(|pod| pod.map(|pod| (pod.host_network, pod.readiness.ended, &pod.addresses)));
+        let old_network = old.map(|pod| (pod.host_network, pod.readiness.ended, &pod.addresses));
+        let new_network = new.map(|pod| (pod.host_network, pod.readiness.ended, &pod.addresses));
 
         if let Some(pod) = old.or(new)
             && old_network != new_network
@@ -157,24 +163,23 @@ fn referring_policies<'a>(
     before: &Objects,
     after: &'a Objects,
 ) -> impl Iterator<Item = Subject> + use<'a> {
-    let of_services = before
+    let have_services_changed = before
         .services
         .diff(&after.services)
         .map(|change| sides(&change))
         .any(|(old, new)| old.map(|service| &service.labels) != new.map(|service| &service.labels));
-    let (of_nodes, of_groups) = (
-        before.nodes.diff(&after.nodes).next().is_some(),
-        before.cidr_groups.diff(&after.cidr_groups).next().is_some(),
-    );
+    let have_nodes_changed = before.nodes.diff(&after.nodes).next().is_some();
+    let have_groups_changed = before.cidr_groups.diff(&after.cidr_groups).next().is_some();
     let has_changed = move |reference: &PeerReference| match reference {
-        PeerReference::Services(..) => of_services,
-        PeerReference::CidrGroup(..) | PeerReference::CidrGroups(..) => of_groups,
-        PeerReference::Nodes(_) => of_nodes,
+        PeerReference::Services(..) => have_services_changed,
+        PeerReference::CidrGroup(..) | PeerReference::CidrGroups(..) => have_groups_changed,
+        PeerReference::Nodes(_) => have_nodes_changed,
     };
+
     let policies = after
         .policies
         .values()
-        .take_while(move |_| of_services || of_nodes || of_groups);
+        .take_while(move |_| have_services_changed || have_nodes_changed || have_groups_changed);
     let policies =
         policies.filter(move |policy| policy.rules.iter().flat_map(references).any(has_changed));
     policies.map(|policy| Subject::Policy(policy.name.clone()))

@@ -1,22 +1,32 @@
-//! Tells other clusters which connections with them have mTLS. They do not see the policies of this one.
+//! Tells other clusters which cross-cluster connections use mTLS, because they cannot see this
+//! cluster's policies.
 
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{AuthenticationRule, AuthenticationRules, Selector};
 
 use super::{Publication, Subject, affected};
-use crate::objects::{NamedPolicy, Objects};
+use crate::objects::{NamedPolicy, Objects, PolicyName};
 use crate::publish::policies::published_records;
 use crate::publish::records::{MAX_RECORD_BYTES, Records};
 
-/// So that all rules fit into a record.
+/// Size limit of a single encoded rule, so that all rules fit into one record.
 const MAX_RULE_BYTES: usize = 16 << 10;
+
+/// A rule that competes for space in the published record.
+struct CandidateRule<'a> {
+    /// Total size of the rules of the same namespace, up to and including this rule.
+    namespace_bytes: usize,
+    bytes: usize,
+    policy: &'a PolicyName,
+    rule: &'a AuthenticationRule,
+}
 
 impl Publication {
     /// Finds the rules of changed policies that may select pods of other clusters.
-    pub(super) fn update_authentication_rules(&mut self, before: &Objects) {
+    pub(super) fn update_authentication_rules(&mut self, old_objects: &Objects) {
         let mut is_changed = false;
-        for change in before.policies.diff(&self.objects.policies) {
+        for change in old_objects.policies.diff(&self.objects.policies) {
             let (old, new) = affected::sides(&change);
             is_changed |=
                 old.is_some_and(|old| self.authentication_rules.remove(&old.name).is_some());
@@ -27,6 +37,7 @@ impl Publication {
                 is_changed = true;
             }
         }
+
         if is_changed {
             self.earlier_keys
                 .insert(AuthenticationRules::key().to_string());
@@ -43,41 +54,55 @@ impl Publication {
         {
             return Vec::new();
         }
+
         let records = published_records(policy, &self.objects, &self.facts, &mut Vec::new());
         let mut rules: Vec<_> = records
             .iter()
             .flat_map(|(_, spec)| spec.authentication_rules(cluster))
             .collect();
-        let own = Selector::of_cluster(cluster);
+
+        let local_selector = Selector::of_cluster(cluster);
         rules.retain_mut(|rule| {
             rule.peers
-                .retain(|peer| !peer.expressions.contains(&own.expressions[0]));
+                .retain(|peer| !peer.expressions.contains(&local_selector.expressions[0]));
             !rule.peers.is_empty()
         });
         rules
     }
 
-    /// Namespaces take turns, so that none can use up the room of the others.
+    /// Adds the record of mTLS rules. Namespaces take turns, so that no namespace can use up the
+    /// space in the record.
     pub(super) fn authentication_record(&self, records: &mut Records) {
-        let (mut counts, mut all) = (BTreeMap::<_, usize>::new(), Vec::new());
+        let mut bytes_by_namespace = BTreeMap::<_, usize>::new();
+        let mut candidates = Vec::new();
         for (policy, rules) in &self.authentication_rules {
-            let used = counts.entry(&policy.namespace).or_default();
+            let used_bytes = bytes_by_namespace.entry(&policy.namespace).or_default();
             for rule in rules {
                 let bytes = serde_json::to_vec(rule).map_or(usize::MAX, |text| text.len() + 1);
-                *used = used.saturating_add(bytes);
-                all.push((*used, bytes, policy, rule));
+                *used_bytes = used_bytes.saturating_add(bytes);
+                candidates.push(CandidateRule {
+                    namespace_bytes: *used_bytes,
+                    bytes,
+                    policy,
+                    rule,
+                });
             }
         }
-        all.sort_by_key(|(used, ..)| *used);
-        let (mut record, mut room) = (
-            AuthenticationRules::default(),
-            MAX_RECORD_BYTES - MAX_RULE_BYTES,
-        );
-        for (_, bytes, policy, rule) in all {
-            if bytes <= room.min(MAX_RULE_BYTES)
+        candidates.sort_by_key(|candidate| candidate.namespace_bytes);
+
+        let mut record = AuthenticationRules::default();
+        let mut free_bytes = MAX_RECORD_BYTES - MAX_RULE_BYTES;
+        for CandidateRule {
+            bytes,
+            policy,
+            rule,
+            ..
+        } in candidates
+        {
+            if bytes <= free_bytes.min(MAX_RULE_BYTES)
                 && record.rules.len() < AuthenticationRules::MAX_RULES
             {
-                room -= bytes;
+                free_bytes -= bytes;
                 record.rules.push(rule.clone());
             } else {
                 records.problems.push(format!(
@@ -87,6 +112,7 @@ impl Publication {
                 ));
             }
         }
+
         records.problems.dedup();
         if !record.rules.is_empty() {
             records.landbridge(&AuthenticationRules::key(), &record);

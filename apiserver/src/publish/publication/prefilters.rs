@@ -1,4 +1,5 @@
-//! Publishes prefilters without the CIDRs that would cut off connected clusters. Agents refuse those with nodes.
+//! Publishes prefilters without the CIDRs that would cut off connected clusters. CIDRs that contain
+//! nodes are refused by the agents.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +29,7 @@ impl Publication {
                 .map(|ip| (ip, name.clone()))
         });
         let stores: BTreeMap<IpAddr, ClusterName> = stores.collect();
+
         if stores != self.peer_stores {
             self.affected.extend(
                 self.objects
@@ -44,6 +46,7 @@ impl Publication {
         let Some(prefilter) = self.objects.prefilters.get(name) else {
             return;
         };
+
         let store_in = |cidr: &IpPrefix| {
             self.peer_stores
                 .range(cidr.network()..)
@@ -56,6 +59,7 @@ impl Publication {
             .copied()
             .filter(|cidr| store_in(cidr).is_none())
             .collect();
+
         if let Some((cidr, (address, cluster))) = prefilter
             .cidrs
             .iter()

@@ -1,4 +1,4 @@
-//! What the store contains, as hashes: a cluster has several records for each pod.
+//! Tracks the store's content as hashes, to save memory: a cluster has several records per pod.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -34,11 +34,11 @@ impl StoredRecords {
     /// Replaces all records. Returns whether any of them was different, and the keys that were not known.
     pub(super) fn replace<'a>(
         &mut self,
-        found: impl Iterator<Item = (&'a str, &'a [u8])>,
+        records: impl Iterator<Item = (&'a str, &'a [u8])>,
     ) -> (bool, Vec<String>) {
         let earlier = std::mem::take(&mut self.values);
         let mut unknown = Vec::new();
-        for (key, value) in found {
+        for (key, value) in records {
             let hash = self.hashes.hash_one(key);
             self.values.insert(hash, self.hashes.hash_one(value));
             if !earlier.contains_key(&hash) {
@@ -48,14 +48,15 @@ impl StoredRecords {
         (earlier != self.values, unknown)
     }
 
-    /// Confirms a record, and returns whether the store has another value.
+    /// Marks a record as still needed and notes its value. Returns whether it must be written.
     pub(super) fn update(&mut self, key: &str, value: &[u8]) -> bool {
-        let (key, value) = (self.hashes.hash_one(key), self.hashes.hash_one(value));
-        self.confirmed.insert(key);
-        self.values.insert(key, value) != Some(value)
+        let key_hash = self.hashes.hash_one(key);
+        let value_hash = self.hashes.hash_one(value);
+        self.confirmed.insert(key_hash);
+        self.values.insert(key_hash, value_hash) != Some(value_hash)
     }
 
-    /// Confirms a record with any value. Returns whether it exists.
+    /// Marks a record as still needed, whatever its value. Returns whether the record exists.
     pub(super) fn confirm(&mut self, key: &str) -> bool {
         let key = self.hashes.hash_one(key);
         self.confirmed.insert(key);

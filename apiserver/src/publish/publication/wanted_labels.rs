@@ -42,13 +42,12 @@ impl Publication {
     }
 
     /// Finds the labels of other clusters that changed policies need.
-    pub(super) fn update_wanted_labels(&mut self, before: &Objects) {
-        let (filter, own) = (
-            &self.facts.identity_labels,
-            &self.facts.origin.keyspace.cluster,
-        );
+    pub(super) fn update_wanted_labels(&mut self, old_objects: &Objects) {
+        let filter = &self.facts.identity_labels;
+        let cluster = &self.facts.origin.keyspace.cluster;
+
         let mut is_changed = false;
-        for change in before.policies.diff(&self.objects.policies) {
+        for change in old_objects.policies.diff(&self.objects.policies) {
             let (old, new) = affected::sides(&change);
             is_changed |= old.is_some_and(|old| self.wanted_labels.remove(&old.name).is_some());
             let Some(new) = new else { continue };
@@ -57,15 +56,16 @@ impl Publication {
                 .iter()
                 .any(|rule| labels_besides_identities(rule, filter).next().is_some())
             {
-                let records = policy_records(new, own);
+                let records = policy_records(new, cluster);
                 let keys = records
                     .iter()
-                    .flat_map(|(_, rule)| labels_of_other_clusters(rule, filter, own));
+                    .flat_map(|(_, rule)| labels_of_other_clusters(rule, filter, cluster));
                 self.wanted_labels
                     .insert(new.name.clone(), keys.map(str::to_owned).collect());
                 is_changed = true;
             }
         }
+
         if is_changed {
             self.earlier_keys.insert(WantedLabels::key().to_string());
             self.affected.insert(Subject::WantedLabels);
