@@ -80,7 +80,7 @@ pub struct PeersContext {
     pub records: LocalRecords,
     /// Client keys for the stores of peers.
     pub keys: SharedKeys,
-    /// Whether agents get them, to read these stores themselves.
+    /// Whether agents get the client keys, so that they can read the stores of peers directly.
     pub has_direct_peers: bool,
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
@@ -108,7 +108,8 @@ async fn watch_peers(
     context: PeersContext,
     states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
 ) -> anyhow::Result<()> {
-    let (mut peers, mut nodes) = (context.records.peers.clone(), context.records.nodes.clone());
+    let mut peers = context.records.peers.clone();
+    let mut nodes = context.records.nodes.clone();
     let mut is_publisher = context.is_publisher.clone();
     wait_for_records(&mut peers)
         .await
@@ -133,13 +134,12 @@ async fn watch_peers(
     let mut ticks = interval_at(watchers.start, CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
-        let latest = (
-            peers.borrow_and_update().clone(),
-            nodes.borrow_and_update().clone(),
-        );
-        let (Some(latest_peers), Some(latest_nodes)) = latest else {
+        let latest_peers = peers.borrow_and_update().clone();
+        let latest_nodes = nodes.borrow_and_update().clone();
+        let Some((latest_peers, latest_nodes)) = latest_peers.zip(latest_nodes) else {
             bail!(PEERS_NOT_WATCHED)
         };
+
         // Before the watchers write, they have to know which peer has which node address.
         let starts_to_write = *is_publisher.borrow_and_update() && !*watchers.may_write.borrow();
         if starts_to_write {
@@ -149,6 +149,7 @@ async fn watch_peers(
         if starts_to_write {
             watchers.may_write.send_replace(true);
         }
+
         tokio::select! {
             changed = peers.changed() => changed.context(PEERS_NOT_WATCHED)?,
             changed = nodes.changed() => changed.context(NODES_NOT_WATCHED)?,
@@ -179,7 +180,7 @@ struct PeerWatchers {
     peers: Option<Arc<Records<ClusterName, Peer>>>,
     /// Whether the watchers write to the local store.
     may_write: watch::Sender<bool>,
-    /// For the [`Pace`] of the watchers.
+    /// The number of peers, which determines the [`Pace`] of the watchers.
     peer_count: watch::Sender<usize>,
     start: tokio::time::Instant,
 }
@@ -214,6 +215,7 @@ impl PeerWatchers {
         {
             bail!("the watcher of cluster {name} ended unexpectedly");
         }
+
         let has_new_peers = self
             .peers
             .replace(Arc::clone(peers))
@@ -222,6 +224,7 @@ impl PeerWatchers {
             self.stop_outdated(peers).await;
             self.peer_count.send_replace(peers.records.len());
         }
+
         let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
         let objects = self.context.objects.borrow().clone();
         let local = local_addresses(
@@ -234,6 +237,7 @@ impl PeerWatchers {
         if has_new_peers || has_new_owners || has_new_addresses {
             self.update_watchers(peers, local);
         }
+
         self.direct
             .write(
                 &self.context,
@@ -259,6 +263,7 @@ impl PeerWatchers {
             .iter()
             .filter(|(name, running)| !is_current(name, running));
         let outdated: Vec<_> = outdated.map(|(name, _)| name.clone()).collect();
+
         for name in outdated {
             let mut running = self
                 .running
@@ -279,10 +284,11 @@ impl PeerWatchers {
             .map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
         let local_name = self.context.origin.keyspace.cluster.clone();
         let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local)]).collect();
-        // With the same pointer, the comparison of rules is cheap.
+        // Keep the `Arc` if nothing has changed, so that rules can be compared by pointer.
         if clusters != **self.clusters {
             self.clusters = Arc::new(clusters.into());
         }
+
         for (name, peer) in &peers.records {
             let rules = match AdmissionRules::new(
                 (name, peer),
@@ -304,6 +310,7 @@ impl PeerWatchers {
                 self.running.insert(name.clone(), running);
             }
         }
+
         let states: BTreeMap<_, _> = self
             .running
             .iter()
@@ -319,7 +326,8 @@ impl PeerWatchers {
         });
     }
 
-    /// Reads the owners of node addresses from the copies. The publisher before this one has decided about them.
+    /// Restores the owners of node IPs from the copied node records, which reflect the decisions of
+    /// the previous publisher.
     async fn read_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>) {
         let mut copied = BTreeMap::new();
         for (name, peer) in peers {
@@ -334,7 +342,8 @@ impl PeerWatchers {
                 }
             }
         }
-        // Copies may be missing.
+
+        // Copied records may be missing, so add the owners that this replica already knows.
         let mut known = copied.clone();
         for (name, nodes) in &mut known {
             nodes.extend(self.node_owners.of(name));
@@ -363,12 +372,13 @@ impl PeerWatchers {
         if !is_new {
             return false;
         }
+
         let claims = peers.iter().map(|(name, peer)| {
             let claimed = self
                 .running
                 .get(name)
                 .and_then(|running| running.claimed_nodes.borrow().clone());
-            // Before its first list, a peer has what it had before.
+            // Until a peer's nodes have been listed, the peer keeps its known node IPs.
             let known = || {
                 self.node_owners
                     .of(name)
@@ -377,6 +387,7 @@ impl PeerWatchers {
             };
             (name.clone(), claimed.unwrap_or_else(known))
         });
+
         let owners = self.node_owners.update(&claims.collect(), now);
         let is_changed = owners != *self.node_owners;
         if is_changed {
@@ -392,17 +403,20 @@ impl PeerWatchers {
         )
     }
 
+    /// Spawns the task that copies a peer's records and maintains the connection to its store.
     fn start(&self, name: &ClusterName, peer: &Peer, rules: AdmissionRules) -> RunningWatcher {
         let (claimed_sender, claimed_nodes) = watch::channel(None);
         let (rules, rules_receiver) = watch::channel(rules);
         let (state_sender, state) = watch::channel(PeerState::new());
-        // The address may be that of a load balancer, which the certificate does not have.
+        // Verify the store by name: the endpoint may be a load balancer whose address is not in the
+        // server certificate.
         let tls = client_files(self.context.keys.files.of(name), Some(store_name(name)));
         let client = KvClient::untrusted(ClientOptions {
             endpoints: peer.endpoints.clone(),
             tls: Some(tls.clone()),
             request_timeout: REQUEST_TIMEOUT,
         });
+
         let task = match client {
             Ok(client) => {
                 let pace = Pace {
@@ -419,6 +433,7 @@ impl PeerWatchers {
                     state: state_sender.clone(),
                     pace: pace.clone(),
                 };
+
                 let renewal = Renewal {
                     cluster: self.context.origin.keyspace.cluster.clone(),
                     peer: name.clone(),
@@ -434,6 +449,7 @@ impl PeerWatchers {
                     confirmed_ca: String::new(),
                     verified: None,
                 };
+
                 let copier = RecordCopier {
                     peer: name.clone(),
                     local_store: self.context.local_store.clone(),
@@ -453,6 +469,7 @@ impl PeerWatchers {
                     may_write: self.may_write.subscribe(),
                     state: state_sender.subscribe(),
                 };
+
                 let watcher = PeerWatcher {
                     name: name.clone(),
                     peer_store: client,
@@ -474,6 +491,7 @@ impl PeerWatchers {
                     keys: self.context.keys.through(&self.context.local_store),
                     is_publisher: self.context.is_publisher.clone(),
                 };
+
                 tokio::spawn(async {
                     tokio::join!(
                         last_response.run(),
@@ -495,6 +513,7 @@ impl PeerWatchers {
                 })
             }
         };
+
         RunningWatcher {
             peer: peer.clone(),
             rules,
@@ -509,6 +528,7 @@ impl PeerWatchers {
         if !self.is_purge_due || !*self.context.is_publisher.borrow() {
             return;
         }
+
         let purged = async {
             let store = &self.context.local_store;
             let is_former = |name: &ClusterName| {
@@ -525,6 +545,7 @@ impl PeerWatchers {
             }
             Ok::<_, landbridge_kvstore_client::ClientError>(())
         };
+
         match purged.await {
             Ok(()) => self.is_purge_due = false,
             Err(error) => warn!(

@@ -54,7 +54,7 @@ pub enum Conflict {
         id: u32,
         known: u16,
     },
-    /// Their identities use different bits for the cluster ID.
+    /// The two clusters use different bits of an identity for the cluster ID.
     #[error(
         "cluster {peer} has --max-clusters {peer_max}, but {local} has {local_max}; use the same number in \
          all clusters"
@@ -149,15 +149,16 @@ pub fn conflicts(
     peers: &BTreeMap<ClusterName, Peer>,
     peer: &ClusterDescription,
 ) -> Vec<Conflict> {
-    let mut found = Vec::new();
+    let mut reasons = Vec::new();
     if peer.name == local.name {
         return vec![Conflict::Name {
             name: local.name.clone(),
         }];
     }
-    check_id(local, peers, peer, &mut found);
+
+    check_id(local, peers, peer, &mut reasons);
     if peer.ca.fingerprint() == local.ca_fingerprint {
-        found.push(Conflict::SameCa {
+        reasons.push(Conflict::SameCa {
             peer: peer.name.clone(),
             local: local.name.clone(),
         });
@@ -165,13 +166,14 @@ pub fn conflicts(
     if let Some(known) = peers.get(&peer.name) {
         let known_ca = Certificate::from_pem(&known.ca_certificate);
         if known_ca.is_ok_and(|known| known.fingerprint() != peer.ca.fingerprint()) {
-            found.push(Conflict::CaChanged {
+            reasons.push(Conflict::CaChanged {
                 peer: peer.name.clone(),
             });
         }
     }
-    found.extend(family_conflict(local, peer));
-    check_addresses(&local.name, &local.addresses, peer, &mut found);
+
+    reasons.extend(family_conflict(local, peer));
+    check_addresses(&local.name, &local.addresses, peer, &mut reasons);
     for (name, other) in peers.iter().filter(|(name, _)| **name != peer.name) {
         let nodes = other.node_addresses.iter().copied().collect();
         check_addresses(
@@ -181,9 +183,10 @@ pub fn conflicts(
                 ..Addresses::of_peer(other)
             },
             peer,
-            &mut found,
+            &mut reasons,
         );
     }
+
     let Addresses {
         pod_cidrs, nodes, ..
     } = &peer.addresses;
@@ -196,20 +199,19 @@ pub fn conflicts(
         .enumerate()
         .any(|(index, cidr)| overlaps_earlier(index, cidr) || contains_node(cidr))
     {
-        found.push(Conflict::SelfOverlap {
+        reasons.push(Conflict::SelfOverlap {
             peer: peer.name.clone(),
             cidrs: comma_separated(pod_cidrs),
         });
     }
-    found
+    reasons
 }
 
 /// Compares how the nodes of two clusters send packets.
 pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
-    let (names, ports) = (
-        clusters.map(|cluster| cluster.name.clone()),
-        clusters.map(|cluster| cluster.tunnel_port),
-    );
+    let names = clusters.map(|cluster| cluster.name.clone());
+    let ports = clusters.map(|cluster| cluster.tunnel_port);
+
     if let Some(chained) = [0, 1]
         .into_iter()
         .find(|side| clusters[*side].is_chained && ports[1 - side] != 0)
@@ -219,6 +221,7 @@ pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Confl
             other: names[1 - chained].clone(),
         });
     }
+
     if ports.contains(&0) {
         return None;
     }
@@ -238,11 +241,11 @@ fn check_id(
     local: &LocalCluster,
     peers: &BTreeMap<ClusterName, Peer>,
     peer: &ClusterDescription,
-    found: &mut Vec<Conflict>,
+    reasons: &mut Vec<Conflict>,
 ) {
     let max = local.id.max_clusters();
     if peer.max_clusters != u32::from(max.get()) {
-        found.push(Conflict::MaxClusters {
+        reasons.push(Conflict::MaxClusters {
             peer: peer.name.clone(),
             peer_max: peer.max_clusters,
             local: local.name.clone(),
@@ -250,12 +253,13 @@ fn check_id(
         });
     }
     if ClusterId::new(peer.id, max).is_err() {
-        found.push(Conflict::InvalidId {
+        reasons.push(Conflict::InvalidId {
             peer: peer.name.clone(),
             id: peer.id,
             max: max.get(),
         });
     }
+
     let has_id = |id: u16| u32::from(id) == peer.id;
     let others = peers
         .iter()
@@ -263,13 +267,14 @@ fn check_id(
     let owners = others
         .map(|(name, _)| name)
         .chain(has_id(local.id.get()).then_some(&local.name));
-    found.extend(owners.map(|other| Conflict::Id {
+    reasons.extend(owners.map(|other| Conflict::Id {
         peer: peer.name.clone(),
         id: peer.id,
         other: other.clone(),
     }));
+
     if let Some(known) = peers.get(&peer.name).filter(|known| !has_id(known.id)) {
-        found.push(Conflict::IdChanged {
+        reasons.push(Conflict::IdChanged {
             peer: peer.name.clone(),
             id: peer.id,
             known: known.id,
@@ -279,38 +284,51 @@ fn check_id(
 
 /// Finds out whether the clusters need an IP family that one of them does not have.
 fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Conflict> {
-    let of_pods =
+    let pod_families =
         |addresses: &Addresses| families(addresses.pod_cidrs.iter().map(IpPrefix::network));
-    let of_nodes = |addresses: &Addresses| families(addresses.nodes.iter().copied());
+    let node_families = |addresses: &Addresses| families(addresses.nodes.iter().copied());
     // A cluster without nodes has no family.
-    let missing = |own: &BTreeSet<&str>, of_peer: &BTreeSet<&'static str>| {
-        of_peer
-            .first()
-            .copied()
-            .filter(|_| !own.is_empty() && own.is_disjoint(of_peer))
+    let missing = |local_families: &BTreeSet<&str>, peer_families: &BTreeSet<&'static str>| {
+        if !local_families.is_empty() && local_families.is_disjoint(peer_families) {
+            peer_families.first().copied()
+        } else {
+            None
+        }
     };
-    let own_nodes = of_nodes(&local.addresses);
-    for (what, own, of_peer) in [
-        ("pods", &of_pods(&local.addresses), of_pods(&peer.addresses)),
-        ("nodes", &own_nodes, of_nodes(&peer.addresses)),
+
+    let local_node_families = node_families(&local.addresses);
+    for (what, local_families, peer_families) in [
+        (
+            "pods",
+            &pod_families(&local.addresses),
+            pod_families(&peer.addresses),
+        ),
+        (
+            "nodes",
+            &local_node_families,
+            node_families(&peer.addresses),
+        ),
     ] {
-        if let Some(family) = missing(own, &of_peer) {
-            let (peer, local) = (peer.name.clone(), local.name.clone());
+        if let Some(family) = missing(local_families, &peer_families) {
             return Some(Conflict::NoCommonFamily {
                 what,
-                peer,
+                peer: peer.name.clone(),
                 family,
-                local,
+                local: local.name.clone(),
             });
         }
     }
-    // A name can have addresses of both families.
+
+    // Skip the check if an endpoint is a DNS name, which can resolve to both IP families.
     let store: Option<Vec<IpAddr>> = peer
         .endpoints
         .iter()
         .map(|url| url_host(url)?.parse().ok())
         .collect();
-    let family = missing(&own_nodes, &families(store.unwrap_or_default().into_iter()))?;
+    let family = missing(
+        &local_node_families,
+        &families(store.unwrap_or_default().into_iter()),
+    )?;
     Some(Conflict::StoreFamily {
         peer: peer.name.clone(),
         family,
@@ -335,27 +353,26 @@ fn check_addresses(
     other: &ClusterName,
     addresses: &Addresses,
     peer: &ClusterDescription,
-    found: &mut Vec<Conflict>,
+    reasons: &mut Vec<Conflict>,
 ) {
     for cidr in &peer.addresses.pod_cidrs {
         if let Some(used) = addresses.find_overlap(cidr) {
-            let (peer, cidr, other) = (peer.name.clone(), *cidr, other.clone());
-            found.push(Conflict::PodCidr {
-                peer,
-                cidr,
+            reasons.push(Conflict::PodCidr {
+                peer: peer.name.clone(),
+                cidr: *cidr,
                 used,
-                other,
+                other: other.clone(),
             });
         }
     }
+
     for address in &peer.addresses.nodes {
         if let Some(used) = addresses.find_overlap(&IpPrefix::host(*address)) {
-            let (peer, address, other) = (peer.name.clone(), *address, other.clone());
-            found.push(Conflict::NodeAddress {
-                peer,
-                address,
+            reasons.push(Conflict::NodeAddress {
+                peer: peer.name.clone(),
+                address: *address,
                 used,
-                other,
+                other: other.clone(),
             });
         }
     }

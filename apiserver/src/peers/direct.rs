@@ -32,10 +32,14 @@ impl DirectRecords {
         if !*context.is_publisher.borrow() {
             return;
         }
+
         let mut desired = Records::new();
         if context.has_direct_peers {
-            let own = clusters.get(&context.origin.keyspace.cluster);
-            desired.insert(Addresses::key().to_string(), own.map(Addresses::encode));
+            let local_addresses = clusters.get(&context.origin.keyspace.cluster);
+            desired.insert(
+                Addresses::key().to_string(),
+                local_addresses.map(Addresses::encode),
+            );
             for (name, peer) in peers {
                 // A new replica may not have the key yet.
                 let record = context.keys.files.get(name).map(
@@ -60,6 +64,7 @@ impl DirectRecords {
                 desired.insert(DirectPeer::key(name).to_string(), record);
             }
         }
+
         if written.as_ref() != Some(&desired)
             && let Err(error) = replace(&context.local_store, &desired).await
         {
@@ -78,6 +83,7 @@ async fn replace(store: &KvClient, desired: &Records) -> Result<(), ClientError>
         .into_iter()
         .map(|record| (record.key, record.value))
         .collect();
+
     let puts = desired.iter().filter_map(|(key, value)| {
         let value = value
             .as_ref()
@@ -91,6 +97,7 @@ async fn replace(store: &KvClient, desired: &Records) -> Result<(), ClientError>
     let writes: Vec<_> = puts
         .chain(stale.map(|key| Write::Delete { key: key.clone() }))
         .collect();
+
     if writes.is_empty() {
         Ok(())
     } else {

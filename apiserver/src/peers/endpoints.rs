@@ -1,5 +1,5 @@
-//! Follows the addresses of a peer's store, and its CA: its apiservers may move to other nodes, or become more, and the CA
-//! may be replaced.
+//! Tracks the endpoints and the CA of a peer's store. The peer's apiservers may move to other nodes
+//! or be scaled up, and its CA may be replaced.
 
 use std::time::SystemTime;
 
@@ -17,20 +17,20 @@ use crate::store::RecordView;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};
 
-/// Known addresses stay in use while this number of them is valid.
-const ENOUGH: usize = 3;
-/// More are not used.
+/// The known endpoints stay in use as long as this many of them are still published.
+const MIN_VALID_ENDPOINTS: usize = 3;
+/// Maximum number of endpoints that are used per peer.
 const MAX_ENDPOINTS: usize = 10;
 
 /// Keeps the endpoints and the CA of a peer up to date.
 pub(super) struct EndpointUpdater {
     pub peer: ClusterName,
-    /// This cluster.
+    /// The name of the local cluster.
     pub cluster: ClusterName,
     pub local_store: KvClient,
     pub peers: RecordView<ClusterName, Peer>,
     pub shared: SharedView,
-    /// For the store of the peer.
+    /// TLS files for connections to the peer's store.
     pub tls: TlsFiles,
     pub pace: Pace,
     pub keys: SharedKeys,
@@ -66,38 +66,45 @@ impl EndpointUpdater {
             ca_certificates,
             flow_relay,
         } = published;
-        let known = self
+
+        let known_peer = self
             .peers
             .borrow()
             .as_ref()
             .and_then(|peers| peers.records.get(&self.peer).cloned());
-        let Some(known) = known else { return Ok(()) };
-        let mut peer = known.clone();
+        let Some(known_peer) = known_peer else {
+            return Ok(());
+        };
+        let mut peer = known_peer.clone();
+
         if !ca_certificates.is_empty() {
             self.update_cas(&ca_certificates, &peer.endpoints).await?;
         }
-        // While there are two, the peer could still be connected with the former one.
+        // While the peer has two CAs, keep the old CA in its record: the peer could still be
+        // connected with that CA.
         if let [ca] = &self.keys.files.cas(&self.peer)?[..] {
             ca.pem().clone_into(&mut peer.ca_certificate);
         }
+
         let urls = usable(urls);
         if is_outdated(&peer.endpoints, &urls) && self.responds(&urls, self.tls.clone()).await {
             info!(cluster = %self.peer, addresses = comma_separated(&urls), "the peer's store has other addresses");
             peer.endpoints = urls;
         }
+
         let flow_relay = flow_relay.filter(|relay| relay.readers.contains(&self.cluster));
         peer.flow_relays = usable(flow_relay.unwrap_or_default().urls);
-        if peer != known {
-            self.replace(&known, &peer).await?;
+        if peer != known_peer {
+            self.replace(&known_peer, &peer).await?;
         }
         Ok(())
     }
 
     /// Writes the record of the peer, unless somebody else has changed it meanwhile.
-    async fn replace(&self, known: &Peer, peer: &Peer) -> Result<(), ClientError> {
+    async fn replace(&self, known_peer: &Peer, peer: &Peer) -> Result<(), ClientError> {
         let key = Peer::key(&self.peer).to_string();
         if let Some(record) = self.local_store.get(&key).await?
-            && Peer::decode(&key, &record.value).is_ok_and(|stored| stored == *known)
+            && Peer::decode(&key, &record.value).is_ok_and(|stored| stored == *known_peer)
         {
             self.local_store
                 .replace(&key, peer.encode(), record.mod_revision)
@@ -106,7 +113,8 @@ impl EndpointUpdater {
         Ok(())
     }
 
-    /// Trusts the CAs that the peer has published. With wrong ones, this cluster could not get others any more.
+    /// Trusts the CAs that the peer has published, after testing them against its store. With wrong
+    /// CAs, this cluster could never read a correction.
     async fn update_cas(
         &self,
         published: &str,
@@ -133,7 +141,8 @@ impl EndpointUpdater {
         Ok(())
     }
 
-    /// Whether the store of the peer serves these addresses. With wrong ones, this cluster could not get others any more.
+    /// Returns whether the peer's store responds at these endpoints. With wrong endpoints, this
+    /// cluster could never read a correction.
     async fn responds(&self, endpoints: &[String], tls: TlsFiles) -> bool {
         let client = KvClient::untrusted(ClientOptions {
             endpoints: endpoints.to_vec(),
@@ -153,10 +162,11 @@ fn usable(mut urls: Vec<String>) -> Vec<String> {
     urls
 }
 
-/// Whether fewer of the `known` addresses are valid than the peer has, or than are enough.
+/// Returns whether too few `known` endpoints are still published: fewer than the peer has, and
+/// fewer than `MIN_VALID_ENDPOINTS`.
 fn is_outdated(known: &[String], published: &[String]) -> bool {
     let valid = published.iter().filter(|url| known.contains(url)).count();
-    valid < published.len().min(ENOUGH)
+    valid < published.len().min(MIN_VALID_ENDPOINTS)
 }
 
 #[cfg(test)]

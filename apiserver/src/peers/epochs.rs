@@ -24,7 +24,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(300);
 const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
 /// Time until the next round if no node writes, or after an error.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Nodes may remember epochs from a clock that was ahead. A node that wants more than a century would use up the numbers.
+/// How far in the future a requested epoch may be: one century. Nodes may remember epochs from a
+/// clock that ran ahead, but an unbounded request would exhaust the epoch numbers.
 const MAX_CLOCK_ERROR_MILLIS: u64 = 100 * 365 * 86_400_000;
 
 /// Writes epochs and confirmations while this replica is the publisher.
@@ -60,11 +61,11 @@ struct NodeRecord {
 }
 
 impl NodeRecord {
-    fn decode(found: &KeyValue) -> Option<Self> {
-        let (_, name) = found.key.rsplit_once('/')?;
+    fn decode(key_value: &KeyValue) -> Option<Self> {
+        let (_, name) = key_value.key.rsplit_once('/')?;
         Some(Self {
             node: name.parse().ok()?,
-            epochs: NodeEpochs::decode(&found.key, &found.value).ok()?,
+            epochs: NodeEpochs::decode(&key_value.key, &key_value.value).ok()?,
         })
     }
 }
@@ -97,7 +98,7 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 struct EpochWriter<'a> {
     context: &'a PeersContext,
     epoch: Epoch,
-    /// For this cluster and for each peer.
+    /// The tallies of confirmations, for this cluster and for each peer.
     tallies: BTreeMap<ClusterName, Tally>,
 }
 
@@ -114,18 +115,23 @@ impl EpochWriter<'_> {
             .collect();
 
         let now = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default();
-        let wanted = records
+        let requested_epoch = records
             .iter()
             .map(|record| record.epochs.wanted)
-            .filter(|wanted| *wanted < now + MAX_CLOCK_ERROR_MILLIS)
+            .filter(|requested_epoch| *requested_epoch < now + MAX_CLOCK_ERROR_MILLIS)
             .max()
             .unwrap_or_default();
         let is_first = self.epoch.number == 0;
-        if !is_first && wanted <= self.epoch.number && removed.is_empty() {
+        if !is_first && requested_epoch <= self.epoch.number && removed.is_empty() {
             return Ok(());
         }
 
-        self.epoch.number = self.epoch.number.saturating_add(1).max(now).max(wanted);
+        self.epoch.number = self
+            .epoch
+            .number
+            .saturating_add(1)
+            .max(now)
+            .max(requested_epoch);
         // A rebuilt store does not know which nodes were removed before.
         if is_first || !removed.is_empty() {
             self.epoch.after_node_removal = self.epoch.number;
@@ -144,12 +150,12 @@ impl EpochWriter<'_> {
         let Some(peers) = self.context.records.peers.borrow().clone() else {
             return Ok(());
         };
-        let own = &self.context.origin.keyspace.cluster;
+        let local_cluster = &self.context.origin.keyspace.cluster;
         let mut earlier_tallies = std::mem::take(&mut self.tallies);
 
-        for cluster in peers.records.keys().chain([own]) {
-            let key = if cluster == own {
-                Confirmations::copy_key(own).to_string()
+        for cluster in peers.records.keys().chain([local_cluster]) {
+            let key = if cluster == local_cluster {
+                Confirmations::copy_key(local_cluster).to_string()
             } else {
                 Confirmations::key(cluster).to_string()
             };
@@ -179,7 +185,7 @@ async fn read<T: LandbridgeRecord + Default>(
     context: &PeersContext,
     key: &str,
 ) -> Result<T, ClientError> {
-    let found = context.local_store.get(key).await?;
-    let record = found.and_then(|found| T::decode(key, &found.value).ok());
+    let key_value = context.local_store.get(key).await?;
+    let record = key_value.and_then(|key_value| T::decode(key, &key_value.value).ok());
     Ok(record.unwrap_or_default())
 }

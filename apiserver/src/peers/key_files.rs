@@ -31,7 +31,7 @@ const CERTIFICATE: &str = "certificate.pem";
 const CA: &str = "ca.pem";
 const NEW_CA: &str = "ca.pem.new";
 
-/// A peer that replaces its CA has two.
+/// Maximum number of CA certificates per peer. A peer has two while it replaces its CA.
 const MAX_CAS: usize = 4;
 
 /// A key without a peer is deleted after this time.
@@ -121,6 +121,7 @@ impl KeyFiles {
         if text == read_text(&self.of(peer).ca)? {
             return Ok(None);
         }
+
         used.check_ca(now)?;
         let path = self.dir.join(peer.as_str()).join(NEW_CA);
         write_private(&path, text.as_bytes())?;
@@ -206,18 +207,19 @@ impl KeyFiles {
             }
             key => key?,
         };
+
         let parsed = Certificate::from_pem(certificate)?;
         parsed.check_client(user, ca, now)?;
         if !parsed.has_key(&KeyPair::from_pem(&key)?) {
             return Err(KeyFilesError::OtherKey { peer: peer.clone() });
         }
-        let (certificate, ca) = (certificate.to_owned(), ca.pem().to_owned());
+
         Ok(self.replace(
             peer,
             &PeerKey {
                 key,
-                certificate,
-                ca,
+                certificate: certificate.to_owned(),
+                ca: ca.pem().to_owned(),
             },
         )?)
     }
@@ -235,6 +237,7 @@ impl KeyFiles {
         ] {
             write_private(&next.join(name), text.as_bytes())?;
         }
+
         // Both directories have to exist to be exchanged.
         create_private_dir(&current)?;
         renameat_with(CWD, &next, CWD, &current, RenameFlags::EXCHANGE)
@@ -251,8 +254,8 @@ impl KeyFiles {
         Ok(request_for(&KeyPair::from_pem(&key)?)?)
     }
 
-    /// Replaces the certificate for `peer` by `renewed`. Returns whether it did: not if `renewed` is for
-    /// another key, or does not expire later than a valid one.
+    /// Replaces the certificate for `peer` with `renewed`. Returns `false` and changes nothing if
+    /// `renewed` is for another key, or if the current certificate is valid for at least as long.
     ///
     /// # Errors
     /// [`KeyFilesError`] as for [`KeyFiles::install`].
@@ -270,11 +273,13 @@ impl KeyFiles {
         let renewed = Certificate::from_pem(renewed)?;
         let cas = self.cas(peer)?;
         let ca = cas.first().ok_or(CertificateError::Malformed)?;
+
         let is_later =
             renewed.expires() > current.expires() || current.check_signed_by(ca, now).is_err();
         if !renewed.has_key(&key) || !is_later {
             return Ok(false);
         }
+
         renewed.check_client(user, ca, now)?;
         write_private(&files.certificate, renewed.pem().as_bytes())?;
         Ok(true)
@@ -299,6 +304,7 @@ impl KeyFiles {
             if name.is_none_or(|name| is_peer(&name)) {
                 continue;
             }
+
             let changed = entry
                 .metadata()
                 .and_then(|dir| dir.modified())
@@ -328,22 +334,29 @@ impl KeyFiles {
 }
 
 impl PeerKey {
-    /// Whether this is `other` with a newer CA, a certificate of that CA, or one that expires later.
+    /// Returns whether `self` is a renewal of `other`: the same private key with a newer CA, with a
+    /// certificate from that CA, or with a certificate that expires later.
     pub(super) fn renews(&self, other: &Self, now: SystemTime) -> bool {
+        if self.key != other.key {
+            return false;
+        }
+
         let parse = |key: &Self| {
             let ca = Certificate::from_pem(blocks(&key.ca).next()?).ok()?;
             Some((Certificate::from_pem(&key.certificate).ok()?, ca))
         };
-        let Some((certificate, ca)) = parse(self).filter(|_| self.key == other.key) else {
+        let Some((certificate, ca)) = parse(self) else {
             return false;
         };
         let Some((other_certificate, other_ca)) = parse(other) else {
             return true;
         };
+
         if ca.fingerprint() != other_ca.fingerprint() {
             let is_replaced = other.ca.contains(ca.pem().trim());
             return !is_replaced && ca.validity().from > other_ca.validity().from;
         }
+
         let rank = |certificate: Certificate| {
             (
                 certificate.check_signed_by(&ca, now).is_ok(),
@@ -369,7 +382,7 @@ pub enum KeyFilesError {
     File(#[from] FileError),
     #[error("there is no new key for cluster {peer}; request a certificate first")]
     NoKey { peer: ClusterName },
-    /// For example a key of an earlier request.
+    /// The certificate is for a different key, for example the key of an earlier request.
     #[error(
         "the certificate of cluster {peer} is not for the key that was requested last; connect again"
     )]

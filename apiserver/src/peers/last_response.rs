@@ -11,7 +11,7 @@ use tracing::debug;
 
 use landbridge_kvstore_peers::state::PeerState;
 
-/// The record exists while the peer does not respond.
+/// Returns the key of a peer's last response time. The record exists only during an outage.
 pub(super) fn last_response_key(peer: &ClusterName) -> String {
     let key = LandbridgeKey::new(Area::Lock, &["last-response", peer.as_str()]);
     key.expect("a cluster name is a valid segment of a key")
@@ -34,13 +34,17 @@ impl LastResponse {
         let mut handled = None;
         // Each probe changes the state, so failed requests are repeated.
         while states.changed().await.is_ok() {
-            let (is_out, last) = {
+            let (is_unreachable, last_response) = {
                 let state = states.borrow_and_update();
                 (state.outage.is_some(), state.last_response)
             };
-            let situation = Some((is_out, last.is_some(), *self.may_write.borrow()));
+            let situation = Some((
+                is_unreachable,
+                last_response.is_some(),
+                *self.may_write.borrow(),
+            ));
             if handled != situation {
-                match self.update(is_out, last).await {
+                match self.update(is_unreachable, last_response).await {
                     Ok(()) => handled = situation,
                     Err(error) => {
                         debug!(cluster = %self.peer, error = chain(&error), "cannot remember an outage");
@@ -50,22 +54,33 @@ impl LastResponse {
         }
     }
 
-    async fn update(&self, is_out: bool, last: Option<Instant>) -> Result<(), ClientError> {
-        let (key, may_write) = (last_response_key(&self.peer), *self.may_write.borrow());
-        match last {
-            None if is_out => {
-                if let Some(last) = self
+    async fn update(
+        &self,
+        is_unreachable: bool,
+        last_response: Option<Instant>,
+    ) -> Result<(), ClientError> {
+        let key = last_response_key(&self.peer);
+        let may_write = *self.may_write.borrow();
+
+        match last_response {
+            None if is_unreachable => {
+                if let Some(last_response) = self
                     .local_store
                     .get(&key)
                     .await?
                     .and_then(|record| parse(&record.value))
                 {
-                    self.state.send_modify(|state| state.extend_outage(last));
+                    self.state
+                        .send_modify(|state| state.extend_outage(last_response));
                 }
             }
-            Some(last) if is_out && may_write => {
+            Some(last_response) if is_unreachable && may_write => {
                 self.local_store
-                    .put(&key, rfc3339(SystemTime::now() - last.elapsed()), None)
+                    .put(
+                        &key,
+                        rfc3339(SystemTime::now() - last_response.elapsed()),
+                        None,
+                    )
                     .await?;
             }
             Some(_) if may_write => drop(self.local_store.delete(&key).await?),

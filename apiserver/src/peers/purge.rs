@@ -20,7 +20,7 @@ use tracing::info;
 
 use super::last_response::last_response_key;
 
-/// Part of the mark's key. Stores already contain it, so it keeps its older word.
+/// Key segment that marks a purge in progress. The old name is kept because existing stores use it.
 const MARK: &str = "draining";
 
 /// Returns the clusters that have records in the local store, or an incomplete purge.
@@ -44,16 +44,19 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
     let mark = LandbridgeKey::new(Area::Config, &[MARK, peer.as_str()])
         .expect("a cluster name is a valid segment of a key");
     local_store.put(&mark.to_string(), Vec::new(), None).await?;
+
     local_store.delete(&cluster_config_key(peer)).await?;
     local_store
         .delete_prefix(synced_prefix(peer).as_str())
         .await?;
+
     let keyspace = Keyspace::cache(peer.clone());
     let mut records = 0;
     for kind in Kind::ALL {
         let prefix: KeyPrefix = keyspace.watch_prefix(kind);
         records += local_store.delete_prefix(prefix.as_str()).await?;
     }
+
     local_store.delete(&Epoch::copy_key(peer)).await?;
     local_store.delete(&lost_cache_key(peer)).await?;
     local_store.delete(&last_response_key(peer)).await?;
@@ -70,6 +73,7 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
     ] {
         local_store.delete(&key.to_string()).await?;
     }
+
     local_store.delete(&mark.to_string()).await?;
     info!(cluster = %peer, records, "deleted the records of a former peer");
     Ok(())

@@ -45,11 +45,11 @@ pub(super) struct Renewal {
     pub pace: Pace,
     /// `false` if the local store is known to have no request for the peer, so that it need not be read.
     pub may_have_request: bool,
-    /// The same for a certificate that the peer has requested.
+    /// `false` if the local store is known to have no certificate that was signed for the peer.
     pub may_have_answer: bool,
     /// Whether other replicas may lack a renewed certificate.
     pub may_be_unshared: bool,
-    /// The CA of the peer that this cluster has confirmed to use. Empty at first.
+    /// Serial number of the peer's CA that this cluster last confirmed using. Initially empty.
     pub confirmed_ca: String,
     /// Caches the client certificate and the CA that passed the last signature check.
     pub verified: Option<(Certificate, Certificate)>,
@@ -58,29 +58,30 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Runs until the future is dropped.
     pub(super) async fn run(mut self) {
-        // Otherwise the first check would know nothing of the peer.
+        // Wait for the peer's shared records, so that the first check has data to work with.
         let _ = timeout(
             CHECK_INTERVAL,
             shared_view::wait_until_current(&mut self.shared),
         )
         .await;
-        let mut next = Instant::now();
+
+        let mut next_check = Instant::now();
         let mut is_failing = false;
         loop {
-            sleep_until(next).await;
+            sleep_until(next_check).await;
             let started = Instant::now();
-            next = started + CHECK_INTERVAL;
+            next_check = started + CHECK_INTERVAL;
+
             // Another replica may have written a request or an answer meanwhile.
             if self.is_publisher.has_changed().unwrap_or(true) {
-                (
-                    self.may_have_request,
-                    self.may_have_answer,
-                    self.may_be_unshared,
-                ) = (true, true, true);
+                self.may_have_request = true;
+                self.may_have_answer = true;
+                self.may_be_unshared = true;
             }
             if !*self.is_publisher.borrow_and_update() {
                 continue;
             }
+
             let now = SystemTime::now();
             let result = self.renew(now).await.and(self.sign(now).await);
             if let Err(error) = &result
@@ -91,7 +92,7 @@ impl Renewal {
             }
             is_failing = result.is_err();
             if !self.may_have_request {
-                next = self.pace.next_check(started);
+                next_check = self.pace.next_check(started);
             }
         }
     }
@@ -104,6 +105,7 @@ impl Renewal {
         let key = certificate_request_key(&self.peer);
         let requested = self.read_own(&key, self.may_have_request).await?;
         self.share().await?;
+
         if !current.is_due_for_renewal(now)
             && let Some(ca) = self.used_ca(&current, now)
         {
@@ -112,6 +114,7 @@ impl Renewal {
             self.may_have_request = false;
             return Ok(());
         }
+
         self.may_have_request = true;
         if !requested.is_some_and(|request| current.answers(&request).unwrap_or(false)) {
             let request = self.keys.files.renewal_request(&self.peer)?;
@@ -120,6 +123,7 @@ impl Renewal {
                 .await?;
             info!(cluster = %self.peer, "requested a new client certificate for the peer's store");
         }
+
         let Some(shared) = shared_view::current(&self.shared) else {
             return Ok(());
         };
@@ -156,12 +160,16 @@ impl Renewal {
     }
 
     /// Tells the peer which of its CAs this cluster uses.
-    async fn confirm_ca(&mut self, used: String) -> Result<(), RenewalError> {
-        if used != self.confirmed_ca {
+    async fn confirm_ca(&mut self, serial_number: String) -> Result<(), RenewalError> {
+        if serial_number != self.confirmed_ca {
             self.local_store
-                .put(&used_ca_key(&self.peer).to_string(), used.clone(), None)
+                .put(
+                    &used_ca_key(&self.peer).to_string(),
+                    serial_number.clone(),
+                    None,
+                )
                 .await?;
-            self.confirmed_ca = used;
+            self.confirmed_ca = serial_number;
         }
         Ok(())
     }
@@ -178,6 +186,7 @@ impl Renewal {
             self.may_have_answer = false;
             return Ok(());
         };
+
         self.may_have_answer = true;
         if !self.is_confirmed_reader() {
             return Ok(());
@@ -189,14 +198,16 @@ impl Renewal {
         {
             return Ok(());
         }
+
         let certificate = self.keys.pki.sign_request(&self.peer, &request, now)?;
-        // A disconnect has to revoke the key.
+        // Record the issued key, so that disconnecting the peer can revoke it.
         let client_key = Certificate::from_pem(&certificate)
             .expect("the CA has just signed it")
             .client_key();
         if !revocation::add_issued_within(&self.local_store, &client_key, 1).await? {
             return Err(RenewalError::OtherKey);
         }
+
         self.local_store
             .put(&key.to_string(), certificate, None)
             .await?;
@@ -237,7 +248,8 @@ impl Renewal {
     }
 }
 
-/// The value of a record. What is not UTF-8 becomes text that is neither a request nor a certificate.
+/// Returns the value of a record as text. Invalid UTF-8 yields text that parses as neither a
+/// request nor a certificate.
 fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }

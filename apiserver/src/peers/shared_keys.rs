@@ -5,7 +5,8 @@
 //! ```
 //!
 //! - Records are encrypted with a key of the cluster's CA, which only apiservers have.
-//! - Files are deleted when their peer is gone, not when a record is: a store that lost its data has none.
+//! - Key files are deleted when their peer is removed, not when their record disappears, because a
+//!   store that lost its data has no records.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,7 +22,7 @@ use super::key_files::{KeyFiles, KeyFilesError, PeerKey};
 use crate::pki::{Certificate, Pki, SealError};
 use crate::store::{RecordView, wait_for_records};
 
-/// A requested key is kept this long for its certificate.
+/// How long a new key is kept while it waits for its certificate.
 const REQUEST_TTL: Duration = Duration::from_hours(1);
 
 /// The client keys for peers, on the disk of this replica and in the store.
@@ -101,7 +102,7 @@ impl SharedKeys {
         let is_older = |stored| {
             self.files
                 .get(peer)
-                .is_some_and(|own| own.renews(&stored, SystemTime::now()))
+                .is_some_and(|local_key| local_key.renews(&stored, SystemTime::now()))
         };
         if stored.is_some_and(is_older) {
             self.share(peer).await
@@ -128,7 +129,8 @@ impl SharedKeys {
         while let Some(event) = feed.next().await {
             let result = match event {
                 FeedEvent::Upsert(record) => self.receive(&record).await,
-                // From a version without replicas, or from before the store lost its data.
+                // Keys are missing from the store after an upgrade from a version without replicas,
+                // or after the store lost its data.
                 FeedEvent::Synced { .. } => self.share_missing(&mut peers).await,
                 _ => Ok(()),
             };
@@ -149,15 +151,16 @@ impl SharedKeys {
         let Ok(peer) = ClusterName::new(name) else {
             return Ok(());
         };
+
         let key = self.decode(record)?;
-        let own = self.files.get(&peer);
-        if own
+        let local_key = self.files.get(&peer);
+        if local_key
             .as_ref()
-            .is_some_and(|own| own.renews(&key, SystemTime::now()))
+            .is_some_and(|local_key| local_key.renews(&key, SystemTime::now()))
         {
             return self.share(&peer).await;
         }
-        if own.as_ref() != Some(&key) {
+        if local_key.as_ref() != Some(&key) {
             self.files.set(&peer, &key)?;
             info!(cluster = %peer, "received the client key for a connected cluster from another replica");
         }

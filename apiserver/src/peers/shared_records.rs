@@ -1,4 +1,5 @@
-//! Copies single records of a peer: what it takes out of service, the labels that its policies need, and those for mTLS.
+//! Copies individual records of a peer: its drains, the labels that its policies need, and its mTLS
+//! records.
 //!
 //! ```text
 //! peer's store: landbridge/shared/drains        ──► admission ──► landbridge/local/peer-drains/<peer>
@@ -61,21 +62,23 @@ impl RecordCopier {
         );
     }
 
-    /// Keeps the peer's view of this cluster's drains in the state. An invalid one counts as missing, so it confirms nothing.
+    /// Keeps the peer's view of this cluster's drains in the peer state. An invalid view counts as
+    /// missing, so it confirms no drain.
     async fn follow_clients(&self) {
-        let (mut shared, mut last) = (self.shared.clone(), None);
+        let mut shared = self.shared.clone();
+        let mut last_published = None;
         loop {
             let published = shared
                 .borrow_and_update()
                 .as_ref()
                 .and_then(|shared| shared.clients.clone());
-            if !is_same(last.as_ref(), published.as_ref()) {
+            if !is_same(last_published.as_ref(), published.as_ref()) {
                 let admitted = published
                     .as_deref()
                     .and_then(admit_client_view)
                     .map(Arc::new);
                 self.state.send_modify(|state| state.clients = admitted);
-                last = published;
+                last_published = published;
             }
             if shared.changed().await.is_err() {
                 return;
@@ -84,10 +87,12 @@ impl RecordCopier {
     }
 
     async fn follow(&self, kind: Record) {
-        let (mut shared, mut may_write) = (self.shared.clone(), self.may_write.clone());
+        let mut shared = self.shared.clone();
+        let mut may_write = self.may_write.clone();
         let mut backoff = Backoff::default();
         // The peer's record at the last copy.
         let mut copied: Option<SharedValue> = None;
+
         loop {
             let published = shared
                 .borrow_and_update()
@@ -100,12 +105,12 @@ impl RecordCopier {
                     Record::Confirmations => shared.confirmations.clone(),
                 });
             let is_writer = *may_write.borrow();
-            if let Some(published) = published.filter(|published| {
-                is_writer
-                    && !copied
-                        .as_ref()
-                        .is_some_and(|copied| is_same(copied.as_ref(), published.as_ref()))
-            }) {
+            if is_writer
+                && let Some(published) = published
+                && !copied
+                    .as_ref()
+                    .is_some_and(|copied| is_same(copied.as_ref(), published.as_ref()))
+            {
                 if let Err(error) = self.copy(kind, published.as_deref()).await {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
                     // The write may have succeeded.
@@ -113,8 +118,10 @@ impl RecordCopier {
                     sleep(backoff.failed()).await;
                     continue;
                 }
-                (copied, backoff) = (Some(published), Backoff::default());
+                copied = Some(published);
+                backoff = Backoff::default();
             }
+
             tokio::select! {
                 Ok(()) = shared.changed() => {}
                 // Another replica may have written the copy meanwhile.
@@ -141,7 +148,8 @@ impl RecordCopier {
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),
             ),
-            // The peer's store may have been rebuilt. Its nodes know no more than they have confirmed before.
+            // Keep the copy: the peer's store may have been rebuilt, and its nodes know no more than
+            // they confirmed before.
             Record::Confirmations if published.is_none() => return Ok(()),
             Record::Confirmations => (
                 Confirmations::copy_key(&self.peer),
@@ -156,6 +164,7 @@ impl RecordCopier {
                 published.map(admit_authentication_rules).transpose(),
             ),
         };
+
         let key = key.to_string();
         let copied = self.local_store.get(&key).await?;
         match admitted {
@@ -169,10 +178,11 @@ impl RecordCopier {
     }
 }
 
-/// Whether both are from the same write. A comparison of large values after each small change would be expensive.
-fn is_same(one: Option<&Arc<[u8]>>, other: Option<&Arc<[u8]>>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => Arc::ptr_eq(one, other),
-        (one, other) => one.is_none() && other.is_none(),
+/// Returns whether both values come from the same write. Pointers are compared, because comparing
+/// large values after each small change would be expensive.
+fn is_same(left: Option<&Arc<[u8]>>, right: Option<&Arc<[u8]>>) -> bool {
+    match (left, right) {
+        (Some(left), Some(right)) => Arc::ptr_eq(left, right),
+        (left, right) => left.is_none() && right.is_none(),
     }
 }

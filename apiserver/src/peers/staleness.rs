@@ -9,7 +9,8 @@ use landbridge_kvstore_schema::{ClusterName, StalePeer};
 use tokio::sync::watch;
 use tracing::debug;
 
-/// A shorter interruption, such as an election or the restart of an apiserver, moves no traffic.
+/// Time after which an unreadable peer counts as stale. A shorter interruption, such as a leader
+/// election or an apiserver restart, moves no traffic.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
 /// Keeps the [`StalePeer`] record of one peer.
@@ -39,7 +40,7 @@ impl Staleness {
                 continue;
             }
 
-            // Until either is certain, the record of an earlier publisher stays as it is.
+            // Keep the previous publisher's record until the peer is known to be current or stale.
             let is_stale = last_current.elapsed() >= STALE_AFTER;
             if !(is_current || is_stale) || written == Some(is_stale) {
                 continue;

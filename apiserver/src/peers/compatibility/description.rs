@@ -15,20 +15,23 @@ use landbridge_kvstore_schema::Addresses;
 /// Maximum number of pod CIDRs, node addresses and endpoints of a cluster.
 pub(super) const MAX_ITEMS: usize = 10_000;
 
+/// Maximum number of characters of an invalid value that an error message quotes.
+const MAX_QUOTED_CHARS: usize = 100;
+
 /// The validated description of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDescription {
     pub name: ClusterName,
     pub id: u32,
     pub max_clusters: u32,
-    /// URLs of its store, `https://<host>:<port>`.
+    /// URLs of the cluster's store, `https://<host>:<port>`.
     pub endpoints: Vec<String>,
     pub ca: Certificate,
-    /// Without service CIDRs, which are valid inside of the cluster only.
+    /// The cluster's addresses, except for service CIDRs, which are only valid inside the cluster.
     pub addresses: Addresses,
-    /// The subnets of its nodes.
+    /// The subnets of the cluster's nodes.
     pub node_cidrs: Vec<IpPrefix>,
-    /// Its nodes and pods may share a subnet.
+    /// Whether the cluster uses CNI chaining, in which case its nodes and pods may share a subnet.
     pub is_chained: bool,
 }
 
@@ -43,7 +46,7 @@ impl ClusterDescription {
     ) -> Result<Self, InvalidDescription> {
         let invalid = |field: &'static str, value: &str| InvalidDescription::Field {
             field,
-            value: value.chars().take(100).collect(),
+            value: value.chars().take(MAX_QUOTED_CHARS).collect(),
         };
         let name = ClusterName::new(&response.name).map_err(|_| invalid("name", &response.name))?;
         if response.store_endpoints.is_empty() {
@@ -58,6 +61,7 @@ impl ClusterDescription {
                 cluster: name,
             });
         }
+
         let lists = [
             &response.store_endpoints,
             &response.pod_cidrs,
@@ -72,6 +76,7 @@ impl ClusterDescription {
                 return Err(invalid("store_endpoints", endpoint));
             }
         }
+
         let cidr = |text: &String| {
             text.parse::<IpPrefix>()
                 .ok()
@@ -100,6 +105,7 @@ impl ClusterDescription {
                 .map(node)
                 .collect::<Result<BTreeSet<_>, _>>()?,
         };
+
         let subnet = |text: &String| {
             let cidr = text.parse::<IpPrefix>().ok();
             cidr.filter(|cidr| cidr.len() >= min_len(cidr.network()))
@@ -110,7 +116,7 @@ impl ClusterDescription {
             .iter()
             .map(subnet)
             .collect::<Result<_, _>>()?;
-        // An older version describes none.
+        // Older versions do not report node CIDRs, so derive them from the node IPs.
         if node_cidrs.is_empty() {
             node_cidrs.extend(
                 addresses
@@ -119,6 +125,7 @@ impl ClusterDescription {
                     .map(|address| default_cidr(*address, &[])),
             );
         }
+
         let unusable = |source| InvalidDescription::Ca {
             cluster: name.clone(),
             source,
@@ -127,13 +134,18 @@ impl ClusterDescription {
         ca.check_ca(now).map_err(unusable)?;
         let fingerprint = ca.fingerprint();
         if fingerprint != response.ca_fingerprint {
-            let expected = response.ca_fingerprint.chars().take(100).collect();
+            let expected = response
+                .ca_fingerprint
+                .chars()
+                .take(MAX_QUOTED_CHARS)
+                .collect();
             return Err(InvalidDescription::Fingerprint {
                 cluster: name,
                 fingerprint,
                 expected,
             });
         }
+
         Ok(Self {
             name,
             id: response.id,
