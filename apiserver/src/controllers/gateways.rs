@@ -25,7 +25,7 @@ const PARALLEL_REQUESTS: usize = 8;
 const MAX_PROBLEMS: usize = 10;
 const FIELD_MANAGER: &str = "landbridge";
 
-/// Runs while this replica is the publisher.
+/// Writes Gateway API objects to Kubernetes while this replica is the publisher.
 pub struct GatewayController {
     pub kubernetes: Client,
     pub publisher: watch::Receiver<PublisherState>,
@@ -41,12 +41,30 @@ enum Change {
     Status(Box<Status>),
 }
 
+/// The target of a write: an object, or its status subresource.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Target {
+    id: ObjectId,
+    is_status: bool,
+}
+
+/// The last change that was sent for a target.
+struct SentChange {
+    change: Change,
+    failure: Option<Failure>,
+}
+
+/// Why a write failed, and when to retry it.
+struct Failure {
+    problem: String,
+    retry_at: Instant,
+}
+
 impl GatewayController {
     /// # Errors
     /// If the publisher has ended.
     pub async fn run(mut self) -> anyhow::Result<Infallible> {
-        // With the error and the time of the next attempt.
-        let mut sent = BTreeMap::<(ObjectId, bool), (Change, Option<(String, Instant)>)>::new();
+        let mut sent_changes = BTreeMap::<Target, SentChange>::new();
         loop {
             let PublisherState {
                 publishing,
@@ -54,51 +72,58 @@ impl GatewayController {
                 gateways,
                 ..
             } = self.publisher.borrow_and_update().clone();
-            let wanted = if publishing && synced {
+            let desired_changes = if publishing && synced {
                 changes(&gateways)
             } else {
                 BTreeMap::new()
             };
-            sent.retain(|key, _| wanted.contains_key(key));
-            let due = wanted.into_iter().filter(|(key, change)| {
-                sent.get(key).is_none_or(|(last, failure)| {
-                    last != change
-                        || failure
-                            .as_ref()
-                            .is_some_and(|(_, retry)| *retry <= Instant::now())
+            sent_changes.retain(|target, _| desired_changes.contains_key(target));
+
+            let due_changes: Vec<_> = desired_changes
+                .into_iter()
+                .filter(|(target, change)| {
+                    sent_changes.get(target).is_none_or(|sent| {
+                        sent.change != *change
+                            || sent
+                                .failure
+                                .as_ref()
+                                .is_some_and(|failure| failure.retry_at <= Instant::now())
+                    })
                 })
-            });
-            let (due, client): (Vec<_>, _) = (due.collect(), self.kubernetes.clone());
-            let requests = stream::iter(due).map(|(key, change)| {
+                .collect();
+
+            let client = self.kubernetes.clone();
+            let requests = stream::iter(due_changes).map(|(target, change)| {
                 let client = client.clone();
-                async move { (Box::pin(change.send(client)).await, key, change) }
+                async move { (Box::pin(change.send(client)).await, target, change) }
             });
             let mut requests = requests.buffer_unordered(PARALLEL_REQUESTS);
-            while let Some((result, key, change)) = requests.next().await {
+            while let Some((result, target, change)) = requests.next().await {
                 let problem = result
                     .err()
-                    .and_then(|error| change.problem(&key.0, &error));
-                if let Some(problem) = problem
-                    .as_ref()
-                    .filter(|_| sent.get(&key).is_none_or(|(_, failure)| failure.is_none()))
-                {
+                    .and_then(|error| change.problem(&target.id, &error));
+                let was_failing = sent_changes
+                    .get(&target)
+                    .is_some_and(|sent| sent.failure.is_some());
+                if !was_failing && let Some(problem) = &problem {
                     warn!(problem, "Gateway API problem");
                 }
-                sent.insert(
-                    key,
-                    (
-                        change,
-                        problem.map(|problem| (problem, Instant::now() + RETRY_INTERVAL)),
-                    ),
-                );
+
+                let failure = problem.map(|problem| Failure {
+                    problem,
+                    retry_at: Instant::now() + RETRY_INTERVAL,
+                });
+                sent_changes.insert(target, SentChange { change, failure });
             }
-            let problems: Vec<_> = sent
+
+            let problems: Vec<_> = sent_changes
                 .values()
-                .filter_map(|(_, failure)| Some(failure.as_ref()?.0.clone()))
+                .filter_map(|sent| Some(sent.failure.as_ref()?.problem.clone()))
                 .take(MAX_PROBLEMS)
                 .collect();
             self.problems
                 .send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
+
             sleep(MIN_PAUSE).await;
             let is_new = |state: &PublisherState| {
                 state.gateways != gateways
@@ -110,40 +135,44 @@ impl GatewayController {
     }
 }
 
-/// By their object, and whether they are for its status.
-fn changes(objects: &GatewayObjects) -> BTreeMap<(ObjectId, bool), Change> {
-    let class = objects.lacks_class.then(|| {
-        (
-            (
-                ObjectId::new(Kind::GatewayClass.name(), None, DEFAULT_CLASS),
-                false,
-            ),
-            Change::Class,
-        )
-    });
-    let services = objects.services.iter().map(|(name, (manifest, current))| {
+/// Returns the writes that bring Kubernetes to the desired state.
+fn changes(objects: &GatewayObjects) -> BTreeMap<Target, Change> {
+    let mut changes = BTreeMap::new();
+    if objects.lacks_class {
+        let id = ObjectId::new(Kind::GatewayClass.name(), None, DEFAULT_CLASS);
+        let target = Target {
+            id,
+            is_status: false,
+        };
+        changes.insert(target, Change::Class);
+    }
+
+    for (name, (manifest, current)) in &objects.services {
         let id = ObjectId::new(
             Kind::Service.name(),
             Some(name.namespace.as_str()),
             name.name.as_str(),
         );
-        (
-            (id, false),
+        let target = Target {
+            id,
+            is_status: false,
+        };
+        changes.insert(
+            target,
             Change::Service(name.clone(), manifest.clone(), current.clone()),
-        )
-    });
-    let statuses = objects
-        .statuses
-        .iter()
-        .chain(&objects.plan.statuses)
-        .filter(|status| status.change("").is_some());
-    let statuses = statuses.map(|status| {
-        (
-            (status.id(), true),
-            Change::Status(Box::new(status.clone())),
-        )
-    });
-    class.into_iter().chain(services).chain(statuses).collect()
+        );
+    }
+
+    for status in objects.statuses.iter().chain(&objects.plan.statuses) {
+        if status.change("").is_some() {
+            let target = Target {
+                id: status.id(),
+                is_status: true,
+            };
+            changes.insert(target, Change::Status(Box::new(status.clone())));
+        }
+    }
+    changes
 }
 
 impl Change {
@@ -154,6 +183,7 @@ impl Change {
             }
             None => Api::all_with(client, &kind.resource()),
         };
+
         match self {
             Self::Class => {
                 let class = DynamicObject::new(DEFAULT_CLASS, &Kind::GatewayClass.resource())
@@ -177,7 +207,7 @@ impl Change {
                     .map(drop)
             }
             Self::Status(status) => {
-                // With the version, it cannot overwrite what another controller has just written.
+                // The resource version keeps the patch from overwriting another controller's update.
                 let metadata = json!({"resourceVersion": status.revision.resource_version});
                 let patch = Patch::Merge(
                     json!({"metadata": metadata, "status": status.change(&rfc3339(SystemTime::now()))}),
@@ -190,7 +220,8 @@ impl Change {
         }
     }
 
-    /// `None` if the object has changed meanwhile, so that a new plan follows.
+    /// Describes a failed write. Returns `None` if the object has changed in the meantime, because
+    /// a new plan will follow.
     fn problem(&self, id: &ObjectId, error: &Error) -> Option<String> {
         let reason = match error {
             Error::Api(status) if status.code == 404 && *self == Self::Class => {

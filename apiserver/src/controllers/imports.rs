@@ -32,7 +32,8 @@ use crate::store::PeerExports;
 /// Longest time between two passes, for retries.
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
-/// Ratio of the pause to the time that a pass has computed. A peer cannot keep the apiserver busy.
+/// Ratio of the pause after a pass to the pass's computation time, so that a peer cannot keep the
+/// apiserver busy.
 const PAUSE_RATIO: u32 = 4;
 
 pub struct ImportController {
@@ -63,11 +64,13 @@ impl ImportController {
     }
 
     async fn reconcile_forever(&mut self) -> Infallible {
-        let (facts, keyspace) = (&self.facts, &self.facts.origin.keyspace);
+        let facts = &self.facts;
+        let keyspace = &facts.origin.keyspace;
         let mut mesh = PeerExports::open(&self.store).await;
         let mut writer = Writer::new(self.kubernetes.clone(), facts.has_mcs_api);
-        // Most clusters need none, and they are large.
+        // The feeds are opened on demand, because they are large and most clusters do not need them.
         let mut feeds: Option<EndpointFeeds> = None;
+
         loop {
             let latest = self.objects.borrow_and_update().clone();
             if let Some(objects) = latest.filter(|objects| objects.is_complete) {
@@ -78,6 +81,7 @@ impl ImportController {
                     [].into()
                 };
                 let mut desired = desired::of_imports(&objects, facts, &imports);
+
                 let users = desired::slice_users(&objects, facts.syncs_slices, &imports);
                 if users.is_empty() {
                     feeds = None;
@@ -88,6 +92,7 @@ impl ImportController {
                     let records = feeds.read(&facts.origin, &mesh, &users);
                     desired.extend(records.slices(&keyspace.cluster, &users, SystemTime::now()));
                 }
+
                 let pause = (began.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
                 let problems = writer.write(desired, mesh.is_complete()).await;
                 self.problems.send_if_modified(|known| {
@@ -95,6 +100,7 @@ impl ImportController {
                 });
                 sleep(pause).await;
             }
+
             let changed = async {
                 tokio::select! {
                     Ok(()) = self.objects.changed() => {}

@@ -45,33 +45,40 @@ impl LoadBalancerAssigner {
     /// # Errors
     /// If the publisher or the source has ended.
     pub async fn run(mut self) -> anyhow::Result<Infallible> {
-        // The Kubernetes API returns a new status some time after it was written.
-        let mut earlier = LoadBalancerIps::new();
+        // Remember the assignments, because a written status takes a while to come back from the
+        // Kubernetes API.
+        let mut previous_ips = LoadBalancerIps::new();
         let mut released = Released::default();
         let mut retries_at = None;
         let mut backoff = Backoff::default();
-        let mut known: Option<Objects> = None;
+        let mut last_objects: Option<Objects> = None;
+
         loop {
             if !*self.is_publisher.borrow_and_update() {
-                (earlier, known) = (LoadBalancerIps::new(), None);
+                previous_ips = LoadBalancerIps::new();
+                last_objects = None;
                 self.problems.send_replace(Vec::new());
                 self.is_publisher
                     .wait_for(|is_publisher| *is_publisher)
                     .await?;
             }
+
             let latest = self.objects.borrow_and_update().clone();
-            let is_due = retries_at.is_some_and(|at| at <= Instant::now());
-            let is_new =
-                |latest: &Objects| known.as_ref().is_none_or(|known| !is_same(known, latest));
+            let is_due = retries_at.is_some_and(|retry_time| retry_time <= Instant::now());
+            let is_new = |latest: &Objects| {
+                last_objects
+                    .as_ref()
+                    .is_none_or(|last_objects| !is_same(last_objects, latest))
+            };
             if let Some(latest) = latest.filter(|latest| is_due || is_new(latest)) {
-                if known.is_none() {
+                if last_objects.is_none() {
                     released = self.read_released().await.unwrap_or(released);
                 }
                 let released_before = released.clone();
 
-                add_known(&mut earlier, &latest);
+                add_known(&mut previous_ips, &latest);
                 let assigned =
-                    assign_load_balancer_ips(&latest, &earlier, &mut released, &self.pool);
+                    assign_load_balancer_ips(&latest, &previous_ips, &mut released, &self.pool);
                 let is_written = self.write(&latest, &assigned).await;
                 if released != released_before {
                     self.save_released(&released).await;
@@ -82,8 +89,10 @@ impl LoadBalancerAssigner {
                     .map(|pause| Instant::now() + pause);
                 self.problems
                     .send_replace(assigned.problems.into_values().collect());
-                (earlier, known) = (assigned.ips, Some(Objects::clone(&latest)));
+                previous_ips = assigned.ips;
+                last_objects = Some(Objects::clone(&latest));
             }
+
             tokio::select! {
                 changed = self.objects.changed() => changed?,
                 changed = self.is_publisher.changed() => changed?,
@@ -96,8 +105,8 @@ impl LoadBalancerAssigner {
     /// Returns the addresses that earlier publishers have released. Services get addresses even if these cannot be read.
     async fn read_released(&self) -> Option<Released<IpAddr>> {
         let key = ReuseRecord::LoadBalancerIps.key().to_string();
-        let found = self.store.as_ref()?.get(&key).await.ok()??;
-        Released::decode(&key, &found.value).ok()
+        let record = self.store.as_ref()?.get(&key).await.ok()??;
+        Released::decode(&key, &record.value).ok()
     }
 
     async fn save_released(&self, released: &Released<IpAddr>) {
@@ -127,6 +136,7 @@ impl LoadBalancerAssigner {
                 released_status(load_balancer)
             };
             let Some(status) = status else { continue };
+
             match self.patch(service, status).await {
                 Ok(patched) => {
                     info!(service = %name, addresses = ?ips, "load balancer addresses written");
@@ -178,19 +188,22 @@ fn is_same(known: &Objects, latest: &Objects) -> bool {
     known.services.ptr_eq(&latest.services) && known.nodes.ptr_eq(&latest.nodes)
 }
 
-/// Adds the addresses in the status of services that are not in `earlier`.
-fn add_known(earlier: &mut LoadBalancerIps, objects: &Objects) {
+/// Adds the addresses in the status of services that are not in `previous_ips`.
+fn add_known(previous_ips: &mut LoadBalancerIps, objects: &Objects) {
     for (name, service) in &objects.services {
-        let assigned = service.load_balancer.iter().map(|found| &found.assigned);
+        let assigned = service
+            .load_balancer
+            .iter()
+            .map(|balancer| &balancer.assigned);
         for assigned in assigned.filter(|assigned| !assigned.is_empty()) {
-            earlier
+            previous_ips
                 .entry(name.clone())
                 .or_insert_with(|| assigned.clone());
         }
     }
 }
 
-/// Returns the status of a service with these addresses, unless it has it.
+/// Returns the status patch that assigns `ips` to a service, or `None` if the status is up to date.
 fn assigned_status(
     current: &LoadBalancer,
     ips: &BTreeSet<IpAddr>,
@@ -201,13 +214,14 @@ fn assigned_status(
             is_assigned: false,
             message: problem.clone(),
         },
-        // It has no cluster IP yet.
+        // The service has no cluster IP yet.
         None if ips.is_empty() => return released_status(current),
         _ => AddressCondition::assigned(ips),
     };
     if current.assigned == *ips && current.condition.as_ref() == Some(&condition) {
         return None;
     }
+
     let (status, reason) = if condition.is_assigned {
         ("True", "Assigned")
     } else {
@@ -221,7 +235,8 @@ fn assigned_status(
     Some(json!({ "loadBalancer": { "ingress": ingress }, "conditions": [condition] }))
 }
 
-/// Returns the status of a service that gets no address of the pool any more, unless it has it.
+/// Returns the status patch for a service that no longer gets an address from the pool, or `None`
+/// if the status is up to date.
 fn released_status(current: &LoadBalancer) -> Option<Value> {
     current.condition.as_ref()?;
     let mut status = BTreeMap::from([(

@@ -20,15 +20,15 @@ use crate::objects::addresses::{ClusterCidrs, Ipam};
 use crate::objects::control_plane::assign_pod_cidrs;
 use crate::objects::{LatestObjects, Objects, annotations};
 
-/// A control plane that assigns pod CIDRs itself gets this time for a new node.
+/// How long to wait for Kubernetes to assign a pod CIDR to a new node by itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often nodes are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Assigns pod CIDRs to nodes while this replica is the publisher.
 ///
-/// A node uses its CIDR once the annotation has come back from the Kubernetes API. So all replicas see the
-/// same.
+/// A node uses its CIDR only once the annotation has come back from the Kubernetes API, so that all
+/// replicas see the same assignment.
 ///
 /// # Errors
 /// If the publisher or the source has ended.
@@ -41,23 +41,28 @@ pub async fn assign_node_cidrs(
     if cidrs.ipam == Ipam::Chained {
         return std::future::pending().await;
     }
+
     let nodes = Api::<Node>::all(client);
     let mut waiting = BTreeMap::new();
-    let mut reported = Vec::new();
+    let mut reported_problems = Vec::new();
     let grace = if cidrs.ipam == Ipam::Kubernetes {
         GRACE_PERIOD
     } else {
         Duration::ZERO
     };
+
     loop {
         is_publisher.wait_for(|is_publisher| *is_publisher).await?;
         let latest = objects.borrow().clone();
         let overdue = latest
             .as_ref()
             .map(|objects| overdue(objects, &mut waiting, grace, Instant::now()));
-        if let Some(objects) = latest.as_ref().filter(|_| cidrs.ipam != Ipam::Migration) {
+        if cidrs.ipam != Ipam::Migration
+            && let Some(objects) = &latest
+        {
             mark_available(&nodes, objects).await;
         }
+
         if let Some((objects, overdue)) = latest
             .zip(overdue)
             .filter(|(_, overdue)| !overdue.is_empty())
@@ -84,18 +89,20 @@ pub async fn assign_node_cidrs(
                     }
                 }
             }
-            if problems != reported {
+
+            if problems != reported_problems {
                 for problem in &problems {
                     warn!(problem, "pod CIDR problem");
                 }
-                reported = problems;
+                reported_problems = problems;
             }
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Clears `NetworkUnavailable` of the nodes that have a pod CIDR. They still are not ready before their agents.
+/// Clears the `NetworkUnavailable` condition of nodes that have a pod CIDR. A node still does not
+/// become ready before its agent does.
 async fn mark_available(nodes: &Api<Node>, objects: &Objects) {
     let unavailable = objects
         .nodes
@@ -121,16 +128,17 @@ fn overdue(
     grace: Duration,
     now: Instant,
 ) -> BTreeSet<ObjectName> {
-    let has_none = |name: &ObjectName| {
+    let lacks_cidr = |name: &ObjectName| {
         objects
             .nodes
             .get(name)
             .is_some_and(|node| node.pod_cidr.is_none() && node.pod_cidr6.is_none())
     };
-    waiting.retain(|name, _| has_none(name));
-    for name in objects.nodes.keys().filter(|name| has_none(name)) {
+    waiting.retain(|name, _| lacks_cidr(name));
+    for name in objects.nodes.keys().filter(|name| lacks_cidr(name)) {
         waiting.entry(name.clone()).or_insert(now);
     }
+
     let overdue = waiting
         .iter()
         .filter(|(_, since)| now.duration_since(**since) >= grace);

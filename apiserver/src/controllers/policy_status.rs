@@ -52,7 +52,8 @@ pub async fn report_service_policies(
 }
 
 async fn report(client: &Client, resource: &ApiResource, policy: DynamicObject, objects: &Objects) {
-    let (name, namespace) = (policy.name_any(), policy.namespace().unwrap_or_default());
+    let name = policy.name_any();
+    let namespace = policy.namespace().unwrap_or_default();
     let generation = policy.metadata.generation.unwrap_or_default();
     let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
     let Ok(policy) = serde_json::to_value(policy) else {
@@ -61,6 +62,7 @@ async fn report(client: &Client, resource: &ApiResource, policy: DynamicObject, 
     let Some(condition) = changed_condition(&policy, generation, objects, now) else {
         return;
     };
+
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, resource);
     let patch = Patch::Merge(
         json!({ "status": GlobalServicePolicyStatus { conditions: vec![condition] } }),
@@ -78,7 +80,21 @@ async fn report(client: &Client, resource: &ApiResource, policy: DynamicObject, 
     }
 }
 
-/// Returns the condition of a policy, unless it has that already.
+/// Returns the number of services and imports that use a policy.
+fn count_users(policy: &ServicePolicy, objects: &Objects) -> usize {
+    let services = objects.services.values().filter(|service| {
+        objects
+            .service_policy(service)
+            .is_some_and(|(used, _)| used.name == policy.name)
+    });
+    // Each import with a cluster IP has a derived Service.
+    let imports = in_namespace(&objects.services, &policy.name.namespace)
+        .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
+        .filter(|import| policy.names(import));
+    services.count() + imports.count()
+}
+
+/// Returns the new condition of a policy, or `None` if its condition is up to date.
 fn changed_condition(
     policy: &Value,
     generation: i64,
@@ -88,33 +104,17 @@ fn changed_condition(
     let (status, reason, message) =
         match ServicePolicy::from_kubernetes(policy, &mut Warnings::new()) {
             Err(error) => ("False", "Invalid", error.to_string()),
-            Ok(policy) => {
-                let is_used = |service| {
-                    objects
-                        .service_policy(service)
-                        .is_some_and(|(used, _)| used.name == policy.name)
-                };
-                // Each import with a cluster IP has a derived Service.
-                let imports = in_namespace(&objects.services, &policy.name.namespace)
-                    .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
-                    .filter(|import| policy.names(import));
-                match objects
-                    .services
-                    .values()
-                    .filter(|service| is_used(service))
-                    .count()
-                    + imports.count()
-                {
-                    0 => (
-                        "True",
-                        "NoService",
-                        "no global service uses the policy".to_owned(),
-                    ),
-                    1 => ("True", ACCEPTED, "1 service uses the policy".to_owned()),
-                    count => ("True", ACCEPTED, format!("{count} services use the policy")),
-                }
-            }
+            Ok(policy) => match count_users(&policy, objects) {
+                0 => (
+                    "True",
+                    "NoService",
+                    "no global service uses the policy".to_owned(),
+                ),
+                1 => ("True", ACCEPTED, "1 service uses the policy".to_owned()),
+                count => ("True", ACCEPTED, format!("{count} services use the policy")),
+            },
         };
+
     let known =
         serde_json::from_value::<PolicyCondition>(policy["status"]["conditions"][0].clone()).ok();
     let since = known.as_ref().filter(|known| known.status == status);

@@ -18,10 +18,11 @@ use crate::publish::ClusterFacts;
 /// Label and value of the objects that this controller deletes if they are not needed.
 pub(super) const MANAGED_BY: (&str, &str) = ("landbridge.io/managed-by", "import-controller");
 const SOURCE_CLUSTER_LABEL: &str = "multicluster.kubernetes.io/source-cluster";
-/// Gateway controllers find the derived Service by it.
+/// The annotation by which Gateway controllers find the derived Service of an import.
 const DERIVED_ANNOTATION: &str = "multicluster.kubernetes.io/derived-service";
 
-/// In the order in which they are written. A name resolves only when the slices are there.
+/// The kinds that the controller writes, in write order. A DNS name resolves only once its endpoint
+/// slices exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Written {
     Service,
@@ -33,9 +34,10 @@ pub(super) enum Written {
 /// An object without its kind and name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Content {
-    /// All fields but `status`. Of a `ServiceExport`, it is not written, and only tells its versions apart.
+    /// All fields except `status`. For a `ServiceExport`, this value is never written and only
+    /// serves to detect a new version of the object.
     pub(super) object: Value,
-    /// Its conditions have no times.
+    /// The status, without the transition times of its conditions.
     pub(super) status: Option<Value>,
 }
 
@@ -44,10 +46,10 @@ pub(super) type Desired = BTreeMap<(Written, NamespacedName), Content>;
 /// A service or import that needs endpoint slices.
 #[derive(Debug)]
 pub(super) struct SliceUser<'a> {
-    /// Its name for agents and drains.
+    /// The name under which agents and drains know the service.
     pub(super) name: NamespacedName,
     is_headless: bool,
-    /// `None` for a global service. Kubernetes writes the slices with its own pods.
+    /// The import, or `None` for a global service, whose local slices Kubernetes writes itself.
     pub(super) import: Option<&'a ServiceImport>,
 }
 
@@ -89,11 +91,11 @@ pub(super) fn of_imports(
             );
         }
     }
-    for export in objects
-        .service_exports
-        .values()
-        .filter(|_| facts.has_mcs_api)
-    {
+
+    if !facts.has_mcs_api {
+        return desired;
+    }
+    for export in objects.service_exports.values() {
         let invalid = export
             .record(objects, &facts.origin.keyspace, &facts.cidrs)
             .err();
@@ -118,6 +120,7 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
     } = import.merged.clone();
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     annotations.remove(DERIVED_ANNOTATION);
+
     let mut ips: Vec<IpAddr> = Vec::new();
     let mut ready = condition("Ready", true, "Ready", "clients can use it");
     if import.blocked_by.is_some() {
@@ -159,6 +162,7 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
             );
         }
     }
+
     let mut spec = json!(properties);
     spec["ips"] = json!(ips);
     let mut clusters: Vec<_> = import.exports.iter().map(|(cluster, _)| cluster).collect();
@@ -185,6 +189,7 @@ fn export_conditions(
             condition("Ready", false, "Failed", "it is not valid"),
         ];
     }
+
     let conflicts = import.map(ServiceImport::conflicts).unwrap_or_default();
     let (reasons, messages): (Vec<_>, Vec<_>) = conflicts
         .into_iter()
@@ -246,6 +251,7 @@ impl SliceUser<'_> {
         if self.is_headless {
             labels[HEADLESS_LABEL] = json!("");
         }
+
         let endpoints = slice.endpoints.iter().map(|SliceEndpoint { address, hostname, zone, .. }| {
             let mut endpoint = json!({"addresses": [address], "conditions": {"ready": true, "serving": true, "terminating": false}});
             for (field, value) in [("hostname", hostname.as_ref()), ("zone", zone.as_ref().map(|zone| &zone.zone))] {
@@ -255,6 +261,7 @@ impl SliceUser<'_> {
             }
             endpoint
         });
+
         let ports = slice.ports.iter().map(|(name, port)| {
             let declared = self
                 .import
@@ -267,7 +274,9 @@ impl SliceUser<'_> {
             }
             port
         });
-        let (endpoints, ports): (Value, Value) = (endpoints.collect(), ports.collect());
+
+        let endpoints: Value = endpoints.collect();
+        let ports: Value = ports.collect();
         let object = json!({"metadata": {"labels": labels}, "addressType": slice.family, "endpoints": endpoints, "ports": ports});
         Content {
             object,

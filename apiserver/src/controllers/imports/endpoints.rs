@@ -1,4 +1,4 @@
-//! The backends in endpoint slices: those that agents would use.
+//! Selects the backends for endpoint slices. They are the same backends that agents would use.
 //!
 //! Backends on nodes that most nodes of this cluster cannot reach are left out. Drained ones stay only as a last resort.
 
@@ -20,7 +20,7 @@ use crate::store::{PeerExports, RecordFeed};
 /// The records that slices depend on.
 #[derive(Debug, Default)]
 pub(super) struct EndpointRecords {
-    /// By the name of their user.
+    /// The service records of each cluster, by the name of the service or import that uses them.
     pub(super) services: BTreeMap<NamespacedName, BTreeMap<ClusterName, ClusterService>>,
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
@@ -29,7 +29,7 @@ pub(super) struct EndpointRecords {
 impl EndpointRecords {
     pub(super) fn slices(
         mut self,
-        own: &ClusterName,
+        local_cluster: &ClusterName,
         users: &[SliceUser<'_>],
         now: SystemTime,
     ) -> Desired {
@@ -38,9 +38,11 @@ impl EndpointRecords {
             .unwrap_or_default()
             .as_millis();
         let now = i64::try_from(now).unwrap_or(i64::MAX);
+
         let mut desired = Desired::new();
         for user in users {
-            let (name, traffic) = (&user.name, &self.traffic);
+            let name = &user.name;
+            let traffic = &self.traffic;
             let healthy = self.backends.healthy(name).filter(|(cluster, backend)| {
                 !traffic.removes(name, cluster, backend.node.as_ref(), now)
                     && user.import.is_none_or(|import| {
@@ -61,9 +63,10 @@ impl EndpointRecords {
                 .into_iter()
                 .map(|(cluster, backend)| (cluster, backend.address))
                 .collect();
+
             let records = self.services.remove(name).unwrap_or_default().into_iter();
             for (cluster, mut service) in
-                records.filter(|(cluster, _)| user.import.is_some() || cluster != own)
+                records.filter(|(cluster, _)| user.import.is_some() || cluster != local_cluster)
             {
                 service
                     .backends
@@ -81,28 +84,44 @@ impl EndpointRecords {
     }
 }
 
-/// Follows these records in the local store.
+/// The feeds of one kind of record, for this cluster and for its peers.
+struct MeshFeeds<T> {
+    local: RecordFeed<T>,
+    peers: RecordFeed<T>,
+}
+
+impl<T> MeshFeeds<T> {
+    /// Returns the feed that contains the records of `origin`.
+    fn for_origin(&self, origin: &Origin) -> &RecordFeed<T> {
+        if origin.keyspace.layout == Layout::Cache {
+            &self.peers
+        } else {
+            &self.local
+        }
+    }
+}
+
+/// Watches the records that endpoint slices depend on, in the local store.
 pub(super) struct EndpointFeeds {
-    /// Of this cluster, and of the others.
-    services: [RecordFeed<Bytes>; 2],
-    nodes: [RecordFeed<Bytes>; 2],
-    drains: [RecordFeed<Drains>; 2],
+    services: MeshFeeds<Bytes>,
+    nodes: MeshFeeds<Bytes>,
+    drains: MeshFeeds<Drains>,
     clients: RecordFeed<ClientTraffic>,
     reports: RecordFeed<(ObjectName, NodeReport)>,
 }
 
-fn decoded<T: LandbridgeRecord>(found: &KeyValue) -> Option<T> {
-    T::decode(&found.key, &found.value).ok()
+fn decoded<T: LandbridgeRecord>(key_value: &KeyValue) -> Option<T> {
+    T::decode(&key_value.key, &key_value.value).ok()
 }
 
-/// Keeps only which paths work, so that a report is rarely different.
-fn paths(found: &KeyValue) -> Option<(ObjectName, NodeReport)> {
-    let node = NodeReport::node_of(&LandbridgeKey::parse(found.key.as_bytes()).ok()?)?;
+/// Decodes a node report and keeps only the reachability of paths, so that the result rarely changes.
+fn paths(key_value: &KeyValue) -> Option<(ObjectName, NodeReport)> {
+    let node = NodeReport::node_of(&LandbridgeKey::parse(key_value.key.as_bytes()).ok()?)?;
     let NodeReport {
         mut paths,
         mut omitted_paths,
         ..
-    } = decoded(found)?;
+    } = decoded(key_value)?;
     for path in paths.values_mut().flat_map(BTreeMap::values_mut) {
         *path = PathReport {
             reachable: path.reachable,
@@ -124,63 +143,58 @@ fn paths(found: &KeyValue) -> Option<(ObjectName, NodeReport)> {
 
 impl EndpointFeeds {
     pub(super) async fn open(client: &KvClient) -> Self {
-        async fn both(client: &KvClient, kind: Kind) -> [RecordFeed<Bytes>; 2] {
-            let value = |found: &KeyValue| Some(found.value.clone());
-            [
-                RecordFeed::open(client, &Layout::State.prefix_of(kind), value).await,
-                RecordFeed::open(client, &Layout::Cache.prefix_of(kind), value).await,
-            ]
+        async fn open_kind(client: &KvClient, kind: Kind) -> MeshFeeds<Bytes> {
+            let value = |key_value: &KeyValue| Some(key_value.value.clone());
+            MeshFeeds {
+                local: RecordFeed::open(client, &Layout::State.prefix_of(kind), value).await,
+                peers: RecordFeed::open(client, &Layout::Cache.prefix_of(kind), value).await,
+            }
         }
         Self {
-            services: both(client, Kind::Services).await,
-            nodes: both(client, Kind::Nodes).await,
-            drains: [
-                RecordFeed::open(client, &Drains::key(), decoded).await,
-                RecordFeed::open(client, &Drains::copies(), decoded).await,
-            ],
+            services: open_kind(client, Kind::Services).await,
+            nodes: open_kind(client, Kind::Nodes).await,
+            drains: MeshFeeds {
+                local: RecordFeed::open(client, &Drains::key(), decoded).await,
+                peers: RecordFeed::open(client, &Drains::copies(), decoded).await,
+            },
             clients: RecordFeed::open(client, &ClientTraffic::key(), decoded).await,
             reports: RecordFeed::open(client, &Area::Health.prefix(), paths).await,
         }
     }
 
-    /// Cancel safe.
+    /// Waits until any watched record changes. This method is cancel safe.
     pub(super) async fn changed(&mut self) {
-        let Self {
-            services: [own_services, services],
-            nodes: [own_nodes, nodes],
-            drains: [own_drains, drains],
-            clients,
-            reports,
-        } = self;
         tokio::select! {
-            () = own_services.changed() => {}
-            () = services.changed() => {}
-            () = own_nodes.changed() => {}
-            () = nodes.changed() => {}
-            () = own_drains.changed() => {}
-            () = drains.changed() => {}
-            () = clients.changed() => {}
-            () = reports.changed() => {}
+            () = self.services.local.changed() => {}
+            () = self.services.peers.changed() => {}
+            () = self.nodes.local.changed() => {}
+            () = self.nodes.peers.changed() => {}
+            () = self.drains.local.changed() => {}
+            () = self.drains.peers.changed() => {}
+            () = self.clients.changed() => {}
+            () = self.reports.changed() => {}
         }
     }
 
     pub(super) fn read(
         &mut self,
-        own: &Origin,
+        local_origin: &Origin,
         mesh: &PeerExports,
         users: &[SliceUser<'_>],
     ) -> EndpointRecords {
         self.catch_up();
-        let [own_drains, of_peers] = self.drains.each_ref().map(RecordFeed::records);
-        let of_peers = of_peers.iter().filter_map(|(key, drains)| {
+
+        let own_drains = self.drains.local.records();
+        let peer_drains = self.drains.peers.records();
+        let peer_drains = peer_drains.iter().filter_map(|(key, drains)| {
             Some((key.rsplit('/').next()?.parse().ok()?, drains.clone()))
         });
         let traffic = TrafficRecords {
-            drains: of_peers
+            drains: peer_drains
                 .chain(
                     own_drains
                         .values()
-                        .map(|drains| (own.keyspace.cluster.clone(), drains.clone())),
+                        .map(|drains| (local_origin.keyspace.cluster.clone(), drains.clone())),
                 )
                 .collect(),
             clients: self
@@ -191,28 +205,28 @@ impl EndpointFeeds {
                 .cloned()
                 .unwrap_or_default(),
         };
+
         let mut records = EndpointRecords {
             traffic,
             ..EndpointRecords::default()
         };
         let reports = self.reports.records().values().cloned().collect();
         let unreachable = UnreachableNodes::new(&reports);
+
         let peers = mesh.peers().filter_map(|(name, peer)| {
-            let cluster_id = ClusterId::new(peer.id.into(), own.cluster_id.max_clusters()).ok()?;
+            let cluster_id =
+                ClusterId::new(peer.id.into(), local_origin.cluster_id.max_clusters()).ok()?;
             Some(Origin {
                 keyspace: Keyspace::cache(name.clone()),
                 cluster_id,
             })
         });
         let shared_names: Vec<_> = users.iter().map(|user| user.name.shared_name()).collect();
-        for origin in peers.chain([own.clone()]) {
-            let (cluster, feed) = (
-                &origin.keyspace.cluster,
-                usize::from(origin.keyspace.layout == Layout::Cache),
-            );
+        for origin in peers.chain([local_origin.clone()]) {
+            let cluster = &origin.keyspace.cluster;
             let mut addresses = Vec::new();
             for (user, name) in users.iter().zip(&shared_names) {
-                let value = self.services[feed].records().get(
+                let value = self.services.for_origin(&origin).records().get(
                     &origin
                         .keyspace
                         .key(&RecordName::Service(name.as_ref().clone())),
@@ -231,12 +245,15 @@ impl EndpointFeeds {
                         .insert(cluster.clone(), service);
                 }
             }
+
             let needs_nodes = unreachable.has_any_of(cluster)
                 || records
                     .traffic
                     .drains_of(cluster)
                     .any(|drains| !drains.nodes.is_empty());
-            let nodes = self.nodes[feed]
+            let nodes = self
+                .nodes
+                .for_origin(&origin)
                 .records()
                 .iter()
                 .take_while(|_| needs_nodes);
@@ -253,12 +270,12 @@ impl EndpointFeeds {
     }
 
     fn catch_up(&mut self) {
-        for feed in self.services.iter_mut().chain(&mut self.nodes) {
-            feed.catch_up();
-        }
-        for feed in &mut self.drains {
-            feed.catch_up();
-        }
+        self.services.local.catch_up();
+        self.services.peers.catch_up();
+        self.nodes.local.catch_up();
+        self.nodes.peers.catch_up();
+        self.drains.local.catch_up();
+        self.drains.peers.catch_up();
         self.clients.catch_up();
         self.reports.catch_up();
     }

@@ -1,4 +1,4 @@
-//! Makes the objects in Kubernetes the desired ones. It sends requests only for those that have changed.
+//! Reconciles Kubernetes objects with their desired state. Only changed objects cause requests.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,7 +16,7 @@ use tracing::warn;
 use super::desired::{Content, Desired, MANAGED_BY, Written};
 use crate::objects::Kind;
 
-/// How often the changes of others are found, and undone.
+/// How often objects are listed, to detect and undo changes that other clients have made.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const PARALLEL_REQUESTS: usize = 8;
@@ -27,22 +27,35 @@ type Key = (Written, NamespacedName);
 
 pub(super) struct Writer {
     client: Client,
-    /// The kinds that it may list and delete.
+    /// The kinds that the writer may list and delete.
     owned: &'static [Written],
     hashes: RandomState,
-    known: BTreeMap<Key, Known>,
+    known: BTreeMap<Key, KnownObject>,
     next_list: Instant,
     list_problem: Option<String>,
 }
 
 /// An object that exists, or may exist.
 #[derive(Default)]
-struct Known {
-    /// Of the last request. `None` if another program may have changed the object since.
+struct KnownObject {
+    /// Hash of the content that was last sent. `None` if another client may have changed the object.
     hash: Option<u64>,
     resource_version: Option<String>,
-    /// Why the last request has failed, and when it is repeated.
-    failure: Option<(String, Instant)>,
+    failure: Option<Failure>,
+}
+
+/// Why the last request for an object failed, and when to retry it.
+struct Failure {
+    problem: String,
+    retry_at: Instant,
+}
+
+/// A write or deletion that is due.
+struct PendingRequest {
+    key: Key,
+    /// The content to write, or `None` to delete the object.
+    content: Option<Content>,
+    hash: u64,
 }
 
 impl Written {
@@ -81,7 +94,8 @@ impl Writer {
         }
     }
 
-    /// Writes the objects, and then deletes the others. Unless they are `complete`, it deletes only slices. Returns the problems.
+    /// Writes the desired objects, deletes stale objects, and returns the problems. Unless
+    /// `are_complete` is set, only endpoint slices are deleted.
     pub(super) async fn write(&mut self, desired: Desired, are_complete: bool) -> Vec<String> {
         if Instant::now() >= self.next_list {
             self.list_problem = self.list().await.err();
@@ -92,43 +106,25 @@ impl Writer {
                     LIST_INTERVAL
                 };
         }
+
         self.known
             .retain(|key, _| key.0 != Written::ServiceExport || desired.contains_key(key));
-        let stale = self.known.keys().rev().filter(|key| {
-            !desired.contains_key(key) && (are_complete || key.0 == Written::EndpointSlice)
-        });
-        let stale: Vec<_> = stale.map(|key| (key.clone(), None)).collect();
-        let all = desired
-            .into_iter()
-            .map(|(key, content)| (key, Some(content)))
-            .chain(stale);
-        let all = all.map(|(key, content)| (self.hashes.hash_one(&content), key, content));
-        let due = all.filter(|(hash, key, _)| {
-            self.known.get(key).is_none_or(|known| {
-                known.hash != Some(*hash)
-                    || known
-                        .failure
-                        .as_ref()
-                        .is_some_and(|(_, retry)| *retry <= Instant::now())
-            })
-        });
-        let (due, client): (Vec<_>, _) = (due.collect(), self.client.clone());
-        let requests = stream::iter(due).map(|(hash, key, content)| {
+        let due_requests = self.due_requests(desired, are_complete);
+
+        let client = self.client.clone();
+        let requests = stream::iter(due_requests).map(|PendingRequest { key, content, hash }| {
             let client = client.clone();
             async move {
-                (
-                    hash,
-                    content.is_some(),
-                    request(client, &key, content).await,
-                    key,
-                )
+                let is_desired = content.is_some();
+                let result = request(client, &key, content).await;
+                (hash, is_desired, result, key)
             }
         });
         let mut requests = requests.buffered(PARALLEL_REQUESTS);
         while let Some((hash, is_desired, result, key)) = requests.next().await {
-            let mut known = Known {
+            let mut known = KnownObject {
                 hash: Some(hash),
-                ..Known::default()
+                ..KnownObject::default()
             };
             match result {
                 Ok(version) => known.resource_version = version,
@@ -143,7 +139,10 @@ impl Writer {
                     {
                         warn!(problem, "import problem");
                     }
-                    known.failure = Some((problem, Instant::now() + RETRY_INTERVAL));
+                    known.failure = Some(Failure {
+                        problem,
+                        retry_at: Instant::now() + RETRY_INTERVAL,
+                    });
                 }
             }
             if is_desired || known.failure.is_some() {
@@ -152,10 +151,11 @@ impl Writer {
                 self.known.remove(&key);
             }
         }
+
         let failures = self
             .known
             .values()
-            .filter_map(|known| Some(&known.failure.as_ref()?.0));
+            .filter_map(|known| Some(&known.failure.as_ref()?.problem));
         self.list_problem
             .iter()
             .chain(failures)
@@ -164,7 +164,35 @@ impl Writer {
             .collect()
     }
 
-    /// Finds the objects that others have changed or deleted, and those of an earlier publisher.
+    /// Returns the requests for objects that have changed or need a retry: first the writes, then
+    /// the deletions in reverse order.
+    fn due_requests(&self, desired: Desired, are_complete: bool) -> Vec<PendingRequest> {
+        let stale_keys = self.known.keys().rev().filter(|key| {
+            !desired.contains_key(key) && (are_complete || key.0 == Written::EndpointSlice)
+        });
+        let deletions: Vec<_> = stale_keys.map(|key| (key.clone(), None)).collect();
+        let writes = desired
+            .into_iter()
+            .map(|(key, content)| (key, Some(content)));
+
+        let mut requests = Vec::new();
+        for (key, content) in writes.chain(deletions) {
+            let hash = self.hashes.hash_one(&content);
+            let is_due = self.known.get(&key).is_none_or(|known| {
+                known.hash != Some(hash)
+                    || known
+                        .failure
+                        .as_ref()
+                        .is_some_and(|failure| failure.retry_at <= Instant::now())
+            });
+            if is_due {
+                requests.push(PendingRequest { key, content, hash });
+            }
+        }
+        requests
+    }
+
+    /// Finds objects that other clients changed or deleted, or that an earlier publisher created.
     async fn list(&mut self) -> Result<(), String> {
         let selector = ListParams::default().labels(&format!("{}={}", MANAGED_BY.0, MANAGED_BY.1));
         for &kind in self.owned {
@@ -173,16 +201,18 @@ impl Writer {
                 .await;
             let listed = listed
                 .map_err(|error| format!("cannot list {kind:?} objects: {}", reason(&error)))?;
-            let versions = listed
-                .into_iter()
-                .map(|object| object.metadata)
-                .filter_map(|found| {
-                    Some((
-                        NamespacedName::new(&found.namespace?, &found.name?).ok()?,
-                        found.resource_version,
-                    ))
-                });
+            let versions =
+                listed
+                    .into_iter()
+                    .map(|object| object.metadata)
+                    .filter_map(|metadata| {
+                        Some((
+                            NamespacedName::new(&metadata.namespace?, &metadata.name?).ok()?,
+                            metadata.resource_version,
+                        ))
+                    });
             let versions: BTreeMap<_, _> = versions.collect();
+
             self.known.retain(|(known_kind, name), known| {
                 *known_kind != kind
                     || known.failure.is_some()
@@ -198,7 +228,8 @@ impl Writer {
 
 fn reason(error: &Error) -> String {
     match error {
-        // With a name, it is about an object or a namespace that has just been deleted.
+        // A 404 without a name means that the CRD is missing. With a name, it refers to an object or
+        // namespace that has just been deleted.
         Error::Api(status)
             if status.code == 404
                 && status
@@ -220,18 +251,18 @@ async fn request(
     content: Option<Content>,
 ) -> Result<Option<String>, Error> {
     let resource = kind.resource();
-    let (api, name) = (
-        Api::<DynamicObject>::namespaced_with(client, name.namespace.as_str(), &resource),
-        name.name.as_str(),
-    );
+    let api = Api::<DynamicObject>::namespaced_with(client, name.namespace.as_str(), &resource);
+    let name = name.name.as_str();
+
     let Some(Content { mut object, status }) = content else {
         return match api.delete(name, &DeleteParams::default()).await {
             Err(Error::Api(status)) if status.code == 404 => Ok(None),
             deleted => deleted.map(|_| None),
         };
     };
+
     if *kind == Written::Service {
-        // An apply would keep the selector and the ports of somebody who has edited it.
+        // Use a merge patch: server-side apply would keep a selector or ports that a user has added.
         let mut replacement = object.clone();
         replacement["spec"]["selector"] = Value::Null;
         match api
@@ -242,11 +273,12 @@ async fn request(
             patched => return Ok(patched?.metadata.resource_version),
         }
     }
-    let found = if *kind == Written::ServiceExport {
+
+    let live_object = if *kind == Written::ServiceExport {
         api.get_opt(name).await?
     } else {
-        (object["apiVersion"], object["kind"]) =
-            (json!(resource.api_version), json!(resource.kind));
+        object["apiVersion"] = json!(resource.api_version);
+        object["kind"] = json!(resource.kind);
         object["metadata"]["name"] = json!(name);
         match api
             .patch(
@@ -256,7 +288,7 @@ async fn request(
             )
             .await
         {
-            // Its objects end with it.
+            // The namespace is terminating, and its objects will be deleted with it.
             Err(Error::Api(status))
                 if status.message.contains("because it is being terminated") =>
             {
@@ -265,12 +297,13 @@ async fn request(
             applied => Some(applied?),
         }
     };
-    let Some(mut found) = found else {
+    let Some(mut live_object) = live_object else {
         return Ok(None);
     };
-    let status = status.map(|status| with_times(status, &found, SystemTime::now()));
-    if let Some(status) = status.filter(|status| *status != found.data["status"]) {
-        found = api
+
+    let status = status.map(|status| with_times(status, &live_object, SystemTime::now()));
+    if let Some(status) = status.filter(|status| *status != live_object.data["status"]) {
+        live_object = api
             .patch_status(
                 name,
                 &PatchParams::default(),
@@ -278,13 +311,14 @@ async fn request(
             )
             .await?;
     }
-    Ok(found.metadata.resource_version)
+    Ok(live_object.metadata.resource_version)
 }
 
-/// Completes the conditions in a status. One that has not changed its value keeps its time.
-fn with_times(mut status: Value, found: &DynamicObject, now: SystemTime) -> Value {
+/// Adds the transition time and observed generation to each condition. A condition whose status is
+/// unchanged keeps its transition time.
+fn with_times(mut status: Value, live_object: &DynamicObject, now: SystemTime) -> Value {
     for condition in status["conditions"].as_array_mut().into_iter().flatten() {
-        let mut known = found.data["status"]["conditions"]
+        let mut known = live_object.data["status"]["conditions"]
             .as_array()
             .into_iter()
             .flatten();
@@ -295,7 +329,7 @@ fn with_times(mut status: Value, found: &DynamicObject, now: SystemTime) -> Valu
             || json!(rfc3339(now)),
             |known| known["lastTransitionTime"].clone(),
         );
-        condition["observedGeneration"] = json!(found.metadata.generation);
+        condition["observedGeneration"] = json!(live_object.metadata.generation);
     }
     status
 }
