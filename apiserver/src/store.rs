@@ -114,10 +114,14 @@ impl LocalStore {
     /// # Errors
     /// If the address is in use, a certificate cannot be read, or the etcd belongs to another installation.
     pub async fn start_external(options: StoreOptions, etcd: EtcdOptions) -> anyhow::Result<Self> {
-        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
-            .client_key();
-        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
-        let (listen, mut may_be_old) = (options.listen, true);
+        let apiserver_key =
+            Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
+                .client_key();
+        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &apiserver_key));
+
+        // The records may be outdated unless another replica is already serving them.
+        let listen = options.listen;
+        let mut may_be_old = true;
         let (name, current) = match options.replica {
             Some(replica) => {
                 for other in replica.replicas.others() {
@@ -132,6 +136,7 @@ impl LocalStore {
             None => (options.cluster.to_string(), watch::channel(Vec::new()).1),
         };
         let members = external::members(name, options.advertise, listen.port(), current);
+
         let CertificateFiles {
             ca,
             certificate,
@@ -156,9 +161,11 @@ impl LocalStore {
         });
         let proxy = proxy.with_context(|| format!("cannot start the proxy of etcd at {listen}"))?;
         let address = proxy.local_addr();
+
         let client = admin_client(address, options.admin_certificate)?;
         external::wait_until_etcd_responds(proxy.health()).await;
         owner.claim(&client).await?;
+
         let mut tasks = Tasks::new();
         tasks.spawn_cancellable("data of etcd", external::check_for_loss(proxy.health()));
         let members = StoreMembers(Members::External {
@@ -170,6 +177,7 @@ impl LocalStore {
             "owner and space of etcd",
             owner.keep(client.clone(), space_sender),
         );
+
         Ok(Self {
             server: None,
             members,
@@ -182,7 +190,7 @@ impl LocalStore {
         })
     }
 
-    /// Starts the store, and waits for a majority of the replicas.
+    /// Starts the embedded store, and waits for a quorum.
     ///
     /// Until [`LocalRecords::watch`] has read the other users, it admits only the apiserver itself.
     ///
@@ -190,9 +198,11 @@ impl LocalStore {
     /// If the address is in use, or the store's files cannot be read or written.
     pub async fn start(options: StoreOptions) -> anyhow::Result<Self> {
         let is_alone = options.is_alone();
-        let own = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
-            .client_key();
-        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &own));
+        let apiserver_key =
+            Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
+                .client_key();
+        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &apiserver_key));
+
         let mut engine = EngineOptions::new(options.data_dir);
         engine.cluster.token = format!("landbridge-{}", options.cluster);
         let files = options.server_certificate;
@@ -209,6 +219,7 @@ impl LocalStore {
         if let Some(replica) = options.replica {
             replica.configure(&options.cluster, listen.ip(), &mut engine);
         }
+
         let mut server_options = ServerOptions {
             engine,
             listen: vec![ListenUrl::https(listen)],
@@ -222,6 +233,7 @@ impl LocalStore {
             compaction: HISTORY,
             ..ServiceSettings::default()
         };
+
         if server_options.engine.cluster.force_new {
             ensure!(
                 !has_running_cluster(&server_options.engine).await,
@@ -230,6 +242,7 @@ impl LocalStore {
             server_options.engine.cluster.initial.clear();
             server_options.engine.cluster.state = ClusterState::New;
         }
+
         let server = Server::start_with(server_options, settings).await;
         let server = server.with_context(|| format!("cannot start the store at {listen}"))?;
         let address = server
@@ -237,15 +250,19 @@ impl LocalStore {
             .context("the store does not listen at any address")?;
         let client = admin_client(address, options.admin_certificate)?;
         let (space_sender, space) = watch::channel(StoreSpace::default());
+
         wait_for_majority(server.engine()).await?;
-        // A new member would find the heartbeat of an earlier day, which it has just received.
+        // Catch up with the log first. Otherwise a new member could read an old heartbeat that it
+        // has just replicated.
         while server.engine().read_barrier().await.is_err() {
             wait_for_majority(server.engine()).await?;
         }
         let is_old = skip_lost_revisions(server.engine(), SystemTime::now()).await?;
+
         let mut tasks = Tasks::new();
         if let Some((replicas, current)) = replicas {
-            let (engine, client) = (server.engine().clone(), client.clone());
+            let engine = server.engine().clone();
+            let client = client.clone();
             tasks.spawn_cancellable("membership of this replica", async move {
                 update_own_url(&engine, &replicas.own().url).await;
                 tokio::select! {
@@ -256,14 +273,15 @@ impl LocalStore {
                 }
             });
         }
-        let kept = keep_space(server.engine().clone(), space_sender);
+        let space_task = keep_space(server.engine().clone(), space_sender);
         tasks.spawn_cancellable("space of the store", async {
-            kept.await;
+            space_task.await;
             Ok(())
         });
-        let (members, server) = (StoreMembers::of(server.engine().clone()), Some(server));
+
+        let members = StoreMembers::of(server.engine().clone());
         Ok(Self {
-            server,
+            server: Some(server),
             members,
             address,
             access,
@@ -376,7 +394,8 @@ pub struct LocalRecords {
     /// Nodes of this cluster.
     pub nodes: RecordView<ObjectName, Node>,
     pub revoked: RecordView<ClientKey, ()>,
-    /// This and the next three are by key. They show when something expires, without a request to the store.
+    /// Invites by store key. This view and the views of drains and client traffic show when records
+    /// expire, without a request to the store.
     pub invites: RecordView<String, Invite>,
     pub drains: RecordView<String, Drains>,
     pub peer_drains: RecordView<String, Drains>,
@@ -449,6 +468,7 @@ impl LocalRecords {
                 decode_by_key,
             ),
         };
+
         let views = records.clone();
         tasks.spawn_cancellable("access rules", async move {
             update_access_rules(&cluster, admission, views, &access).await;
@@ -499,12 +519,13 @@ async fn update_access_rules(
     access: &watch::Sender<AccessRules>,
 ) {
     loop {
-        let latest = (
-            readers.borrow_and_update().clone(),
-            nodes.borrow_and_update().clone(),
-            revoked.borrow_and_update().clone(),
-        );
-        if let (Some(readers), Some(nodes), Some(revoked)) = latest {
+        let latest_readers = readers.borrow_and_update().clone();
+        let latest_nodes = nodes.borrow_and_update().clone();
+        let latest_revoked = revoked.borrow_and_update().clone();
+        if let Some(readers) = latest_readers
+            && let Some(nodes) = latest_nodes
+            && let Some(revoked) = latest_revoked
+        {
             let admission = *admission.borrow_and_update();
             let rules = access_rules(
                 cluster,
@@ -519,6 +540,7 @@ async fn update_access_rules(
                 is_changed
             });
         }
+
         let changed = tokio::select! {
             changed = readers.changed() => changed,
             changed = nodes.changed() => changed,

@@ -12,9 +12,10 @@ use landbridge_kvstore_server::engine::{Command, Engine};
 use landbridge_kvstore_store::{KeyRange, RangeRequest};
 use tracing::info;
 
-/// The publisher writes the time every 30 seconds. After a short restart, readers continue without a new list.
+/// Longest downtime after which readers may resume their watches without a new list. The publisher
+/// writes a heartbeat every 30 seconds.
 const LONGEST_PAUSE: Duration = Duration::from_mins(1);
-/// More than the store can write.
+/// An upper bound on the store's write rate.
 const REVISIONS_PER_SECOND: i64 = 100_000;
 
 /// Returns whether the store may have lost revisions. The leader skips them.
@@ -27,6 +28,7 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
         .kvs
         .first()
         .and_then(|heartbeat| str::from_utf8(heartbeat.value()).ok()?.parse().ok());
+
     let revision = engine.read(landbridge_kvstore_store::Store::revision);
     let Some(to) = heartbeat.and_then(|heartbeat| first_unused_revision(revision, heartbeat, now))
     else {
@@ -35,6 +37,7 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
     if !engine.status().is_leader {
         return Ok(true);
     }
+
     engine
         .propose(Command::SkipRevisions { to })
         .await?
@@ -48,7 +51,7 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
 
 /// Returns a revision that the store cannot have reached before `now`. `None` if it has certainly lost none.
 fn first_unused_revision(revision: i64, heartbeat: Timestamp, now: SystemTime) -> Option<i64> {
-    // The clock may have been wrong then, or may be now.
+    // Use the absolute difference: the clock may have been wrong at the heartbeat, or be wrong now.
     let pause = Timestamp::try_from(now)
         .ok()?
         .duration_since(heartbeat)

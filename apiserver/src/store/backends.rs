@@ -18,7 +18,7 @@ pub(crate) struct Backends(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backend {
     pub(crate) address: IpAddr,
-    /// In a peer, it is known only if some of its nodes are drained or unreachable.
+    /// The backend's node. For a peer, it is known only if the peer has drained or unreachable nodes.
     pub(crate) node: Option<ObjectName>,
     pub(crate) is_reachable: bool,
 }
@@ -36,7 +36,7 @@ impl Backends {
         services: &BTreeMap<NamespacedName, LocalService>,
         unreachable: &UnreachableNodes<'_>,
     ) -> Self {
-        let of_service = |(name, service): (&NamespacedName, &LocalService)| {
+        let service_backends = |(name, service): (&NamespacedName, &LocalService)| {
             let ready = service.all_backends().filter(|(_, backend)| backend.ready);
             let ready = ready.map(|(address, backend)| Backend {
                 address: *address,
@@ -48,10 +48,10 @@ impl Backends {
             });
             (name.clone(), [(cluster.clone(), ready.collect())].into())
         };
-        Self(services.iter().map(of_service).collect())
+        Self(services.iter().map(service_backends).collect())
     }
 
-    /// Adds the backends of services in a peer. `nodes` are those of the peer, if they are needed.
+    /// Adds the backends of a peer's services. `nodes` are the peer's nodes, or empty if not needed.
     pub(crate) fn add_peer(
         &mut self,
         peer: &ClusterName,
@@ -74,6 +74,7 @@ impl Backends {
                     .map(|range| (range.network(), (range, &node.name))),
             );
         }
+
         let is_down = !nodes.is_empty()
             && nodes
                 .iter()
@@ -90,6 +91,7 @@ impl Backends {
                 is_reachable,
             }
         };
+
         for (name, addresses) in services {
             self.0
                 .entry(name)
@@ -116,10 +118,10 @@ impl Backends {
         is_wanted: impl Fn(&ClusterName, &Backend) -> bool,
     ) -> BTreeMap<ClusterName, u32> {
         let count = |(cluster, backends): (&ClusterName, &Vec<Backend>)| {
-            let wanted = backends
+            let selected_backends = backends
                 .iter()
                 .filter(|backend| backend.is_reachable && is_wanted(cluster, backend));
-            let count = count_backends(wanted.map(|backend| &backend.address));
+            let count = count_backends(selected_backends.map(|backend| &backend.address));
             (cluster.clone(), u32::try_from(count).unwrap_or(u32::MAX))
         };
         self.0
@@ -148,6 +150,7 @@ impl<'a> UnreachableNodes<'a> {
                 }
             }
         }
+
         let mut nodes = Self::default();
         for ((cluster, node), _) in failures
             .into_iter()

@@ -25,26 +25,28 @@ pub enum CaError {
     Seal(#[from] SealError),
     #[error("the record of the new CA is invalid")]
     Record(#[from] serde_json::Error),
-    /// For example on another replica.
+    /// The CA was changed concurrently, for example by another replica.
     #[error("the CA was changed at the same time; try again")]
     Changed,
 }
 
-/// Shares the next step of a replacement with all replicas, and puts it into use here. `known` is the revision of
-/// [`receive`], so that two replicas cannot start with different CAs.
+/// Shares the next step of a CA replacement with all replicas, and applies it to this replica.
+///
+/// `known_revision` is the result of [`receive`]. The write fails if the record has changed since,
+/// so that two replicas cannot start with different CAs.
 ///
 /// # Errors
 /// [`CaError`] if the store or the files of the CA cannot be used.
 pub(crate) async fn share(
     pki: &Pki,
     store: &KvClient,
-    known: i64,
+    known_revision: i64,
     files: AuthorityFiles,
     now: SystemTime,
 ) -> Result<(), CaError> {
     let key = certificate_authority_key().to_string();
     let sealed = pki.seal_with_ca_in_use(&key, &serde_json::to_vec(&files)?)?;
-    if !store.replace(&key, sealed, known).await? {
+    if !store.replace(&key, sealed, known_revision).await? {
         return Err(CaError::Changed);
     }
     pki.adopt(files, now)?;
@@ -76,6 +78,7 @@ pub(crate) async fn follow(pki: &Pki, store: &KvClient) {
         if !matches!(event, FeedEvent::Upsert(_)) {
             continue;
         }
+
         let mut is_failing = false;
         let mut backoff = Backoff::default();
         while let Err(error) = receive(pki, store, SystemTime::now()).await {

@@ -33,32 +33,33 @@ use crate::store::replicas::{Replica, Replicas};
 
 /// How often a replica that is alone looks for other clusters.
 const OTHERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// After half a minute, the others have joined unless something is wrong.
+/// Number of checks (half a minute) after which a replica warns that no other replica has joined.
 const CHECKS_BEFORE_WARNING: u32 = 15;
 /// How often the leader checks that the publisher responds.
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Replicas that run have answered a new leader after this time. Longer than an election timeout.
+/// Time within which running replicas answer a new leader. It is longer than an election timeout.
 const CONTACT_TIME: Duration = Duration::from_millis(1500);
-/// After a pause of the leader, replicas that run have answered again after this time.
-const SECOND_LOOK: Duration = Duration::from_millis(300);
+/// Time within which running replicas answer a leader that was paused.
+const RECHECK_DELAY: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the leader looks for former replicas, and how long they have to be silent.
+/// How often the leader looks for members that are no longer in the list of replicas.
 const FORMER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a former replica must be unresponsive before it is removed from the Raft cluster.
 const FORMER_SILENCE: Duration = Duration::from_secs(30);
-/// How often a replica that waits says so.
+/// How often a replica logs that it is waiting for a quorum.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How the stores of several replicas form a cluster.
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
     pub replicas: Replicas,
-    /// Those that should be members by now. Empty while that is unknown.
+    /// The replicas that should currently be members. Empty while they are unknown.
     pub current: watch::Receiver<Vec<Replica>>,
     /// Certificate for connections between replicas, in both directions.
     pub certificate: CertificateFiles,
     /// Whether this replica creates the cluster, if it has no data.
     pub creates_cluster: bool,
-    /// Whether it removes all other replicas from the cluster.
+    /// Whether this replica removes all other replicas from the Raft cluster.
     pub force_new: bool,
 }
 
@@ -77,13 +78,14 @@ impl ReplicaOptions {
             force_new,
             ..
         } = self;
-        let own = replicas.own();
+        let local_replica = replicas.own();
         let CertificateFiles {
             ca,
             certificate,
             key,
         } = files;
-        // All users of the store have certificates of the same CA.
+
+        // All users of the store have certificates from the same CA, so check the common name too.
         let clients = ClientCertificates::Required {
             ca: ca.clone(),
             revocation_list: None,
@@ -98,10 +100,11 @@ impl ReplicaOptions {
             versions: TlsVersions::default(),
             cipher_suites: Vec::new(),
         };
-        engine.name.clone_from(&own.name);
+
+        engine.name.clone_from(&local_replica.name);
         engine.peers = PeerOptions {
             listen: vec![ListenUrl::https(replicas.listen(listen))],
-            advertise: vec![own.url.clone()],
+            advertise: vec![local_replica.url.clone()],
             tls: Some(PeerTls {
                 server,
                 certificate,
@@ -110,6 +113,7 @@ impl ReplicaOptions {
                 local_address: None,
             }),
         };
+
         engine.cluster.force_new = force_new;
         if !creates_cluster {
             let member = |replica: &Replica| InitialMember {
@@ -147,7 +151,7 @@ impl StoreMembers {
         Self(Members::Embedded(engine))
     }
 
-    /// `None` with an external etcd.
+    /// Returns the engine of the embedded store, or `None` with an external etcd.
     pub(crate) const fn engine(&self) -> Option<&Engine> {
         match &self.0 {
             Members::Embedded(engine) => Some(engine),
@@ -182,7 +186,7 @@ impl StoreMembers {
         urls
     }
 
-    /// ID of the member that leads, as far as this one knows.
+    /// Returns the member ID of the Raft leader, as far as this replica knows.
     pub fn leader(&self) -> Option<u64> {
         self.engine()?.status().leader
     }
@@ -195,14 +199,14 @@ impl StoreMembers {
         }
     }
 
-    /// The member that a drill has isolated, as far as this one knows.
+    /// Returns the member that a drill has isolated, as far as this replica knows.
     pub fn isolation(&self) -> Option<Isolation> {
         let key = KeyRange::Single(ISOLATION.as_bytes().into());
-        let found = self
+        let response = self
             .engine()?
             .read(|store| store.range(&RangeRequest::new(key)))
             .ok()?;
-        serde_json::from_slice(found.kvs.first()?.value()).ok()
+        serde_json::from_slice(response.kvs.first()?.value()).ok()
     }
 
     /// Whether the member of this replica leads.
@@ -225,15 +229,15 @@ pub(super) fn stopped(reason: Option<String>) -> anyhow::Error {
     )
 }
 
-/// Waits until a majority of the replicas runs.
+/// Waits until the replicas have a quorum.
 ///
 /// # Errors
 /// [`Removed`], or if the store ends.
 pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
     let waiting = async {
-        let mut logged = Instant::now();
+        let mut last_logged = Instant::now();
         while !engine.has_leader() {
-            if logged.elapsed() >= LOG_INTERVAL {
+            if last_logged.elapsed() >= LOG_INTERVAL {
                 info!("waiting for a majority of the replicas");
                 // The leader may know an earlier address of this replica.
                 match engine.announce_urls().await {
@@ -241,7 +245,7 @@ pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
                     Ok(false) => return Err(Removed.into()),
                     Err(error) => info!(error, "the other replicas have no majority either"),
                 }
-                logged = Instant::now();
+                last_logged = Instant::now();
             }
             sleep(CHECK_INTERVAL).await;
         }
@@ -263,9 +267,10 @@ pub(super) async fn check_for_other_clusters(
         .others()
         .map(|replica| vec![replica.url.clone()])
         .collect();
+
     let mut checks = 0;
     while engine.voters().len() == 1 {
-        // Of two that are alone, the first one is right.
+        // If two replicas each have a single-member cluster, the first replica in the list wins.
         if let Some(members) = engine.other_cluster(others.clone()).await
             && (members > 1 || !replicas.is_first())
         {
@@ -275,6 +280,7 @@ pub(super) async fn check_for_other_clusters(
                 replicas.own().name
             ));
         }
+
         checks += 1;
         if checks == CHECKS_BEFORE_WARNING {
             for replica in replicas.others() {
@@ -291,12 +297,16 @@ pub(super) async fn check_for_other_clusters(
     std::future::pending().await
 }
 
-/// Tells the other replicas the URL of this one if it has changed, for example because it was alone before.
+/// Updates this replica's Raft URL if it has changed, for example because the replica ran alone.
 pub(super) async fn update_own_url(engine: &Engine, url: &str) {
-    let own = engine.status().member_id;
+    let local_id = engine.status().member_id;
     loop {
         // A new member does not find itself until it has the log.
-        match engine.members().into_iter().find(|member| member.id == own) {
+        match engine
+            .members()
+            .into_iter()
+            .find(|member| member.id == local_id)
+        {
             Some(member) if member.peer_urls == [url] => return,
             Some(_) => {}
             None => {
@@ -304,7 +314,8 @@ pub(super) async fn update_own_url(engine: &Engine, url: &str) {
                 continue;
             }
         }
-        match engine.update_member(own, vec![url.to_owned()]).await {
+
+        match engine.update_member(local_id, vec![url.to_owned()]).await {
             Ok(()) => return info!(url, "changed the URL of this replica"),
             Err(error) => warn!(%error, "cannot change the URL of this replica, retrying"),
         }
@@ -314,8 +325,8 @@ pub(super) async fn update_own_url(engine: &Engine, url: &str) {
 
 /// Removes members that are no longer in the list of replicas, until the future is dropped.
 ///
-/// They count for the majority. While a list changes, not all replicas have the same one: only those that are silent
-/// for long are removed, and only if all others respond.
+/// Former members still count towards the quorum. While the list is changing, replicas may disagree
+/// about it, so a member is removed only after a long silence, and only if all listed members respond.
 pub(super) async fn remove_former_replicas(
     engine: &Engine,
     replicas: &watch::Receiver<Vec<Replica>>,
@@ -323,6 +334,7 @@ pub(super) async fn remove_former_replicas(
     let mut silent_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         sleep(FORMER_CHECK_INTERVAL).await;
+
         let is_listed = |member: &ClusterMember| {
             let replicas = replicas.borrow();
             replicas.is_empty()
@@ -336,6 +348,7 @@ pub(super) async fn remove_former_replicas(
             silent_since.clear();
             continue;
         }
+
         let silent: Vec<_> = former.iter().filter(is_silent).collect();
         silent_since.retain(|id, _| silent.iter().any(|member| member.id == *id));
         for member in silent {
@@ -367,13 +380,17 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
             leads_since = None;
             continue;
         }
-        // A new leader has not heard of anyone yet.
+        // A new leader has not heard from the other replicas yet.
         if leads_since.get_or_insert_with(Instant::now).elapsed() < CONTACT_TIME {
             continue;
         }
+
         let key = KeyRange::Single(PUBLISHER_LOCK.as_bytes().into());
-        let found = engine.read(|store| store.range(&RangeRequest::new(key)));
-        let Some(lock) = found.ok().and_then(|found| found.kvs.into_iter().next()) else {
+        let response = engine.read(|store| store.range(&RangeRequest::new(key)));
+        let Some(lock) = response
+            .ok()
+            .and_then(|response| response.kvs.into_iter().next())
+        else {
             continue;
         };
         let holder = engine
@@ -386,21 +403,24 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
         {
             continue;
         }
-        // A leader that was paused has not heard of anyone, and may no longer lead.
+
+        // A leader that was paused has not heard from any replica, and may have lost leadership.
         if engine.read_barrier().await.is_err() || !engine.status().is_leader {
             leads_since = None;
             continue;
         }
-        sleep(SECOND_LOOK).await;
+        sleep(RECHECK_DELAY).await;
         if holder.is_some_and(|holder| engine.has_contact(holder.id)) {
             continue;
         }
+
         let fence = Fence {
             key: PUBLISHER_LOCK.to_owned(),
             create_revision: lock.create_revision(),
         };
         let (_sender, fence) = watch::channel(Some(fence));
-        // After an error, another replica has the lock, or there is no majority. The next check finds out.
+        // An error means that another replica has the lock, or that there is no quorum. The next
+        // check handles both cases.
         if client.fenced(fence).delete(PUBLISHER_LOCK).await.is_ok() {
             let holder = String::from_utf8_lossy(lock.value()).into_owned();
             warn!(

@@ -64,13 +64,14 @@ impl DataDir {
     /// # Errors
     /// If it belongs to another cluster, is in use, or is not writable.
     pub fn open(path: &Path, origin: &Origin) -> anyhow::Result<Self> {
-        let wanted = ClusterIdentity::new(origin);
+        let identity = ClusterIdentity::new(origin);
         // Check before changing anything.
         let existing = read_identity(path)?;
         let shown = path.display();
         if let Some(existing) = &existing {
-            check(&path.display(), existing, &wanted)?;
+            check(&path.display(), existing, &identity)?;
         }
+
         let context = || format!("--data-dir: {shown} cannot be used");
         create_private_dir(path).with_context(context)?;
         let lock = File::options()
@@ -88,14 +89,16 @@ impl DataDir {
             }
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
         }
+
         if existing.is_none() {
-            // With a CA, the cluster exists: the operator has copied it.
+            // If there is a CA, the operator has copied it from a cluster that already exists.
             if !path.join("pki/ca.crt").exists() {
                 write_private(&path.join(CREATING), &[]).with_context(context)?;
             }
-            let text = serde_json::to_vec(&wanted).context("cannot encode cluster.json")?;
+            let text = serde_json::to_vec(&identity).context("cannot encode cluster.json")?;
             write_private(&path.join("cluster.json"), &text).with_context(context)?;
         }
+
         Ok(Self {
             path: path.to_owned(),
             is_new: existing.is_none(),
@@ -103,7 +106,7 @@ impl DataDir {
         })
     }
 
-    /// Whether no apiserver has used it before.
+    /// Returns whether no apiserver has used the directory before.
     pub const fn is_new(&self) -> bool {
         self.is_new
     }
@@ -115,8 +118,8 @@ impl DataDir {
 
     /// Whether the other replicas are removed from the cluster, if `--force-new-cluster` is `set`.
     ///
-    /// A service restarts with the same settings. The others have joined again by then, and must not be removed once
-    /// more.
+    /// The flag takes effect only once, because a service manager restarts the apiserver with the
+    /// same flags. By then the other replicas have rejoined, and must not be removed again.
     ///
     /// # Errors
     /// If the directory is not writable.
@@ -158,7 +161,7 @@ impl DataDir {
         remove_file(&self.join(name)).context("--data-dir")
     }
 
-    /// Returns the path of a file or directory in it.
+    /// Returns the path of an entry in the data directory.
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
@@ -182,10 +185,8 @@ pub(crate) fn renew_id(data_dir: &Path) -> anyhow::Result<()> {
 /// # Errors
 /// If the directory is not writable.
 pub(crate) fn put_aside(data_dir: &Path, name: &str) -> anyhow::Result<()> {
-    let (current, aside) = (
-        data_dir.join(name),
-        data_dir.join(format!("{name}.outdated")),
-    );
+    let current = data_dir.join(name);
+    let aside = data_dir.join(format!("{name}.outdated"));
     if current.exists() {
         remove_dir(&aside)?;
         std::fs::rename(&current, &aside)
@@ -240,7 +241,7 @@ pub(crate) fn check_copy(shown: &str, copy: &[u8], origin: &Origin) -> anyhow::R
 fn check(
     shown: &dyn Display,
     existing: &ClusterIdentity,
-    wanted: &ClusterIdentity,
+    identity: &ClusterIdentity,
 ) -> anyhow::Result<()> {
     let advice = "use another data directory, because identities and certificates depend on it";
     let ClusterIdentity {
@@ -249,19 +250,19 @@ fn check(
         max_clusters,
     } = existing;
     ensure!(
-        *name == wanted.name,
+        *name == identity.name,
         "--cluster: {shown} belongs to cluster {name}, not {}; {advice}",
-        wanted.name
+        identity.name
     );
     ensure!(
-        *id == wanted.id,
+        *id == identity.id,
         "--cluster-id: {shown} belongs to a cluster with ID {id}, not {}; {advice}",
-        wanted.id
+        identity.id
     );
     ensure!(
-        *max_clusters == wanted.max_clusters,
+        *max_clusters == identity.max_clusters,
         "--max-clusters: {shown} belongs to a mesh of up to {max_clusters} clusters, not {}; {advice}",
-        wanted.max_clusters
+        identity.max_clusters
     );
     Ok(())
 }

@@ -32,19 +32,19 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const START_LOCK_TTL: Duration = Duration::from_secs(10);
 const START_LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lists the `current` replicas as members. The others listen at the same `port` as the one with the name `own`.
+/// Lists the `current` replicas as members. All replicas are assumed to listen on the same `port`.
 pub(super) fn members(
-    own: String,
+    own_name: String,
     advertise: Vec<String>,
     port: u16,
     current: watch::Receiver<Vec<Replica>>,
 ) -> ProxyMembers {
     Arc::new(move || {
         let current = current.borrow();
-        let others = current.iter().filter(|replica| replica.name != own);
+        let others = current.iter().filter(|replica| replica.name != own_name);
         let all = others
             .map(|replica| (replica.name.clone(), vec![replica.url_with_port(port)]))
-            .chain([(own.clone(), advertise.clone())]);
+            .chain([(own_name.clone(), advertise.clone())]);
         let member = |((name, client_urls), id)| ClusterMember {
             id,
             name,
@@ -106,29 +106,33 @@ impl Owner {
     /// Refuses an etcd that another installation uses, or Cilium. The publisher would delete their records.
     pub(super) async fn claim(&self, store: &KvClient) -> anyhow::Result<()> {
         const ADVICE: &str = "use another etcd, or delete its keys below cilium/ and landbridge/";
-        let (key, own) = (Self::key(), self.value()?);
-        let found = match store.get(&key).await? {
-            Some(found) => found,
-            // An owner writes its record before all others, so it is read after them.
+
+        let key = Self::key();
+        let own_value = self.value()?;
+        let record = match store.get(&key).await? {
+            Some(record) => record,
+            // Read the owner record again: an owner writes it before any other record, and may have
+            // done so since the first read.
             None if !store.list("cilium/").await?.key_values.is_empty() => {
-                let found = store.get(&key).await?;
-                found.with_context(|| {
+                let record = store.get(&key).await?;
+                record.with_context(|| {
                     format!("--kvstore-endpoints: this etcd has records of Cilium; {ADVICE}")
                 })?
             }
             None => match store
-                .create(&key, own.clone().into_bytes(), None)
+                .create(&key, own_value.clone().into_bytes(), None)
                 .await
                 .map_err(with_advice)?
             {
                 Creation::Created { .. } => return Ok(()),
-                Creation::Exists(found) => found,
+                Creation::Exists(record) => record,
             },
         };
-        let found = String::from_utf8_lossy(&found.value);
-        let (name, cas) = found.split_once('\n').unwrap_or_default();
+
+        let record = String::from_utf8_lossy(&record.value);
+        let (name, cas) = record.split_once('\n').unwrap_or_default();
         ensure!(
-            blocks(cas).any(|ca| own.contains(ca.trim())),
+            blocks(cas).any(|ca| own_value.contains(ca.trim())),
             "--kvstore-endpoints: this etcd belongs to another installation, of cluster {name:?}; {ADVICE}"
         );
         Ok(())
@@ -148,9 +152,10 @@ impl Owner {
             {
                 written = value;
             }
-            // A full etcd grants no lease. Its list of alarms would need the role root.
-            let tried = async { store.keep_lease(START_LOCK_TTL).await?.revoke().await };
-            let is_etcd_full = tried.await.is_err_and(|error| is_full(&error));
+
+            // Probe with a lease, which a full etcd refuses. Listing alarms would need the root role.
+            let lease_probe = async { store.keep_lease(START_LOCK_TTL).await?.revoke().await };
+            let is_etcd_full = lease_probe.await.is_err_and(|error| is_full(&error));
             space.send_replace(StoreSpace {
                 is_etcd_full,
                 ..StoreSpace::default()

@@ -4,9 +4,10 @@
 //! Isolation in landbridge/lock/, with a lease ─► each replica: blocks its connections with the member
 //! ```
 //!
-//! - The connections are blocked in memory only, and for the lease at most. So the fault ends if its drill or an apiserver
-//!   stops, and whatever is in the store.
-//! - The isolated member does not see changes of the record. The others do, and block it long enough.
+//! - Connections are blocked in memory only, and at most for the lease. So the fault ends when its
+//!   drill or an apiserver stops, regardless of what the store contains.
+//! - The isolated member cannot see changes of the record. The other members can, and keep blocking
+//!   it for as long as needed.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub struct Isolation {
     pub fault: String,
     /// ID of the member.
     pub member: u64,
-    /// Duration from the last change of the record on.
+    /// Duration of the isolation in milliseconds, counted from the last change of the record.
     pub lease_millis: u32,
     /// End of the lease, in milliseconds since 1970. For users only, since clocks differ.
     pub end: i64,
@@ -57,16 +58,18 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
             },
             () = ended => None,
         };
+
         let was_isolated = deadline.is_some();
         deadline = isolation.as_ref().map(|isolation| {
             Instant::now() + Duration::from_millis(isolation.lease_millis.into()).min(MAX_LEASE)
         });
         let member = isolation.as_ref().map(|isolation| isolation.member);
-        // A renewed lease leaves no gap, in which the member could call the others.
+        // Do not heal the partition when the lease is renewed: the member could use the gap.
         if member != isolated {
             engine.partition().heal();
         }
         isolated = member;
+
         if let Some(Isolation { fault, member, .. }) = isolation {
             isolate(engine, member);
             if !was_isolated {
@@ -84,13 +87,13 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
 
 /// Blocks the connections of this member with `isolated`, or with all others if it is `isolated` itself.
 fn isolate(engine: &Engine, isolated: u64) {
-    let own = engine.status().member_id;
+    let local_id = engine.status().member_id;
     let others = engine
         .members()
         .into_iter()
         .map(|member| member.id)
-        .filter(|id| *id != own);
-    for other in others.filter(|other| own == isolated || *other == isolated) {
+        .filter(|id| *id != local_id);
+    for other in others.filter(|other| local_id == isolated || *other == isolated) {
         for direction in [Direction::To, Direction::From] {
             engine.partition().cut(other, direction);
         }

@@ -38,6 +38,7 @@ impl StoreMembers {
                 [([], ConstGauge::new(i64::from(is_true)))],
             )?;
         }
+
         let Some(engine) = self.engine() else {
             return Ok(());
         };
@@ -62,6 +63,7 @@ impl StoreMembers {
                 [([], ConstCounter::new(counter.get()))],
             )?;
         }
+
         encode_durations(
             encoder,
             "etcd_disk_wal_fsync_duration",
@@ -83,6 +85,7 @@ fn encode_durations(
     // The counters change while they are read.
     let count = durations.count.get().max(in_buckets);
     buckets.push((f64::INFINITY, count - in_buckets));
+
     let seconds = Duration::from_nanos(durations.sum_nanoseconds.get()).as_secs_f64();
     let mut metric =
         encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;

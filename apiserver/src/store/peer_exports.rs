@@ -16,27 +16,29 @@ pub(crate) struct PeerExports {
     peers: RecordFeed<(ClusterName, Peer)>,
     canaries: RecordFeed<()>,
     exports: RecordFeed<(ClusterName, Arc<ExportedService>)>,
-    /// `None` after a change.
+    /// Cache of the exports, grouped by service. A change resets it to `None`.
     by_service: Option<Arc<Exports>>,
 }
 
 impl PeerExports {
     /// Waits until all records were read once.
     pub(crate) async fn open(client: &KvClient) -> Self {
-        let peer = |found: &KeyValue| {
+        let peer = |key_value: &KeyValue| {
             Some((
-                found.key.rsplit('/').next()?.parse().ok()?,
-                Peer::decode(&found.key, &found.value).ok()?,
+                key_value.key.rsplit('/').next()?.parse().ok()?,
+                Peer::decode(&key_value.key, &key_value.value).ok()?,
             ))
         };
-        let export = |found: &KeyValue| {
-            let (keyspace, RecordName::ServiceExport(name)) = Layout::Cache.parse(&found.key)?
+        let export = |key_value: &KeyValue| {
+            let (keyspace, RecordName::ServiceExport(name)) =
+                Layout::Cache.parse(&key_value.key)?
             else {
                 return None;
             };
-            let export = ExportedService::decode(&keyspace, &name, &found.value).ok()?;
+            let export = ExportedService::decode(&keyspace, &name, &key_value.value).ok()?;
             Some((keyspace.cluster, Arc::new(export)))
         };
+
         Self {
             peers: RecordFeed::open(client, &Peer::prefix(), peer).await,
             canaries: RecordFeed::open(client, &SYNCED_PREFIX, |_| Some(())).await,
@@ -50,7 +52,7 @@ impl PeerExports {
         }
     }
 
-    /// Cancel safe.
+    /// Waits until a peer, a canary or an export changes. This method is cancel safe.
     pub(crate) async fn changed(&mut self) {
         tokio::select! {
             () = self.peers.changed() => {}
@@ -77,7 +79,7 @@ impl PeerExports {
 
     /// Returns the same value as before if no export has changed.
     pub(crate) fn exports(&mut self) -> Arc<Exports> {
-        // A canary is written after the records, but has a feed of its own.
+        // Canaries are written after the exports but arrive on a separate feed, which may be ahead.
         if self.exports.catch_up() {
             self.by_service = None;
         }

@@ -5,8 +5,8 @@
 //! pods, nodes ───────────────────► Situation ─► Step: run, join, wait, or found a new generation from the copies
 //! ```
 //!
-//! - A member is gone only for a fact: its Node is deleted, its pod has ended on a node that responds, or it has no data.
-//!   A node that does not respond may still have a majority with others.
+//! - A member counts as gone only on hard evidence: its Node is deleted, its pod has ended on a node
+//!   that responds, or it has no data. An unresponsive node may still be part of a quorum.
 //! - Only one replica can replace the `ConfigMap`. So a store is rebuilt once, and members of the former generation stop.
 //! - This module is pure. `kubernetes` reads and writes the objects.
 
@@ -22,7 +22,7 @@ pub(crate) use self::kubernetes::Placement;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Members {
-    /// Empty for a store from before this record.
+    /// Changes each time the store is rebuilt. Empty for a store that predates this record.
     generation: String,
     members: BTreeMap<String, Member>,
 }
@@ -30,7 +30,7 @@ struct Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Member {
-    /// For clients.
+    /// The member's client URLs.
     urls: Vec<String>,
     has_lost_data: bool,
 }
@@ -38,17 +38,17 @@ struct Member {
 /// A pod of the apiserver.
 #[derive(Clone, Debug, Default)]
 struct Pod {
-    /// For Raft. `None` while it has no address, or is being deleted.
+    /// The pod's Raft URL. `None` while the pod has no address or is being deleted.
     url: Option<String>,
-    /// Then its store has a leader, as far as Kubernetes knows.
+    /// Whether the pod is ready, which means that its store has a leader as far as Kubernetes knows.
     is_ready: bool,
 }
 
-/// What Kubernetes knows.
+/// The state of the replicas according to the Kubernetes API.
 #[derive(Clone, Debug, Default)]
 struct Situation {
     record: Option<Members>,
-    /// By node.
+    /// The apiserver pods by node name.
     pods: BTreeMap<String, Pod>,
     /// The nodes of members and pods that exist, and whether they respond.
     nodes: BTreeMap<String, bool>,
@@ -62,55 +62,61 @@ enum Step {
     Join,
     /// Tells the others that this member has no data.
     ReportLoss,
-    /// Starts a new generation, because these members are gone. None are in a new cluster.
+    /// Founds a new generation of the store, because these members are gone. The set is empty for a
+    /// new cluster.
     Found(BTreeSet<String>),
     Wait,
 }
 
 impl Situation {
-    /// Pods on deleted nodes stay for a minute.
+    /// Returns the pods on existing nodes. The pods of a deleted node linger for a minute.
     fn pods(&self) -> impl Iterator<Item = (&String, &Pod)> {
         self.pods
             .iter()
             .filter(|(node, _)| self.nodes.contains_key(*node))
     }
 
-    fn has_ready_pod_besides(&self, own: &str) -> bool {
+    fn has_ready_pod_besides(&self, own_node: &str) -> bool {
         self.pods()
-            .any(|(node, pod)| node != own && pod.is_ready && self.nodes[node])
+            .any(|(node, pod)| node != own_node && pod.is_ready && self.nodes[node])
     }
 
-    /// Returns the members that are gone, if the others cannot be a majority.
-    fn lost_majority(&self, own: &str) -> Option<BTreeSet<String>> {
+    /// Returns the members that are gone, if the remaining members cannot form a quorum.
+    fn lost_majority(&self, own_node: &str) -> Option<BTreeSet<String>> {
         let members = &self.record.as_ref()?.members;
         let is_gone = |node: &String| {
-            self.nodes
-                .get(node)
-                .is_none_or(|responds| *responds && node != own && !self.pods.contains_key(node))
+            self.nodes.get(node).is_none_or(|responds| {
+                *responds && node != own_node && !self.pods.contains_key(node)
+            })
         };
         let gone = members
             .iter()
             .filter(|(node, member)| member.has_lost_data || is_gone(node));
         let gone: BTreeSet<String> = gone.map(|(node, _)| node.clone()).collect();
-        // The record may be behind.
-        (!gone.is_empty() && gone.len() * 2 >= members.len() && !self.has_ready_pod_besides(own))
-            .then_some(gone)
+
+        // The member record may be outdated, so another ready pod counts as proof of a quorum.
+        (!gone.is_empty()
+            && gone.len() * 2 >= members.len()
+            && !self.has_ready_pod_besides(own_node))
+        .then_some(gone)
     }
 
-    /// Decides how the replica on node `own` starts. `data` is the generation of the store on that node.
-    fn step(&self, own: &str, data: Option<&str>) -> Step {
-        let has_leader = self.has_ready_pod_besides(own);
+    /// Decides how the replica on node `own_node` starts. `data_generation` is the generation of the store on that node.
+    fn step(&self, own_node: &str, data_generation: Option<&str>) -> Step {
+        let has_leader = self.has_ready_pod_besides(own_node);
         let Some(record) = &self.record else {
-            return match (data, has_leader) {
+            return match (data_generation, has_leader) {
                 (Some(_), _) => Step::Run,
                 (None, true) => Step::Join,
                 (None, false) => Step::Found(BTreeSet::new()),
             };
         };
-        let (member, has_data) = (record.members.get(own), data == Some(&record.generation));
-        match self.lost_majority(own) {
+
+        let member = record.members.get(own_node);
+        let has_data = data_generation == Some(&record.generation);
+        match self.lost_majority(own_node) {
             // A replica on a deleted node is about to be stopped.
-            Some(gone) if self.nodes.contains_key(own) => Step::Found(gone),
+            Some(gone) if self.nodes.contains_key(own_node) => Step::Found(gone),
             None if has_data && (member.is_some() || !has_leader) => Step::Run,
             None if has_leader => Step::Join,
             None if member.is_some_and(|member| !member.has_lost_data) => Step::ReportLoss,

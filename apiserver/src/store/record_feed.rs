@@ -1,4 +1,4 @@
-//! Records of the local store for one task, which need not be copied at each change.
+//! A view of records in the local store that a single task owns, so that a change needs no copy.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ impl<T: PartialEq> RecordFeed<T> {
         }
     }
 
-    /// By key.
+    /// Returns the decoded records by store key.
     pub(crate) const fn records(&self) -> &BTreeMap<String, T> {
         &self.records
     }
@@ -66,7 +66,7 @@ impl<T: PartialEq> RecordFeed<T> {
 
     fn apply(&mut self, event: FeedEvent) -> bool {
         let (record, key) = match event {
-            FeedEvent::Upsert(found) => ((self.decode)(&found), found.key),
+            FeedEvent::Upsert(key_value) => ((self.decode)(&key_value), key_value.key),
             FeedEvent::Delete { key, .. } => (None, key),
             _ => return false,
         };

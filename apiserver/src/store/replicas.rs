@@ -15,6 +15,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// All replicas, including this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replicas {
+    /// Index of this replica in `all`.
     own: usize,
     all: Vec<Replica>,
 }
@@ -27,7 +28,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// The URL of another port of its host.
+    /// Returns the URL of another port on the replica's host.
     pub(crate) fn url_with_port(&self, port: u16) -> String {
         let (host, _) = self.url.rsplit_once(':').expect("the URL was parsed");
         format!("{host}:{port}")
@@ -37,12 +38,10 @@ impl Replica {
         url_port(&self.url).expect("the URL was parsed")
     }
 
-    /// Whether a store listens for other replicas there.
+    /// Returns whether the replica's URL accepts TCP connections.
     pub(crate) async fn accepts_connections(&self) -> bool {
-        let (host, port) = (
-            url_host(&self.url).unwrap_or_default(),
-            url_port(&self.url).unwrap_or_default(),
-        );
+        let host = url_host(&self.url).unwrap_or_default();
+        let port = url_port(&self.url).unwrap_or_default();
         matches!(
             timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await,
             Ok(Ok(_))
@@ -54,8 +53,11 @@ impl Replicas {
     /// Parses `--replicas` and `--name`. `None` if there is only one replica.
     ///
     /// # Errors
-    /// If an entry is not `<name>=https://<host>:<port>`, or `own` is missing or not in the list.
-    pub(crate) fn parse(replicas: &[String], own: Option<&str>) -> anyhow::Result<Option<Self>> {
+    /// If an entry is not `<name>=https://<host>:<port>`, or `own_name` is missing or not in the list.
+    pub(crate) fn parse(
+        replicas: &[String],
+        own_name: Option<&str>,
+    ) -> anyhow::Result<Option<Self>> {
         let mut all: Vec<Replica> = Vec::new();
         for entry in replicas {
             let parsed = entry
@@ -79,20 +81,23 @@ impl Replicas {
                 url: url.to_owned(),
             });
         }
+
         let names = comma_separated(all.iter().map(|replica| &replica.name));
-        let Some(own) = own else {
+        let Some(own_name) = own_name else {
             ensure!(
                 all.is_empty(),
                 "--name: missing, use the one of {names} that runs here"
             );
             return Ok(None);
         };
-        let own = all.iter().position(|replica| replica.name == own);
-        let own = own.with_context(|| format!("--name: not in --replicas, which has {names}"))?;
+
+        let own_index = all.iter().position(|replica| replica.name == own_name);
+        let own =
+            own_index.with_context(|| format!("--name: not in --replicas, which has {names}"))?;
         Ok(Some(Self { own, all }))
     }
 
-    /// This replica is the first one only if it is alone.
+    /// Creates a list with this replica at the end, so that it is the first replica only if alone.
     pub(crate) fn after_others(own: Replica, mut others: Vec<Replica>) -> Self {
         others.push(own);
         Self {

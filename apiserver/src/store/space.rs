@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-/// A peer or an agent that was away for longer lists all records again.
+/// How much history the store keeps. A peer or agent that was disconnected for longer lists all
+/// records again.
 pub(super) const HISTORY: CompactionMode = CompactionMode::Periodic(Duration::from_mins(5));
 
 pub(super) const ETCD_IS_FULL: &str =
@@ -23,13 +24,18 @@ pub(super) const ETCD_IS_FULL: &str =
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Above this usage, the history is compacted and a problem is reported.
+const NEARLY_FULL_PERCENT: u64 = 80;
+/// Above this usage, the `NOSPACE` alarm is not cleared.
+const KEEP_ALARM_PERCENT: u64 = 90;
+
 /// Size of the store with its history, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
     pub used: u64,
     /// At this size, the store refuses writes.
     pub limit: u64,
-    /// Of an external etcd, only this is known.
+    /// Whether an external etcd is full. Its size and limit are unknown.
     pub is_etcd_full: bool,
 }
 
@@ -44,7 +50,7 @@ impl StoreSpace {
         if is_etcd_full {
             return Some(ETCD_IS_FULL.to_owned());
         }
-        self.uses_more_than(80).then(|| {
+        self.uses_more_than(NEARLY_FULL_PERCENT).then(|| {
             format!(
                 "the store has {} of {} MiB, and refuses writes when it is full; delete objects that are no \
                  longer needed, or disconnect a cluster",
@@ -71,7 +77,9 @@ impl StoreSpace {
 pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut freed_to, mut is_failing) = (0, false);
+    let mut freed_to = 0;
+    let mut is_failing = false;
+
     loop {
         ticks.tick().await;
         let result = free_space(&engine, &mut freed_to).await;
@@ -87,8 +95,8 @@ pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>)
 
 /// Deletes the history if the store is nearly full, and clears the alarm if it has space.
 ///
-/// `freed_to` is the size after the last deletion. The next one waits until there is history worth deleting:
-/// readers have to start again after each.
+/// `freed_to` is the size in bytes after the last compaction. The next compaction waits until the
+/// store has grown by 5% of its limit, because readers have to start over after each compaction.
 async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeError> {
     let space = StoreSpace::of(engine);
     *freed_to = space.used.min(*freed_to);
@@ -97,10 +105,13 @@ async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeEr
         .into_iter()
         .filter(|alarm| alarm.kind == AlarmKind::NoSpace)
         .collect();
+
     // A store that refuses writes does not grow, but deleted records become history.
     let is_worth_it = !alarms.is_empty() || space.used > freed_to.saturating_add(space.limit / 20);
     let revision = engine.read(Store::revision);
-    if space.uses_more_than(80) && is_worth_it && engine.read(Store::compacted_revision) < revision
+    if space.uses_more_than(NEARLY_FULL_PERCENT)
+        && is_worth_it
+        && engine.read(Store::compacted_revision) < revision
     {
         engine.propose(Command::Compact { revision }).await?;
         engine.compaction_finished().await;
@@ -111,7 +122,8 @@ async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeEr
             used, limit, "the store was nearly full, deleted its history"
         );
     }
-    if StoreSpace::of(engine).uses_more_than(90) {
+
+    if StoreSpace::of(engine).uses_more_than(KEEP_ALARM_PERCENT) {
         return Ok(());
     }
     for alarm in alarms {

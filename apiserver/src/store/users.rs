@@ -34,7 +34,7 @@ use crate::pki::user::User;
 pub enum Admission {
     /// The cluster has not published all of its own records yet.
     Administrators,
-    /// Also connected clusters, which read only those records.
+    /// Connected clusters are admitted too, because they read only this cluster's own records.
     Peers,
     Everyone,
 }
@@ -54,16 +54,17 @@ pub fn access_rules<'a>(
             .or_default()
             .push(key.fingerprint);
     }
-    let agents = nodes
-        .into_iter()
-        .cloned()
-        .map(User::Agent)
-        .chain([User::Local]);
-    let agents = agents.filter(|_| admission >= Admission::Everyone);
-    let readers = readers.into_iter().cloned().map(User::Remote);
-    let readers = readers.filter(|_| admission >= Admission::Peers);
-    let users = [User::Admin].into_iter().chain(agents).chain(readers);
-    let grants = users.map(|user| grant(cluster, &user)).map(|grant| {
+
+    let mut users = vec![User::Admin];
+    if admission >= Admission::Everyone {
+        users.extend(nodes.into_iter().cloned().map(User::Agent));
+        users.push(User::Local);
+    }
+    if admission >= Admission::Peers {
+        users.extend(readers.into_iter().cloned().map(User::Remote));
+    }
+
+    let grants = users.iter().map(|user| grant(cluster, user)).map(|grant| {
         let revoked = revoked_by_user
             .get(grant.user.as_str())
             .cloned()
@@ -73,10 +74,11 @@ pub fn access_rules<'a>(
     AccessRules::ByUser(grants.collect())
 }
 
-/// Returns rules that admit only the apiserver itself. Until it has read the revoked keys, no other can be trusted.
-pub fn rules_at_start(cluster: &ClusterName, own: &ClientKey) -> AccessRules {
+/// Returns rules that admit only the apiserver itself. No other client can be trusted until the
+/// revoked keys have been read.
+pub fn rules_at_start(cluster: &ClusterName, apiserver_key: &ClientKey) -> AccessRules {
     AccessRules::ByUser(vec![Grant {
-        only_key: Some(own.fingerprint),
+        only_key: Some(apiserver_key.fingerprint),
         ..grant(cluster, &User::Admin)
     }])
 }
@@ -88,50 +90,40 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
     let configs = || prefix(CLUSTER_CONFIG_PREFIX);
     let canaries = || prefix("cilium/synced/");
     let area = |area: Area| range(&area.prefix());
-    let (root, read, write) = match user {
-        User::Admin => (true, vec![], vec![]),
-        User::Local => (
-            false,
-            vec![heartbeat(), cache(), configs(), canaries()],
-            vec![],
-        ),
+
+    let mut read = Vec::new();
+    let mut write = Vec::new();
+    match user {
+        // The administrator is root and needs no key ranges. Hubble has no access to the store.
+        User::Admin | User::Hubble => {}
+        User::Local => read.extend([heartbeat(), cache(), configs(), canaries()]),
         User::Agent(node) => {
-            let areas = [Area::Shared, Area::Local, Area::Health, Area::Epochs].map(area);
-            let read = [heartbeat(), state(), cache(), configs(), canaries()]
-                .into_iter()
-                .chain(areas);
-            let read = read.chain([prefix(&WorkloadCertificates::key(node).to_string())]);
-            (
-                false,
-                read.collect(),
-                [
-                    NodeReport::key(node),
-                    NodeKeys::key(node),
-                    NodeEpochs::key(node),
-                    NodeGateways::key(node),
-                    GatewayLease::key(node),
-                    WorkloadRequests::key(node),
-                ]
-                .map(|key| single(&key.to_string()))
-                .into(),
-            )
-        }
-        User::Remote(_) => {
-            let config = single(&cluster_config_key(cluster));
-            let read = vec![
-                heartbeat(),
-                state(),
-                config,
-                range(&synced_prefix(cluster)),
-                area(Area::Shared),
+            read.extend([heartbeat(), state(), cache(), configs(), canaries()]);
+            read.extend([Area::Shared, Area::Local, Area::Health, Area::Epochs].map(area));
+            read.push(prefix(&WorkloadCertificates::key(node).to_string()));
+
+            let node_keys = [
+                NodeReport::key(node),
+                NodeKeys::key(node),
+                NodeEpochs::key(node),
+                NodeGateways::key(node),
+                GatewayLease::key(node),
+                WorkloadRequests::key(node),
             ];
-            (false, read, vec![])
+            write.extend(node_keys.map(|key| single(&key.to_string())));
         }
-        User::Hubble => (false, vec![], vec![]),
-    };
+        User::Remote(_) => read.extend([
+            heartbeat(),
+            state(),
+            single(&cluster_config_key(cluster)),
+            range(&synced_prefix(cluster)),
+            area(Area::Shared),
+        ]),
+    }
+
     Grant {
         user: user.common_name(cluster),
-        root,
+        root: *user == User::Admin,
         read,
         write,
         ..Grant::default()

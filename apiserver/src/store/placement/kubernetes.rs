@@ -31,10 +31,11 @@ const PODS: &str = "app.kubernetes.io/name=landbridge-apiserver";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Members have to be gone this long. A pod that was deleted often returns to its node, and a kubelet registers its node again.
+/// How long members must be gone before the store is rebuilt. A deleted pod often returns to its
+/// node, and a kubelet registers a deleted node again.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(15);
 
-/// The place of this replica.
+/// Manages this replica's membership in the store when Kubernetes schedules the replicas.
 #[derive(Clone)]
 pub(crate) struct Placement {
     client: Client,
@@ -78,9 +79,10 @@ impl Placement {
     /// # Errors
     /// If the directory is not writable.
     pub(crate) async fn prepare(&self) -> anyhow::Result<Replicas> {
-        let (mut last, mut since) = (None, Instant::now());
+        let mut last_state = None;
+        let mut state_since = Instant::now();
         loop {
-            let data = self
+            let data_generation = self
                 .data_dir
                 .join("store")
                 .exists()
@@ -93,24 +95,28 @@ impl Placement {
                         error = format!("{error:#}"),
                         "cannot find the other replicas"
                     );
-                    if data.is_some() {
-                        // The store knows its members.
+                    if data_generation.is_some() {
+                        // The local data includes the member list, so the store can start anyway.
                         return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
                     }
-                    last = None;
+                    last_state = None;
                     sleep(CHECK_INTERVAL).await;
                     continue;
                 }
             };
-            let step = situation.step(&self.own.name, data.as_deref());
+
+            let step = situation.step(&self.own.name, data_generation.as_deref());
             let mut record = situation.record.clone().unwrap_or_default();
             let state = Some((step.clone(), record.generation.clone()));
-            if state != last {
+            if state != last_state {
                 info!(?step, members = ?record.members.keys(), "looked for the other replicas");
-                (last, since) = (state, Instant::now());
+                last_state = state;
+                state_since = Instant::now();
             }
+
             match step {
-                // Alone in the list, a replica that has never finished joining would create a cluster.
+                // List the other members too. A replica that never finished joining would create a
+                // new cluster if it were alone in the list.
                 Step::Run => {
                     return Ok(Replicas::after_others(
                         self.own.clone(),
@@ -132,7 +138,9 @@ impl Placement {
                         .has_lost_data = true;
                     self.write(&record, version).await;
                 }
-                Step::Found(gone) if gone.is_empty() || since.elapsed() >= CONFIRMATION_TIME => {
+                Step::Found(gone)
+                    if gone.is_empty() || state_since.elapsed() >= CONFIRMATION_TIME =>
+                {
                     let generation = format!("{:016x}", fastrand::u64(..));
                     let record = Members {
                         generation,
@@ -155,10 +163,12 @@ impl Placement {
         }
     }
 
-    /// Keeps the record current while this replica leads. `store` is set once that runs; `placed` gets the replicas with a pod.
+    /// Keeps the member record up to date while this replica is the leader.
+    ///
+    /// `store` has a value once the store is running. `placed` receives the replicas that have a pod.
     ///
     /// # Errors
-    /// It ends only if this replica has to start again, because its store has no future.
+    /// If this replica must restart, because the store was rebuilt or has lost its quorum for good.
     pub(crate) async fn follow(
         self,
         store: watch::Receiver<Option<StoreMembers>>,
@@ -175,19 +185,20 @@ impl Placement {
                     is_current,
                     "another replica has rebuilt the store; this one joins it at its next start"
                 );
+
                 let engine = store
                     .borrow()
                     .as_ref()
                     .and_then(StoreMembers::engine)
                     .cloned();
-                if let Some(gone) = situation
-                    .lost_majority(&self.own.name)
-                    .filter(|_| !engine.as_ref().is_some_and(Engine::has_leader))
+                if let Some(gone) = situation.lost_majority(&self.own.name)
+                    && !engine.as_ref().is_some_and(Engine::has_leader)
                 {
                     bail!(
                         "the members on the nodes {gone:?} are gone; this replica rebuilds the store at its next start"
                     );
                 }
+
                 placed.send_replace(
                     self.others(&situation)
                         .into_iter()
@@ -254,6 +265,7 @@ impl Placement {
                         .chain([self.own.clone()])
                         .collect(),
                 );
+
                 let members = store
                     .borrow()
                     .iter()
@@ -272,6 +284,7 @@ impl Placement {
                     members,
                     ..Members::default()
                 };
+
                 let is_known = situation.record.is_some_and(|known| {
                     known.members.keys().eq(record.members.keys())
                         && known.members.get(&self.own.name) == record.members.get(&self.own.name)
@@ -351,45 +364,59 @@ impl Placement {
     }
 
     async fn read_objects(&self) -> anyhow::Result<Seen> {
-        let found = self.config_maps().get_opt(CONFIG_MAP).await?;
+        let config_map = self.config_maps().get_opt(CONFIG_MAP).await?;
         // A damaged record is replaced like a missing one.
-        let record = found.as_ref().and_then(|found| {
-            serde_json::from_str::<Members>(found.data.as_ref()?.get(RECORD)?).ok()
+        let record = config_map.as_ref().and_then(|config_map| {
+            serde_json::from_str::<Members>(config_map.data.as_ref()?.get(RECORD)?).ok()
         });
         let mut situation = Situation {
             record,
             ..Situation::default()
         };
+
+        self.read_pods(&mut situation).await?;
+        self.read_nodes(&mut situation).await?;
+
+        let version = config_map.and_then(|config_map| config_map.metadata.resource_version);
+        Ok((situation, version))
+    }
+
+    /// Adds the apiserver pods that are scheduled and have not ended.
+    async fn read_pods(&self, situation: &mut Situation) -> anyhow::Result<()> {
         for pod in Api::<core::Pod>::namespaced(self.client.clone(), &self.namespace)
             .list(&ListParams::default().labels(PODS))
             .await?
         {
             let status = pod.status.unwrap_or_default();
             let has_ended = matches!(status.phase.as_deref(), Some("Failed" | "Succeeded"));
-            let Some(node) = pod
-                .spec
-                .and_then(|spec| spec.node_name)
-                .filter(|_| !has_ended)
-            else {
+            if has_ended {
+                continue;
+            }
+            let Some(node) = pod.spec.and_then(|spec| spec.node_name) else {
                 continue;
             };
+
             let known = situation.pods.entry(node).or_default();
             if pod.metadata.deletion_timestamp.is_none() {
                 let address = status
                     .host_ip
                     .and_then(|address| address.parse::<IpAddr>().ok());
-                *known = Pod {
-                    url: address.map(|address| {
-                        format!("https://{}", SocketAddr::new(address, self.raft_port))
-                    }),
-                    is_ready: status
-                        .conditions
-                        .iter()
-                        .flatten()
-                        .any(|found| found.type_ == "Ready" && found.status == "True"),
-                };
+                *known =
+                    Pod {
+                        url: address.map(|address| {
+                            format!("https://{}", SocketAddr::new(address, self.raft_port))
+                        }),
+                        is_ready: status.conditions.iter().flatten().any(|condition| {
+                            condition.type_ == "Ready" && condition.status == "True"
+                        }),
+                    };
             }
         }
+        Ok(())
+    }
+
+    /// Adds the nodes of all members and pods, and whether each node responds.
+    async fn read_nodes(&self, situation: &mut Situation) -> anyhow::Result<()> {
         let members = situation
             .record
             .iter()
@@ -412,14 +439,13 @@ impl Placement {
                     .flatten();
                 situation.nodes.insert(
                     name,
-                    conditions.any(|found| found.type_ == "Ready" && found.status != "Unknown"),
+                    conditions.any(|condition| {
+                        condition.type_ == "Ready" && condition.status != "Unknown"
+                    }),
                 );
             }
         }
-        Ok((
-            situation,
-            found.and_then(|found| found.metadata.resource_version),
-        ))
+        Ok(())
     }
 
     /// Writes the record, unless another replica has written it since this version. Returns whether it is written.
@@ -430,8 +456,8 @@ impl Placement {
             .flat_map(|member| member.urls.clone())
             .collect();
         let mut object = core::ConfigMap::default();
-        (object.metadata.name, object.metadata.resource_version) =
-            (Some(CONFIG_MAP.to_owned()), version);
+        object.metadata.name = Some(CONFIG_MAP.to_owned());
+        object.metadata.resource_version = version;
         object.data = Some(
             [
                 (RECORD.to_owned(), json!(record).to_string()),
@@ -439,6 +465,7 @@ impl Placement {
             ]
             .into(),
         );
+
         let written = match object.metadata.resource_version {
             None => {
                 self.config_maps()
@@ -451,6 +478,7 @@ impl Placement {
                     .await
             }
         };
+
         match &written {
             Err(Error::Api(status)) if status.code == 409 => {}
             Err(error) => warn!(%error, "cannot write the ConfigMap {CONFIG_MAP}"),
@@ -464,18 +492,18 @@ impl Placement {
     }
 }
 
-/// The members that count for a majority. A loss of data stays noted until the member responds.
-fn voters(engine: &Engine, before: Option<&Members>) -> BTreeMap<String, Member> {
+/// Returns the voting members. A member's data loss stays recorded until the member responds.
+fn voters(engine: &Engine, previous_record: Option<&Members>) -> BTreeMap<String, Member> {
     let voters = engine
         .members()
         .into_iter()
         .filter(|member| !member.is_learner && !member.client_urls.is_empty());
-    let own = engine.status().member_id;
+    let local_id = engine.status().member_id;
     let entries = voters.map(|member| {
-        let was_lost = before
+        let was_lost = previous_record
             .and_then(|record| record.members.get(&member.name))
             .is_some_and(|known| known.has_lost_data);
-        let has_lost_data = was_lost && member.id != own && !engine.has_contact(member.id);
+        let has_lost_data = was_lost && member.id != local_id && !engine.has_contact(member.id);
         (
             member.name,
             Member {
