@@ -17,7 +17,7 @@
 //! - The CA can be replaced (`pki/authority.rs`). The store and its clients read their files for each connection.
 //! - Workloads have a CA of their own (`pki/workloads.rs`).
 //! - The CA chooses subject and extensions. It takes only the public key from a request.
-//! - Time is an argument.
+//! - Callers pass in the current time.
 
 mod authority;
 mod certificate;
@@ -85,7 +85,9 @@ impl Pki {
     pub fn open(dir: &Path, cluster: &ClusterName, now: SystemTime) -> Result<Self, PkiError> {
         create_private_dir(dir)?;
         let _lock = lock(dir)?;
-        let (ca_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
+        let ca_path = dir.join("ca.crt");
+        let key_path = dir.join("ca.key");
+
         // The certificate is written last. Without it, the CA has not signed anything.
         if !ca_path.exists() {
             if dir.join("server.crt").exists() {
@@ -136,7 +138,7 @@ impl Pki {
         certificate.check_signed_by(&self.ca(), now).is_ok() && !certificate.is_due_for_renewal(now)
     }
 
-    /// Changes with each step of a replacement of the CA.
+    /// Returns a receiver that is notified at each step of a CA replacement.
     pub fn authority(&self) -> watch::Receiver<Arc<Authority>> {
         self.authority.subscribe()
     }
@@ -304,7 +306,8 @@ impl Pki {
         self.sign(&User::Remote(peer.clone()), PEER_VALIDITY, request, now)
     }
 
-    /// Like [`Pki::sign_request`], for a peer that cannot renew its certificate. Only its revocation or the end of the CA ends it.
+    /// Like [`Pki::sign_request`], for a peer that cannot renew its certificate. The certificate
+    /// stays valid until it is revoked or the CA ends.
     ///
     /// # Errors
     /// [`RequestError`] as for [`Pki::sign_request`].
@@ -342,7 +345,7 @@ impl Pki {
     /// # Errors
     /// [`SealError`] if the encryption fails.
     pub fn seal(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
-        // Replicas without the new CA have this key.
+        // During a CA replacement, replicas that lack the new CA still have the key that signs servers.
         self.current().for_servers().sealing_key.seal(name, secret)
     }
 
@@ -369,7 +372,7 @@ impl Pki {
     fn limit(&self, mut params: CertificateParams, now: SystemTime) -> CertificateParams {
         if let Some(max) = self.max_validity {
             params.not_after = params.not_after.min((now + max).into());
-            // A certificate that began long ago would soon be due for renewal.
+            // Limit backdating too, or a short-lived certificate would soon be due for renewal.
             params.not_before = params.not_before.max((now - max / 10).into());
         }
         params
@@ -391,6 +394,8 @@ impl Pki {
         Ok(signed.map_err(RequestError::Signing)?.pem())
     }
 
+    /// Returns the files of the certificate `name`. Creates its key if missing, and issues a new
+    /// certificate unless the current certificate matches and is not due for renewal.
     fn ensure(
         &self,
         name: &str,
@@ -405,12 +410,14 @@ impl Pki {
             certificate: self.dir.join(format!("{name}.crt")),
             key: self.dir.join(format!("{name}.key")),
         };
+
         if !paths.key.exists() {
             write_private(&paths.key, KeyPair::generate()?.serialize_pem().as_bytes())?;
         }
         let key = KeyPair::from_pem(&read_text(&paths.key)?).map_err(|_| PkiError::InvalidKey {
             path: paths.key.clone(),
         })?;
+
         let current = read_text(&paths.certificate).ok();
         let current = current.and_then(|pem| Certificate::from_pem(&pem).ok());
         let is_valid = current.is_some_and(|current| {

@@ -29,7 +29,7 @@ const REPLACED: &str = "ca.replaced";
 /// The files of the CA, which are also in a Secret and in the store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityFiles {
-    /// Certificates of all trusted CAs in PEM format, first that of the CA in use.
+    /// Certificates of all trusted CAs in PEM format. The CA in use comes first.
     pub certificates: String,
     /// Private keys for these certificates, in PEM format.
     pub keys: String,
@@ -46,10 +46,10 @@ pub(super) struct Signer {
     pub(super) workloads: WorkloadCa,
 }
 
-/// The parsed files.
+/// The parsed certificates and keys of the cluster's CAs.
 pub struct Authority {
     pub(super) files: AuthorityFiles,
-    /// Not empty.
+    /// The certificates of all trusted CAs. Never empty.
     pub(super) trusted: Vec<Certificate>,
     /// The CAs with a key, in the order of `trusted`. Not empty.
     pub(super) signers: Vec<Signer>,
@@ -65,10 +65,8 @@ impl AuthorityFiles {
             Err(error) if error.is_not_found() => String::new(),
             text => text?,
         };
-        let (certificates, keys) = (
-            read_text(&pki.join(CERTIFICATES))?,
-            read_text(&pki.join(KEYS))?,
-        );
+        let certificates = read_text(&pki.join(CERTIFICATES))?;
+        let keys = read_text(&pki.join(KEYS))?;
         Ok(Self {
             certificates,
             keys,
@@ -76,7 +74,7 @@ impl AuthorityFiles {
         })
     }
 
-    /// Writes the files. After an interruption, there is a key for the first certificate.
+    /// Writes the files in such an order that the CA in use has its key even after an interruption.
     ///
     /// # Errors
     /// If a file cannot be written.
@@ -94,12 +92,18 @@ impl AuthorityFiles {
             let first = blocks(&files.certificates).next()?;
             Some(Certificate::from_pem(first).ok()?.fingerprint())
         };
-        let (Some(own), Some(other_ca)) = (in_use(self), in_use(other)) else {
+        let Some(own_ca) = in_use(self) else {
             return false;
         };
-        let left = |files: &Self| blocks(&files.certificates).count() + blocks(&files.keys).count();
-        if own == other_ca {
-            left(self) < left(other)
+        let Some(other_ca) = in_use(other) else {
+            return false;
+        };
+
+        // Each later step of the same replacement removes a key or a certificate.
+        let block_count =
+            |files: &Self| blocks(&files.certificates).count() + blocks(&files.keys).count();
+        if own_ca == other_ca {
+            block_count(self) < block_count(other)
         } else {
             self.replaced.lines().any(|ca| ca == other_ca)
         }
@@ -117,12 +121,15 @@ impl Authority {
         cluster: &ClusterName,
         now: SystemTime,
     ) -> Result<Self, PkiError> {
-        let (certificates, keys) = (pki.join(CERTIFICATES), pki.join(KEYS));
+        let certificates = pki.join(CERTIFICATES);
+        let keys = pki.join(KEYS);
+
         let parsed: Result<Vec<_>, _> = blocks(&files.keys).map(KeyPair::from_pem).collect();
-        let mut unused = parsed.ok().filter(|keys| !keys.is_empty());
-        let unused = unused
+        let mut unused_keys = parsed.ok().filter(|keys| !keys.is_empty());
+        let unused_keys = unused_keys
             .as_mut()
             .ok_or(PkiError::InvalidKey { path: keys.clone() })?;
+
         let invalid = |source| PkiError::InvalidCa {
             path: certificates.clone(),
             source,
@@ -135,6 +142,7 @@ impl Authority {
             .first()
             .ok_or_else(|| invalid(CertificateError::Malformed))?;
         current.check_ca(now).map_err(invalid)?;
+
         let expected = issue::ca_name(cluster);
         if let Some(other) = trusted
             .iter()
@@ -147,18 +155,19 @@ impl Authority {
                 expected,
             });
         }
-        if !unused.iter().any(|key| current.has_key(key)) {
+        if !unused_keys.iter().any(|key| current.has_key(key)) {
             return Err(PkiError::Mismatch {
                 certificate: certificates,
                 key: keys,
             });
         }
+
         let mut signers = Vec::new();
         for ca in &trusted {
-            let Some(index) = unused.iter().position(|key| ca.has_key(key)) else {
+            let Some(index) = unused_keys.iter().position(|key| ca.has_key(key)) else {
                 continue;
             };
-            let key = unused.swap_remove(index);
+            let key = unused_keys.swap_remove(index);
             let sealing_key = SealingKey::derive(&key.serialize_der());
             let workloads = WorkloadCa::derive(cluster, ca, &key.serialize_der())?;
             let issuer = Issuer::from_ca_cert_pem(ca.pem(), key)?;
@@ -169,6 +178,7 @@ impl Authority {
                 workloads,
             });
         }
+
         Ok(Self {
             files,
             trusted,
@@ -205,7 +215,7 @@ impl Authority {
         })
     }
 
-    /// The new CA signs everything.
+    /// Returns the files for the step in which the new CA signs server certificates too.
     pub(super) fn switched(&self) -> AuthorityFiles {
         let keys = blocks(&self.files.keys)
             .next()
@@ -217,7 +227,7 @@ impl Authority {
         }
     }
 
-    /// Only the new CA is trusted.
+    /// Returns the files for the last step, in which only the new CA is trusted.
     pub(super) fn completed(&self) -> AuthorityFiles {
         AuthorityFiles {
             certificates: self.trusted[0].pem().to_owned(),

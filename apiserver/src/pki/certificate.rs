@@ -38,6 +38,7 @@ impl Certificate {
         if !rest.is_empty() {
             return Err(CertificateError::Malformed);
         }
+
         let names: Vec<_> = parsed
             .subject()
             .iter_common_name()
@@ -45,7 +46,7 @@ impl Certificate {
             .collect();
         let common_name = match names[..] {
             [Ok(name)] => Some(name.to_owned()),
-            // With two names, another program could use the other one.
+            // Several common names are ambiguous: another program could pick a different name.
             _ => None,
         };
         Ok(Self {
@@ -145,7 +146,8 @@ impl Certificate {
 
     /// Whether `ca` has signed the certificate. It may have expired.
     pub(super) fn is_signed_by(&self, ca: &Self) -> bool {
-        let (parsed, signer) = (self.parsed(), ca.parsed());
+        let parsed = self.parsed();
+        let signer = ca.parsed();
         parsed.issuer().as_raw() == signer.subject().as_raw()
             && parsed.verify_signature(Some(signer.public_key())).is_ok()
     }
@@ -160,7 +162,9 @@ impl Certificate {
                 fingerprint: ca.fingerprint(),
             });
         }
-        let (Validity { from, until }, now) = (self.validity(), unix_seconds(now));
+
+        let Validity { from, until } = self.validity();
+        let now = unix_seconds(now);
         if now < from {
             return Err(CertificateError::NotYetValid {
                 seconds: from - now,

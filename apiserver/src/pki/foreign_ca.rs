@@ -18,7 +18,7 @@ struct ForeignKey {
 }
 
 impl PublicKeyData for ForeignKey {
-    /// Only the authority key identifier would need it.
+    /// Returns no bytes: only the authority key identifier needs the public key, and it is omitted.
     fn der_bytes(&self) -> &[u8] {
         &[]
     }
@@ -36,7 +36,8 @@ impl SigningKey for ForeignKey {
     }
 }
 
-/// Returns a client certificate of `user` for the key of `request`. It is valid for as long as a CA of ours. All texts are PEM.
+/// Returns a client certificate of `user` for the key of `request`, with the same validity as a
+/// Landbridge CA. The CA, its key, the request and the result are in PEM format.
 ///
 /// # Errors
 /// [`RequestError`] if the request, the CA or its key cannot be used.
@@ -51,6 +52,7 @@ pub fn sign_with_foreign_ca(
         let key = PrivateKeyDer::from_pem_slice(ca_key.as_bytes())
             .map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
         let key = any_supported_type(&key).map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
+
         let schemes = [
             (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
             (
@@ -69,6 +71,7 @@ pub fn sign_with_foreign_ca(
                 algorithm,
             })
         });
+
         let issuer =
             Issuer::from_ca_cert_pem(ca, key.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?)?;
         let mut params = issue::client(user, issue::CA_VALIDITY, now)?;

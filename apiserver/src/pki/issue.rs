@@ -71,7 +71,8 @@ pub fn replica_user(cluster: &ClusterName) -> String {
     format!("replica-{cluster}")
 }
 
-/// The certificate of a user. That of an agent is also for its server, which Hubble Relay calls.
+/// The certificate of a user. An agent's certificate is also a server certificate, because Hubble
+/// Relay connects to agents.
 pub(super) fn user(
     cluster: &ClusterName,
     user: &User,
@@ -128,7 +129,7 @@ pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<Strin
             .parse()
             .is_ok_and(|address: IpAddr| address.is_unspecified())
     };
-    // An IPv6 address can be written in several ways. Certificates return one of them.
+    // An IPv6 address has several spellings. Use the form that a parsed certificate yields.
     let canonical = |host: String| {
         host.parse()
             .map_or(host, |address: IpAddr| address.to_string())

@@ -1,6 +1,7 @@
 //! Certificates that an administrator has issued by hand. Nothing renews them, so the status shows when they expire.
 //!
-//! `pki/manual/<user>.crt` is a copy of the last one of each user. Agents are left out: they renew and report their own.
+//! `pki/manual/<user>.crt` is a copy of each user's latest certificate. Agents are left out, because
+//! they renew and report their own certificates.
 
 use std::path::PathBuf;
 
@@ -49,7 +50,7 @@ impl Pki {
             .any(|ca| certificate.is_signed_by(ca))
     }
 
-    /// The copies, without those of a CA that was replaced.
+    /// Returns the manually issued certificates whose CA is still trusted.
     pub(crate) fn manual(&self) -> impl Iterator<Item = Certificate> {
         let read =
             |user: String| Certificate::from_pem(&read_text(&self.manual_path(&user)).ok()?).ok();

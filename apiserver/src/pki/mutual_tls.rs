@@ -18,14 +18,14 @@ use tower::service_fn;
 
 use crate::pki::Credentials;
 
-/// With the handshake.
+/// Timeout for establishing a connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for each address of a server.
+/// TCP connect timeout for each address of a server.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Pause after a connection attempt that timed out. Calls in this time fail at once, so that an unreachable server does not
 /// delay them.
-const SILENCE: Duration = Duration::from_secs(5);
-/// A connection without an answer to a ping ends after the sum of both.
+const TIMEOUT_BACKOFF: Duration = Duration::from_secs(5);
+/// Interval of HTTP/2 pings. A dead connection is closed after this interval plus `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,7 +43,7 @@ where
 {
     let silent_since = Arc::new(Mutex::new(None::<Instant>));
     let connector = service_fn(move |_: Uri| {
-        let is_silent = lock(&silent_since).is_some_and(|since| since.elapsed() < SILENCE);
+        let is_silent = lock(&silent_since).is_some_and(|since| since.elapsed() < TIMEOUT_BACKOFF);
         let connected = (!is_silent).then(&connect);
         let silent_since = Arc::clone(&silent_since);
         async move {
@@ -58,6 +58,7 @@ where
             connected.map(TokioIo::new)
         }
     });
+
     // The endpoint needs a URL, but the connector ignores it.
     Endpoint::from_static("http://landbridge.io")
         .connect_timeout(CONNECT_TIMEOUT)
@@ -80,7 +81,7 @@ pub(crate) async fn connect(
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let mut failed = io::ErrorKind::AddrNotAvailable.into();
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     for address in addresses {
         let connected = timeout(ADDRESS_TIMEOUT, TcpStream::connect(address.clone())).await;
         match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -88,10 +89,10 @@ pub(crate) async fn connect(
                 stream.set_nodelay(true)?;
                 return TlsConnector::from(config).connect(name, stream).await;
             }
-            Err(error) => failed = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
 /// Creates the configuration of a client that trusts only the CAs in `credentials`.

@@ -44,7 +44,7 @@ pub(crate) fn create_private_dir(path: &Path) -> Result<(), FileError> {
     std::fs::set_permissions(path, private).map_err(failed("cannot set the mode of", path))
 }
 
-/// Deletes a directory with everything in it. It may be missing.
+/// Deletes a directory recursively. A missing directory is not an error.
 pub(crate) fn remove_dir(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -54,7 +54,7 @@ pub(crate) fn remove_dir(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Deletes a file. It may be missing.
+/// Deletes a file. A missing file is not an error.
 pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -92,6 +92,7 @@ pub(crate) fn write_private(path: &Path, content: &[u8]) -> Result<(), FileError
     let temporary = path.with_file_name(format!(".{name}.{}.{unique}.tmp", std::process::id()));
     // An earlier process with the same ID may have crashed during a write.
     let _ = std::fs::remove_file(&temporary);
+
     let write = || {
         let mut file = OpenOptions::new()
             .write(true)

@@ -61,7 +61,7 @@ pub enum SealError {
     NoRandomness,
     #[error("a secret of {bytes} bytes is too long")]
     TooLong { bytes: usize },
-    /// It was changed, or sealed for another record.
+    /// The value was modified, or was sealed for another record or with another key.
     #[error("it was not encrypted with the key of this cluster's CA")]
     OtherKey,
 }

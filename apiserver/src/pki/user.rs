@@ -35,13 +35,15 @@ impl User {
             name: name.to_owned(),
             cluster: cluster.clone(),
         };
-        let (role, of) = name.split_once('-').ok_or_else(unknown)?;
+        let (role, subject) = name.split_once('-').ok_or_else(unknown)?;
         match role {
-            "admin" if of == cluster.as_str() => Ok(Self::Admin),
-            "local" if of == cluster.as_str() => Ok(Self::Local),
-            "hubble" if of == cluster.as_str() => Ok(Self::Hubble),
-            "agent" => ObjectName::new(of).map(Self::Agent).map_err(|_| unknown()),
-            "remote" => ClusterName::new(of)
+            "admin" if subject == cluster.as_str() => Ok(Self::Admin),
+            "local" if subject == cluster.as_str() => Ok(Self::Local),
+            "hubble" if subject == cluster.as_str() => Ok(Self::Hubble),
+            "agent" => ObjectName::new(subject)
+                .map(Self::Agent)
+                .map_err(|_| unknown()),
+            "remote" => ClusterName::new(subject)
                 .map(Self::Remote)
                 .map_err(|_| unknown()),
             _ => Err(unknown()),

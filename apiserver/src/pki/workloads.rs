@@ -15,7 +15,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 
 use super::{Certificate, Pki, RequestError, issue, request};
 
-/// Agents renew a certificate after two thirds of this. So pods work for eight hours without an apiserver.
+/// Validity of workload certificates. Agents renew them after two thirds of this time, so pods keep
+/// working for eight hours without an apiserver.
 const VALIDITY: Duration = Duration::from_hours(24);
 /// Separates this use of the store CA's key from others.
 const PURPOSE: &[u8] = b"landbridge workload CA";
@@ -25,33 +26,33 @@ const PKCS8_PREFIX: [u8; 16] = [
 ];
 
 pub(super) struct WorkloadCa {
-    /// In PEM format.
+    /// The CA certificate in PEM format.
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl WorkloadCa {
-    /// Returns the one that belongs to a CA of the store. Both are valid for the same time.
+    /// Derives the workload CA from a CA of the store. Both CAs have the same validity period.
     pub(super) fn derive(
         cluster: &ClusterName,
         store_ca: &Certificate,
         store_key: &[u8],
     ) -> Result<Self, Error> {
-        let (secret, mut seed) = (Salt::new(HKDF_SHA256, &[]).extract(store_key), [0; 32]);
+        let secret = Salt::new(HKDF_SHA256, &[]).extract(store_key);
+        let mut seed = [0; 32];
         secret
             .expand(&[PURPOSE], HKDF_SHA256)
             .and_then(|key| key.fill(&mut seed))
             .map_err(|_| Error::RingUnspecified)?;
         let key = KeyPair::try_from([&PKCS8_PREFIX[..], &seed].concat())?;
+
         let time = |seconds: i64| {
             SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs())
         };
-        let (mut params, validity) = (
-            issue::ca(cluster, SystemTime::UNIX_EPOCH + VALIDITY)?,
-            store_ca.validity(),
-        );
-        (params.not_before, params.not_after) =
-            (time(validity.from).into(), time(validity.until).into());
+        let mut params = issue::ca(cluster, SystemTime::UNIX_EPOCH + VALIDITY)?;
+        let validity = store_ca.validity();
+        params.not_before = time(validity.from).into();
+        params.not_after = time(validity.until).into();
         params.serial_number = Some(SerialNumber::from(1));
         // Two CAs of a cluster must differ in name or serial number (RFC 5280, section 4.1.2.2).
         params.distinguished_name = DistinguishedName::new();
@@ -64,6 +65,7 @@ impl WorkloadCa {
             .push(DnType::OrganizationalUnitName, store_ca.serial_number());
         let domain = format!("spiffe://{}", SpiffeId::trust_domain(cluster));
         params.subject_alt_names = vec![SanType::URI(domain.try_into()?)];
+
         Ok(Self {
             certificate: params.self_signed(&key)?.pem(),
             issuer: Issuer::new(params, key),
@@ -72,7 +74,7 @@ impl WorkloadCa {
 }
 
 impl Pki {
-    /// Returns the certificates of the workloads' CAs in PEM format, first that of the CA that signs.
+    /// Returns the certificates of the workload CAs in PEM format. The signing CA comes first.
     pub fn workload_cas(&self) -> Vec<String> {
         self.current()
             .signers
