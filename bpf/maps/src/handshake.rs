@@ -1,4 +1,4 @@
-//! TCP handshakes with the backends of services: second tries, their results, and backends to avoid.
+//! TCP handshakes with service backends: connection retries, their results, and backends to avoid.
 //!
 //! ```text
 //!  SYN ─► ALLOWANCES ─► HANDSHAKES ◄─ SYN-ACK, RST         the agent reads CONNECT_STATS
@@ -39,7 +39,8 @@ pub struct TriedBackend {
     pub address: Address,
     /// Network byte order.
     pub port: [u8; 2],
-    /// Cluster bits of its identity. Like `node`, it is known once the connection leaves the backend.
+    /// The cluster bits of the backend's identity. Like `node`, this field is filled in when the
+    /// connection leaves the backend.
     pub cluster: u16,
     /// A [`NodeNumber`](crate::NodeNumber).
     pub node: u32,
@@ -131,7 +132,7 @@ impl BackendKey {
     }
 }
 
-/// What has become of a connection, or of one of its tries. An index of [`ConnectStats`].
+/// The outcome of a connection or of one connection attempt. It is an index into [`ConnectStats`].
 ///
 /// For UDP, the programs count samples: a datagram to the backend as `Unanswered`, a reply as `Responded`, and an ICMP error as
 /// `Refused`. The agent decides which datagrams have stayed without a reply.
@@ -140,7 +141,7 @@ impl BackendKey {
 pub enum ConnectResult {
     /// The backend has accepted the connection, and the client has got its answer.
     Accepted = 0,
-    /// The backend has sent a RST, or somebody an ICMP error.
+    /// The backend has sent a RST, or an ICMP error has arrived.
     Refused = 1,
     /// The client has repeated its SYN. With direct server return, every SYN counts until the client's next packet shows an answer.
     Unanswered = 2,
@@ -148,16 +149,17 @@ pub enum ConnectResult {
     Stalled = 3,
     /// The client has received data. It is counted once for a connection, at the latest when the connection ends.
     Responded = 4,
-    /// No try was left, or the service had no backend. A late answer takes this back.
+    /// No attempt was left, or the service had no backend. A late answer decrements this count.
     Failed = 5,
-    /// An unanswered try has got its answer after all.
+    /// An attempt that was counted as unanswered has received an answer after all.
     Late = 6,
 }
 
 /// Counts since the agent has last read them. Value of the `CONNECT_STATS` and `EXTERNAL_STATS` maps, both a
 /// `BPF_MAP_TYPE_HASH`. External clients have their own map, so that they cannot displace the counts of pods.
 ///
-/// That of [`ConnectResult::Failed`] is negative if late answers take back what the agent has read before.
+/// The count of [`ConnectResult::Failed`] is negative if late answers cancel failures that the
+/// agent has already read.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectStats(pub [i64; 7]);
@@ -179,9 +181,10 @@ impl ConnectStats {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
-    /// The programs count it down.
+    /// The number of connections still allowed, which the BPF programs decrement.
     pub connections: i64,
-    /// The entry is ignored from then on, so that it does not outlive its agent for long. Nanoseconds of the monotonic clock.
+    /// When the entry expires, in nanoseconds of the monotonic clock. Expiry keeps an entry from
+    /// outliving its agent for long.
     pub expires_at: u64,
 }
 
@@ -208,13 +211,14 @@ pub struct ObservedBackend {
 
 /// A TCP socket that has called a service. Value of the `CALLS` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The index is the end of the socket cookie. A newer socket replaces an older one, whose end is not counted then.
+/// The index is the low bits of the socket cookie. A newer socket replaces an older socket with the
+/// same index, whose final result is then not counted.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Call {
     pub socket_cookie: u64,
     /// [`ServiceSettings::service`](crate::ServiceSettings::service).
     pub service: u32,
-    /// In units of 2^20 ns.
+    /// When the socket called the service, in units of 2^20 ns.
     pub started_at: u32,
 }

@@ -147,11 +147,12 @@ pub struct KeyForms(pub u16);
 
 impl KeyForms {
     pub const ALL: Self = Self(u16::MAX);
-    /// Part of the form of keys with a number of `IP_BLOCKS`, so that other sets need no lookup there.
+    /// Set if a policy set has keys with a number from `IP_BLOCKS`. Other policy sets skip the
+    /// lookup in that map.
     pub const BLOCKS: Self = Self(1 << 15);
-    /// Likewise for keys with [`identity::FIRST_UNKNOWN_POD`].
+    /// Set if a policy set has keys with [`identity::FIRST_UNKNOWN_POD`].
     pub const UNKNOWN_PODS: Self = Self(1 << 14);
-    /// Likewise for keys with [`identity::FIRST_NAME`].
+    /// Set if a policy set has keys with [`identity::FIRST_NAME`].
     pub const NAMES: Self = Self(1 << 13);
     /// Stands for entries with [`PolicyEntry::PROXY`] or [`PolicyEntry::AUTHENTICATION`].
     pub const PROXY: Self = Self(1 << 12);

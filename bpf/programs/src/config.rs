@@ -37,7 +37,8 @@ macro_rules! config {
 macro_rules! address {
     ($field:ident) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
-        // SAFETY: as above, and an address is aligned like its words.
+        // SAFETY: the pointer refers to the `CONFIG` static, and an address is aligned like its
+        // words.
         Address::from_words(unsafe {
             (&raw const (*config).$field)
                 .cast::<[u32; 4]>()
@@ -62,7 +63,8 @@ macro_rules! uplink {
     ($number:expr, $field:ident as $kind:ty) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
         const _: () = assert!(MAX_UPLINKS.is_power_of_two());
-        // SAFETY: as above, and the number is within the array.
+        // SAFETY: the pointer refers to the `CONFIG` static, and the mask keeps the index within
+        // the array.
         unsafe {
             let uplinks = (&raw const (*config).uplinks).cast::<Uplink>();
             let uplink = uplinks.add($number as usize & (MAX_UPLINKS - 1));

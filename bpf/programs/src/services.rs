@@ -371,7 +371,8 @@ fn select_backend_index(
 /// Moves round robin to the next backend. If two CPUs do so at once, both connections may get the same one.
 #[inline(always)]
 pub fn advance_turn(service: *mut ServiceEntry) {
-    // SAFETY: as in `select_backend_index`; only programs write this field.
+    // SAFETY: the kernel keeps the service entry while the program runs, and only BPF programs
+    // write this field.
     unsafe {
         let turn = &raw mut (*service).round_robin;
         turn.write_volatile(turn.read_volatile().wrapping_add(1));

@@ -1,4 +1,5 @@
-//! Second tries: a TCP connection whose backend refuses it or does not answer goes to another backend.
+//! Connection retries: a TCP connection whose backend refuses it or does not answer goes to another
+//! backend.
 //!
 //! ```text
 //!  client          node                 backend 1    backend 2
@@ -9,11 +10,13 @@
 //! ```
 //!
 //! Invariants (`docs/decisions/0007-second-tries.md`):
-//! - The first SYN-ACK wins, also that of an earlier try. So a path that has only become slower loses nothing.
-//! - The client gets the SYN-ACK of one backend only, and sends no data before it. So no data reaches two backends. A SYN
-//!   with data (TCP Fast Open) has a single try.
-//! - The client gets the refusal of the last try. If an earlier backend has not answered yet, that backend first gets one more
-//!   retransmission timeout, so that a slow backend does not lose to a crashed one.
+//! - The first SYN-ACK wins, even if it answers an earlier attempt. A path that has only become
+//!   slower therefore loses no connections.
+//! - The client gets the SYN-ACK of one backend only, and sends no data before it, so no data
+//!   reaches two backends. A SYN with data (TCP Fast Open) gets a single attempt.
+//! - The client gets the refusal of the last attempt. If an earlier backend has not answered yet,
+//!   that backend first gets one more retransmission timeout, so that a slow backend does not lose
+//!   to a crashed backend.
 //! - Each [`ConnectResult`] is a bit of the [`State`], so that it is counted once, and can be taken back.
 
 use landbridge_bpf_maps::{ConnectResult, MAX_TRIES, TriedBackend};
@@ -29,43 +32,48 @@ pub const fn millis(nanoseconds: u64) -> u32 {
     (nanoseconds >> 20) as u32
 }
 
-/// A SYN that follows sooner is a duplicate of the network, not a retransmission. In [`millis`].
+/// The shortest retransmission interval, in [`millis`]. A SYN that repeats sooner was duplicated by
+/// the network.
 pub const MIN_TIMEOUT: u32 = 30;
-/// A client that gives up sooner says nothing about its backend. In [`millis`]; a little less than half a second.
+/// How long a client must wait before its giving up counts against the backend, in [`millis`]. This
+/// is a little less than half a second.
 pub const MIN_PATIENCE: u32 = 450;
 
 /// The state of a handshake, in one word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State(pub u64);
 
-/// Two bits each: the number of the present try, and that of the last one.
+/// The numbers of the current attempt and of the last allowed attempt take two bits each.
 const TRY_MASK: u64 = 3;
 const LAST_SHIFT: u32 = 2;
 const _: () = assert!(MAX_TRIES as u64 <= TRY_MASK + 1);
-/// The client's packets do not have the address of the present backend, or not that of the first choice.
+/// The current backend differs from the destination of the client's packets, or from the backend
+/// that was selected first.
 const REDIRECTED: u64 = 1 << 4;
-/// The present backend has not got the SYN, because it is ejected or at its limit.
+/// The SYN was not sent to the current backend, which is ejected or at its connection limit.
 const SKIPPED: u64 = 1 << 5;
-/// A policy of this node has dropped the SYN, so the silence is not the backend's.
+/// A policy on this node dropped the SYN, so the missing answer does not count against the backend.
 const DENIED: u64 = 1 << 6;
-/// The present backend has had its time.
+/// The client retransmitted its SYN before the current backend accepted the connection.
 const OVERDUE: u64 = 1 << 7;
-/// The present backend has refused the SYN more than once. The bits in between belong to the results.
+/// The current backend has refused the SYN more than once. The bits between `OVERDUE` and this flag
+/// hold the results.
 const REFUSED_AGAIN: u64 = 1 << 40;
 
-/// Each result has four bits, one for each try.
+/// Returns the state bit for a result of an attempt. Each result has four bits, one per attempt.
 #[inline(always)]
-const fn bit(result: ConnectResult, number: u32) -> u64 {
-    1 << (8 + 4 * result as u32 + (number & 3))
+const fn bit(result: ConnectResult, attempt: u32) -> u64 {
+    1 << (8 + 4 * result as u32 + (attempt & 3))
 }
 
 #[inline(always)]
-const fn of_any_try(result: ConnectResult) -> u64 {
+const fn bits_of_all_attempts(result: ConnectResult) -> u64 {
     0xf * bit(result, 0)
 }
 
 impl State {
-    /// A connection that may try this many backends, from 1 to [`MAX_TRIES`].
+    /// Returns the initial state of a connection that may try `tries` backends, from 1 to
+    /// [`MAX_TRIES`].
     #[inline(always)]
     #[must_use]
     pub const fn new(tries: u32) -> Self {
@@ -77,7 +85,8 @@ impl State {
         Self((tries.saturating_sub(1) as u64) << LAST_SHIFT)
     }
 
-    /// The number of the present try, from 0. After an answer, that of the backend which has the connection.
+    /// Returns the number of the current attempt, counted from 0. Once the connection is accepted,
+    /// this is the attempt that succeeded.
     #[inline(always)]
     #[must_use]
     pub const fn present(self) -> u32 {
@@ -97,7 +106,7 @@ impl State {
     #[inline(always)]
     #[must_use]
     pub const fn is_accepted(self) -> bool {
-        self.has(of_any_try(ConnectResult::Accepted))
+        self.has(bits_of_all_attempts(ConnectResult::Accepted))
     }
 
     #[inline(always)]
@@ -127,7 +136,7 @@ impl State {
     /// Whether no other backend can still accept the connection, after the present one has refused it.
     #[inline(always)]
     const fn is_hopeless(self) -> bool {
-        let may_be_late = self.has(of_any_try(ConnectResult::Unanswered));
+        let may_be_late = self.has(bits_of_all_attempts(ConnectResult::Unanswered));
         !self.has_tries_left() && (!may_be_late || self.has(REFUSED_AGAIN))
     }
 
@@ -138,18 +147,20 @@ impl State {
         !self.is_accepted() && (self.is_skipped() || self.has(OVERDUE) && self.has_tries_left())
     }
 
-    /// Whether a try has other results than `before`.
+    /// Whether the results of an attempt differ between the state `before` and this state.
     #[inline(always)]
     #[must_use]
-    pub const fn differs(self, before: Self, number: u32) -> bool {
-        (self.0 ^ before.0) >> (8 + (number & 3)) & 0x11_1111 != 0
+    pub const fn differs(self, before: Self, attempt: u32) -> bool {
+        // The mask selects every fourth bit, which is this attempt's bit of each result.
+        (self.0 ^ before.0) >> (8 + (attempt & 3)) & 0x11_1111 != 0
     }
 
-    /// The change of a count for the backend of a try, from `before` to this state: -1, 0 or 1.
+    /// Returns how the count of a result changes for the backend of an attempt, from `before` to
+    /// this state: -1, 0 or 1.
     #[inline(always)]
     #[must_use]
-    pub const fn change(self, before: Self, result: ConnectResult, number: u32) -> i64 {
-        let shift = 8 + 4 * result as u32 + (number & 3);
+    pub const fn change(self, before: Self, result: ConnectResult, attempt: u32) -> i64 {
+        let shift = 8 + 4 * result as u32 + (attempt & 3);
         (self.0 >> shift & 1).cast_signed() - (before.0 >> shift & 1).cast_signed()
     }
 
@@ -163,24 +174,25 @@ impl State {
         } else {
             bit(ConnectResult::Failed, present)
         };
+
         Self(match event {
-            Event::Accepted(number) => {
-                let answered = self.0 & !bit(ConnectResult::Unanswered, number);
+            Event::Accepted(attempt) => {
+                let answered = self.0 & !bit(ConnectResult::Unanswered, attempt);
                 if self.is_accepted() {
                     answered
                 } else {
-                    let rest = answered & !TRY_MASK & !of_any_try(ConnectResult::Failed);
-                    rest | bit(ConnectResult::Accepted, number) | number as u64 & TRY_MASK
+                    let rest = answered & !TRY_MASK & !bits_of_all_attempts(ConnectResult::Failed);
+                    rest | bit(ConnectResult::Accepted, attempt) | attempt as u64 & TRY_MASK
                 }
             }
             // The connection is open, so a RST ends it.
-            Event::Refused(number) if self.is_accepted() && number == present => self.0,
-            Event::Refused(number) => {
-                let refused = self.0 & !bit(ConnectResult::Unanswered, number)
-                    | bit(ConnectResult::Refused, number);
-                if number != present {
+            Event::Refused(attempt) if self.is_accepted() && attempt == present => self.0,
+            Event::Refused(attempt) => {
+                let refused = self.0 & !bit(ConnectResult::Unanswered, attempt)
+                    | bit(ConnectResult::Refused, attempt);
+                if attempt != present {
                     refused
-                } else if self.has(bit(ConnectResult::Refused, number)) {
+                } else if self.has(bit(ConnectResult::Refused, attempt)) {
                     refused | failed | REFUSED_AGAIN
                 } else {
                     refused | failed
@@ -195,7 +207,7 @@ impl State {
             Event::Skipped => self.0 | SKIPPED,
             Event::Moved if self.is_skipped() => self.0 & !SKIPPED | REDIRECTED,
             Event::Moved => (self.0 + 1) & !(DENIED | OVERDUE | REFUSED_AGAIN) | REDIRECTED,
-            // The packet is already on the way of those that are translated.
+            // `REDIRECTED` is set because the packet is already on the path for translated packets.
             Event::Stayed => {
                 self.0 & !(TRY_MASK << LAST_SHIFT) | (present as u64) << LAST_SHIFT | REDIRECTED
             }
@@ -207,16 +219,16 @@ impl State {
     #[must_use]
     pub const fn passes(self, answer: Event) -> bool {
         match answer {
-            Event::Accepted(number) => number == self.present(),
-            Event::Refused(number) => {
-                number == self.present() && (self.is_accepted() || self.is_hopeless())
+            Event::Accepted(attempt) => attempt == self.present(),
+            Event::Refused(attempt) => {
+                attempt == self.present() && (self.is_accepted() || self.is_hopeless())
             }
             _ => true,
         }
     }
 }
 
-/// What happens during a handshake. The numbers are those of tries.
+/// An event during a handshake. `Accepted` and `Refused` carry the number of the attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Accepted(u32),
@@ -239,8 +251,8 @@ impl Event {
     #[must_use]
     pub const fn pack(self) -> u32 {
         match self {
-            Self::Accepted(number) => number & 3,
-            Self::Refused(number) => 4 | number & 3,
+            Self::Accepted(attempt) => attempt & 3,
+            Self::Refused(attempt) => 4 | attempt & 3,
             Self::Repeated => 8,
             Self::Denied => 12,
             Self::Skipped => 16,
@@ -280,13 +292,17 @@ pub fn is_whole_syn(flow: &Flow) -> bool {
     flow.policy_protocol == protocol::TCP && is_syn(flow) && flow.fragment == Fragment::WHOLE
 }
 
-/// Returns the sequence number of the SYN that a packet is, accepts or refuses. `None` for other packets.
+/// Returns the sequence number of a SYN, given the SYN itself or a packet that accepts or refuses
+/// the SYN. Returns `None` for other packets.
 #[inline(always)]
 pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> {
     if flow.fragment != Fragment::WHOLE {
         return None;
     }
+
     let transport = usize::from(flow.transport);
+    // In a TCP header, these words are the ports, the sequence number and the acknowledgment
+    // number. In an ICMP error, they are the ICMP header and the start of the quoted IP header.
     let [first, second, third]: [u32; 3] = packet.words(transport)?;
     if !flow.is_error() {
         let is_answer =
@@ -298,6 +314,7 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
             acknowledged
         };
     }
+
     if !is_unreachable(flow.version, first) {
         return None;
     }
@@ -307,6 +324,8 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
     } else {
         IPV6_LEN
     };
+
+    // Skip the ICMP header (8 bytes), the quoted IP header and the quoted TCP ports (4 bytes).
     packet
         .words(transport + 8 + quoted_header + 4)
         .map(|[sequence]: [u32; 1]| u32::from_be(sequence))
@@ -339,9 +358,11 @@ pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     else {
         return true;
     };
+
     let [_, _, a, b] = first.to_ne_bytes();
     let [c, d, ..] = second.to_ne_bytes();
     let [offset, ..] = offset.to_ne_bytes();
+
     // The frame may have padding behind the packet.
     let len = match flow.version {
         4 => usize::from(u16::from_be_bytes([a, b])),
@@ -350,7 +371,8 @@ pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     ETHERNET_LEN + len != transport + usize::from(offset >> 4) * 4
 }
 
-/// How good a backend is for the next try: a set of flags, of which the higher ones count more. 0 for an unusable one.
+/// How suitable a backend is for the next attempt. The rank is a set of flags in which higher bits
+/// matter more. An unusable backend has rank 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(pub u32);
 
@@ -364,9 +386,9 @@ impl Rank {
     const OTHER_NODE: u32 = 1;
     pub const BEST: Self = Self(31);
 
-    /// The rank of a backend that no try has told anything about.
+    /// Returns the rank of a backend before failed attempts are taken into account.
     ///
-    /// The preferred clusters of a service keep the connection, except for its last try.
+    /// A connection stays in the preferred clusters of its service, except for its last attempt.
     #[inline(always)]
     #[must_use]
     pub const fn new(is_ejected: bool, is_standby: bool, is_last_try: bool) -> Self {
@@ -381,6 +403,7 @@ impl Rank {
         if failed.address == backend.address && failed.port == backend.port {
             return Self::UNUSABLE;
         }
+
         let same_cluster = u32::from(failed.cluster == backend.cluster) * Self::OTHER_CLUSTER;
         Self(self.0 & !(same_cluster | (u32::from(failed.node == backend.node) * Self::OTHER_NODE)))
     }

@@ -131,17 +131,17 @@ pub trait Storage {
     /// Whether `IPCACHE_REST` has the address.
     ///
     /// # Errors
-    /// The error of the hash map; likewise below.
+    /// Fails if the hash map cannot be read.
     fn is_in_rest(&self, address: &Address) -> Result<bool, Self::Error>;
     /// Inserts or replaces an entry of `IPCACHE_REST`.
     ///
     /// # Errors
-    /// Likewise.
+    /// Fails if the hash map cannot be written.
     fn put_into_rest(&mut self, address: &Address, entry: IpcacheEntry) -> Result<(), Self::Error>;
     /// Removes an entry of `IPCACHE_REST`; returns whether there was one.
     ///
     /// # Errors
-    /// Likewise.
+    /// Fails if the entry cannot be deleted from the hash map.
     fn remove_from_rest(&mut self, address: &Address) -> Result<bool, Self::Error>;
 }
 
@@ -169,7 +169,7 @@ pub fn replace<S: Storage>(
 /// Adds an address that has no entry.
 ///
 /// # Errors
-/// Likewise.
+/// Fails if an operation on the `IPCACHE_REST` hash map fails.
 pub fn add<S: Storage>(
     storage: &mut S,
     address: &Address,
@@ -201,7 +201,7 @@ pub fn add<S: Storage>(
 /// Removes an address; returns whether it had an entry.
 ///
 /// # Errors
-/// Likewise.
+/// Fails if an operation on the `IPCACHE_REST` hash map fails.
 pub fn remove<S: Storage>(storage: &mut S, address: &Address) -> Result<bool, S::Error> {
     let words = storage.line().words();
     if let Some(slot) = slots(address).find(|slot| is_at(&words, *slot, address)) {

@@ -124,8 +124,11 @@ pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
     let node = Maps
         .node(ipcache_entry(flow.peer_address(direction)).node)
         .unwrap_or_default();
-    // SAFETY: the helpers only return numbers.
-    let (now, random) = unsafe { (bpf_ktime_get_boot_ns(), bpf_get_prandom_u32()) };
+    // SAFETY: the helper only reads the clock.
+    let now = unsafe { bpf_ktime_get_boot_ns() };
+    // SAFETY: the helper takes no arguments.
+    let random = unsafe { bpf_get_prandom_u32() };
+
     match effect(&KernelFaults, flow, &node, direction, now, random) {
         Effect::None => 0,
         Effect::Lost => LOST << KIND_SHIFT,

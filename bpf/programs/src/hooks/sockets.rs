@@ -102,7 +102,10 @@ pub fn getpeername6(ctx: SockAddrContext) -> i32 {
 #[cgroup_sock(sock_release)]
 pub fn sock_release(ctx: SockContext) -> i32 {
     // SAFETY: the helper takes the context.
-    let (socket, kind) = unsafe { (bpf_get_socket_cookie(ctx.sock.cast()), (*ctx.sock).type_) };
+    let socket = unsafe { bpf_get_socket_cookie(ctx.sock.cast()) };
+    // SAFETY: the kernel passes a valid context.
+    let kind = unsafe { (*ctx.sock).type_ };
+
     forget_connect(socket);
     if kind == SOCK_DGRAM {
         forget_sessions(socket);
@@ -138,14 +141,13 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     if called.is_loopback() && is_of_pod() {
         return PROCEED;
     }
-    // SAFETY: the helpers take the context, or no arguments.
-    let (cookie, random) = unsafe {
-        (
-            bpf_get_socket_cookie(ctx.sock_addr.cast()),
-            bpf_get_prandom_u32(),
-        )
-    };
-    // SAFETY: as above. The kernel keeps the service's entry while the program runs.
+
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
+    let cookie = unsafe { bpf_get_socket_cookie(ctx.sock_addr.cast()) };
+    // SAFETY: the helper takes no arguments.
+    let random = unsafe { bpf_get_prandom_u32() };
+    // SAFETY: the kernel passes a valid context, and keeps the service entry while the program
+    // runs.
     let namespace = unsafe {
         if (*service).affinity_seconds > 0 {
             bpf_get_netns_cookie(ctx.sock_addr.cast())
@@ -378,7 +380,8 @@ impl SocketAddress {
     fn write(&self, socket: *mut bpf_sock_addr, family: Family) {
         let [a, b] = self.port;
         let [first, second, third, last] = self.address.words();
-        // SAFETY: as in `read`.
+        // SAFETY: the kernel passes a valid context, and only the fields of the given address
+        // family are written.
         unsafe {
             match family {
                 Family::V4 => (*socket).user_ip4 = last,

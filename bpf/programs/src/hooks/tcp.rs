@@ -240,9 +240,12 @@ fn on_state(ctx: &SockOpsContext) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: the helper takes the context. Others are null or valid, see `tables`.
-    let (cookie, flow) = unsafe { (bpf_get_socket_cookie(skb.cast()), flow.as_ref()) };
-    // SAFETY: as in `cookie_and_call`.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
+    let cookie = unsafe { bpf_get_socket_cookie(skb.cast()) };
+    // SAFETY: null or valid, see `tables`.
+    let flow = unsafe { flow.as_ref() };
+    // SAFETY: the pointer refers to an element of an array map, which the kernel keeps while the
+    // program runs.
     let call = CALLS
         .get_ptr_mut(cookie as u32 & (CALLS_LEN - 1))
         .map(|call| unsafe { &mut *call });

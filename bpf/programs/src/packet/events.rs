@@ -228,13 +228,11 @@ pub extern "C" fn emit_socket_event(
     let [point, protocol, ..] = about.to_le_bytes();
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
-    // SAFETY: the helpers take the context, or no arguments.
-    let (namespace, cgroup) = unsafe {
-        (
-            bpf_get_netns_cookie(socket.cast()),
-            bpf_get_current_cgroup_id(),
-        )
-    };
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
+    let namespace = unsafe { bpf_get_netns_cookie(socket.cast()) };
+    // SAFETY: the helper takes no arguments.
+    let cgroup = unsafe { bpf_get_current_cgroup_id() };
+
     let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else {
         return 0;
     };

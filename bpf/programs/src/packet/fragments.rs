@@ -103,6 +103,7 @@ pub extern "C" fn is_held_global(
     else {
         return 0;
     };
+
     if !must_wait(&Maps, flow) {
         // SAFETY: a value of a map. The time is a single word.
         if flow.fragment == Fragment::FIRST && is_recent(unsafe { (*slots).last_time }, flow.time) {
@@ -110,7 +111,9 @@ pub extern "C" fn is_held_global(
         }
         return 0;
     }
-    // SAFETY: as above. If two CPUs get the same slot, only one of them can mark it as busy.
+
+    // SAFETY: `slots` points to a map value. If two CPUs get the same slot, only one of them can
+    // mark the slot as busy.
     let (slot, state) = unsafe {
         let slot = (*slots).next % SLOTS;
         (*slots).next = slot + 1;

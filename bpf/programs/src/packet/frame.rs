@@ -163,7 +163,8 @@ impl PacketMut for Linear {
         }
         let mut place = begin as *mut u32;
         for word in words {
-            // SAFETY: as for `words`, and the program has its own copy.
+            // SAFETY: the bounds check keeps all `N` words within the packet, and the program has
+            // its own copy of the packet data.
             unsafe {
                 place.write_volatile(word);
                 place = place.add(1);
@@ -230,7 +231,7 @@ pub extern "C" fn read_packet_global(skb: *mut __sk_buff, flow: *mut Flow) -> u6
     read_frame(&Frame(&TcContext::new(skb)), flow)
 }
 
-/// The same in XDP.
+/// Parses the packet of an XDP program into `flow`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn read_xdp_packet(ctx: *mut xdp_md, flow: *mut Flow) -> u64 {
@@ -275,13 +276,13 @@ pub fn interface(ctx: &TcContext) -> u32 {
 /// Index of the interface where the packet arrived; 0 for packets of this node.
 #[inline(always)]
 pub fn arrival_interface(ctx: &TcContext) -> u32 {
-    // SAFETY: as in `interface`.
+    // SAFETY: the kernel passes a valid context.
     unsafe { (*ctx.skb.skb).ingress_ifindex }
 }
 
 #[inline(always)]
 pub fn mark(ctx: &TcContext) -> u32 {
-    // SAFETY: as in `interface`.
+    // SAFETY: the kernel passes a valid context.
     unsafe { (*ctx.skb.skb).mark }
 }
 
@@ -376,7 +377,7 @@ pub extern "C" fn apply_hop_global(
 /// part.
 #[inline(always)]
 pub fn write_hop_direct(ctx: &TcContext, version: u32, links: &[u32; 3]) -> bool {
-    // SAFETY: as in `interface`.
+    // SAFETY: the kernel passes a valid context.
     if unsafe { (*ctx.skb.skb).pkt_type } != PACKET_HOST && set_host_packet(ctx).is_err() {
         return false;
     }

@@ -128,7 +128,7 @@ pub extern "C" fn route_back(
     };
     let mut route = route_query(interface, source, destination, destination.is_ipv4());
     route.__bindgen_anon_1.tot_len = len as u16;
-    // SAFETY: as in `route_global`.
+    // SAFETY: the kernel passes a valid context, and `route` has the size that the helper is given.
     let outcome =
         unsafe { bpf_fib_lookup(ctx.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
     let [a, b, c, d, e, f] = route.dmac;

@@ -44,7 +44,7 @@ impl TailCallArgs {
 
     #[inline(always)]
     pub fn read(ctx: &TcContext) -> Self {
-        // SAFETY: as above.
+        // SAFETY: the kernel passes a valid context.
         let [peer, status, ..] = unsafe { (*ctx.skb.skb).cb };
         Self {
             peer,

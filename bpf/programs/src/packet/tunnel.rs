@@ -174,8 +174,9 @@ pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
             identity: key.tunnel_id,
         });
     }
+
     // The kernel returns the key of a tunnel over IPv6 only with this flag.
-    // SAFETY: as above.
+    // SAFETY: the kernel passes a valid context, and `key` has room for `KEY_SIZE` bytes.
     if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, KEY_SIZE, BPF_F_TUNINFO_IPV6) } != 0 {
         #[cfg(feature = "trial")]
         if let Some((identity, source)) = crate::trial::read_tunnel_key(&TcContext::new(skb)) {
@@ -183,7 +184,8 @@ pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
         }
         return None;
     }
-    // SAFETY: as above, with an IPv6 address.
+
+    // SAFETY: the union was zeroed, and the kernel wrote an IPv6 address.
     let remote = unsafe { key.__bindgen_anon_1.remote_ipv6 };
     Some(TunnelKey {
         source: Address::from_words(remote),

@@ -1,5 +1,5 @@
-//! Avoids ejected backends where no [handshake](super::tries) does: for UDP, for TCP with direct server return, and for the sockets
-//! of the node. These get no connection retries.
+//! Avoids ejected backends for traffic without a tracked [handshake](super::tries): UDP, TCP with
+//! direct server return, and the sockets of the node. This traffic gets no connection retries.
 //!
 //! A new flow takes one connection from the allowance of its backend, and gets a substitute if there is none left. An existing UDP
 //! flow moves when its backend is ejected.
@@ -34,6 +34,7 @@ pub fn for_node(
     if admit_node_global(service, first, is_udp) != 0 {
         return Some(first);
     }
+
     let index = find_substitute(service, core::ptr::null_mut(), search)?;
     let substitute = ServiceMaps.backend(index)?;
     admit_node_global(service, substitute, is_udp);
@@ -42,7 +43,8 @@ pub fn for_node(
 
 // Global functions, see `tables`.
 
-/// Takes a new connection of the node from the allowance of a backend. Returns 0 if there is none left.
+/// Charges a new connection of the node to the allowance of a backend. Returns 0 if the allowance
+/// is used up.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn admit_node_global(
@@ -57,6 +59,7 @@ pub extern "C" fn admit_node_global(
     if service.tries == 0 {
         return 1;
     }
+
     let mut key = BackendKey::new(
         BackendKey::NODE,
         service.service,
@@ -106,6 +109,7 @@ pub extern "C" fn must_leave_backend(
     if service.tries == 0 {
         return 0;
     }
+
     let mut key = BackendKey::new(
         flow.source,
         service.service,
@@ -118,6 +122,7 @@ pub extern "C" fn must_leave_backend(
     {
         return 1;
     }
+
     observe(&mut key);
     0
 }
@@ -144,8 +149,9 @@ pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
     0
 }
 
-/// Replaces the backend in `receiver` if it is ejected. `number` is the result of its selection, and so is the result of this
-/// function: [`NEW`], 0 or a drop reason. `tag` is the pod's tag, or 0 for an external client.
+/// Replaces the backend in `receiver` if that backend is ejected. `outcome` is the result of the
+/// backend selection: [`NEW`], 0 or a drop reason. Returns the updated outcome. `tag` is the pod's
+/// tag, or 0 for an external client.
 ///
 /// The search for a substitute takes the client from a handshake. This function fills one in, but never stores it.
 #[unsafe(no_mangle)]
@@ -154,16 +160,18 @@ pub extern "C" fn avoid_ejected(
     flow: *const Flow,
     tag: u32,
     receiver: *mut ServiceFlow,
-    number: u64,
+    outcome: u64,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
     let (Some(flow), Some(receiver)) = (unsafe { (flow.as_ref(), receiver.as_mut()) }) else {
-        return number;
+        return outcome;
     };
+
     let is_udp = flow.policy_protocol == protocol::UDP;
-    if number != NEW || !(is_udp || receiver.has_dsr() && is_whole_syn(flow)) {
-        return number;
+    if outcome != NEW || !(is_udp || receiver.has_dsr() && is_whole_syn(flow)) {
+        return outcome;
     }
+
     let position = replace_backend_global(flow, receiver);
     let Some(scratch) = new_handshake() else {
         return NEW;

@@ -116,13 +116,15 @@ pub fn find_backend(
         find_backend_global(skb, flow, client.0, receiver)
     };
     let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
-        let number = assign_backend_global(skb, flow, client.0, receiver);
-        avoid_ejected(flow, client.0, receiver, number)
+        let outcome = assign_backend_global(skb, flow, client.0, receiver);
+        avoid_ejected(flow, client.0, receiver, outcome)
     };
+
     find_receiver(ctx, flow, client, receiver, (existing, assign))
 }
 
-/// The same for an external client, in tc and in XDP.
+/// Writes the backend for an external client's packet to `receiver`, in tc and in XDP. Returns
+/// false if the packet needs no translation.
 ///
 /// # Errors
 /// The drop reason.
@@ -135,13 +137,16 @@ pub fn find_external_backend(
     let existing =
         |flow: &mut Flow, receiver: &mut ServiceFlow| find_external_global(flow, receiver);
     let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
-        let number = assign_external_global(flow, receiver);
-        let number = avoid_ejected(flow, Client::EXTERNAL.tag().into(), receiver, number);
-        check_dsr_global(flow, receiver, number)
+        let outcome = assign_external_global(flow, receiver);
+        let outcome = avoid_ejected(flow, Client::EXTERNAL.tag().into(), receiver, outcome);
+        check_dsr_global(flow, receiver, outcome)
     };
+
     find_receiver(ctx, flow, Client::EXTERNAL, receiver, (existing, assign))
 }
 
+/// Finds the receiver of a packet, and stores the NAT entries of a new connection. `existing` looks
+/// up a known connection, and `assign` selects the backend of a new connection.
 #[inline(always)]
 fn find_receiver(
     ctx: &impl ReadSyn,
@@ -153,28 +158,30 @@ fn find_receiver(
         impl Fn(&Flow, &mut ServiceFlow) -> u64,
     ),
 ) -> Result<bool, Reason> {
-    // 0 stands for a packet to no service.
-    let mut number = 0;
+    // The outcome is `NEW`, `EXISTING`, a drop reason, or 0 if the packet is not for a service.
+    let mut outcome = 0;
     let mut is_redirected = tries::is_redirected(ctx, flow);
     if !is_redirected {
-        number = existing(flow, receiver);
-        if number == NEW {
-            number = assign(flow, receiver);
-            is_redirected = number == NEW && tries::begin(ctx, flow, client.scope(), receiver);
-            if number == NEW && !is_redirected {
+        outcome = existing(flow, receiver);
+        if outcome == NEW {
+            outcome = assign(flow, receiver);
+            is_redirected = outcome == NEW && tries::begin(ctx, flow, client.scope(), receiver);
+            if outcome == NEW && !is_redirected {
                 trace_translation(flow, receiver);
             }
-        } else if number == 0 && client.is_pod() {
-            number = find_alias_global(flow, client.0, receiver);
+        } else if outcome == 0 && client.is_pod() {
+            outcome = find_alias_global(flow, client.0, receiver);
         }
     }
+
     if is_redirected {
-        number = tries::redirect(ctx, flow, client.tag(), receiver);
-        if number == NEW {
+        outcome = tries::redirect(ctx, flow, client.tag(), receiver);
+        if outcome == NEW {
             trace_translation(flow, receiver);
         }
     }
-    store_if_new(number, flow, client, receiver)
+
+    store_if_new(outcome, flow, client, receiver)
 }
 
 /// Accepts the backend that another node has selected for an external client, and returns its entry in `receiver`. False for
@@ -190,33 +197,34 @@ pub fn accept_backend(
 ) -> Result<bool, Reason> {
     match tries::redirect_global(flow, Client::EXTERNAL.tag().into(), backend, receiver) {
         NEW if flow.is_error() => Ok(false),
-        number => {
-            if number == NEW && flow.protocol == protocol::UDP {
+        outcome => {
+            if outcome == NEW && flow.protocol == protocol::UDP {
                 observe_for_other_node(backend);
             }
-            store_if_new(number, flow, Client::EXTERNAL, receiver)
+            store_if_new(outcome, flow, Client::EXTERNAL, receiver)
         }
     }
 }
 
-/// Stores the entries of a [`NEW`] connection. `number` may also be [`EXISTING`], 0 or a drop reason.
+/// Stores the entries of a [`NEW`] connection. `outcome` may also be [`EXISTING`], 0 or a drop reason.
 #[inline(always)]
 fn store_if_new(
-    mut number: u64,
+    mut outcome: u64,
     flow: &Flow,
     client: Client,
     receiver: &ServiceFlow,
 ) -> Result<bool, Reason> {
-    if number == NEW {
+    if outcome == NEW {
         let is_stored = own_service_flow_global(flow, client.0, receiver) != 0
             && store_service_flow_global(flow, client.0, receiver) != 0;
-        number = if is_stored {
+        outcome = if is_stored {
             EXISTING
         } else {
             u64::from(Reason::CONNECTION_NOT_TRACKED.0)
         };
     }
-    match number {
+
+    match outcome {
         EXISTING => Ok(true),
         reason => to_result(reason).map(|()| false),
     }
@@ -272,6 +280,7 @@ fn rewrite_client_port(
     if entry.client_port == ServiceFlow::SAME_PORT {
         return Ok(());
     }
+
     entry.address = if client == End::Source {
         flow.origin
     } else {
@@ -296,8 +305,8 @@ pub fn reverse_dnat(ctx: &TcContext, flow: &mut Flow, receiver: &Endpoint) -> Re
     rewrite_client_port(ctx, flow, End::Destination, &mut service)
 }
 
-/// The same for a reply to an external client. Returns what the reply is to its connection, or `None` if the
-/// client did not call a service.
+/// Replaces the source of a reply to an external client with the service address. Returns the
+/// connection tracking status of the reply, or `None` if the client did not call a service.
 ///
 /// # Errors
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed; [`Reason::TRIED_ELSEWHERE`].
@@ -312,10 +321,12 @@ pub fn reverse_dnat_external(
     {
         return Ok(None);
     }
+
     // Later fragments arrive with the same addresses as this one, before translation.
     Maps.remember_ports(flow);
     let status = track_reply(flow);
     check_external_reply(ctx, flow, status)?;
+
     rewrite_sender(ctx, flow, &service.address, service.port)?;
     rewrite_client_port(ctx, flow, End::Destination, &mut service)?;
     Ok(Some(status))
@@ -330,10 +341,11 @@ pub fn forget_external_flow(flow: &Flow) {
     if flow.fragment == Fragment::LATER {
         return;
     }
-    let answers = direct_reply_key(flow, Client::EXTERNAL.tag());
+
+    let reply_flow_key = direct_reply_key(flow, Client::EXTERNAL.tag());
     // The lookup comes first, because it takes no lock. A removal does, even if there is no entry.
-    if Maps.service_flow(&answers).is_some() {
-        Maps.remove_service_flow(&answers);
+    if Maps.service_flow(&reply_flow_key).is_some() {
+        Maps.remove_service_flow(&reply_flow_key);
     }
 }
 
@@ -344,9 +356,9 @@ pub fn forget_external_flow(flow: &Flow) {
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
-    let hidden = hairpin_address(&flow.source);
+    let hairpin_source = hairpin_address(&flow.source);
     let port = flow.source_port;
-    rewrite(ctx, flow, End::Source, &hidden, port)
+    rewrite(ctx, flow, End::Source, &hairpin_source, port)
 }
 
 // Global functions, see `tables`.
@@ -364,30 +376,35 @@ pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
+
     if client.is_pod() && is_hairpin_reply(flow) {
         return u64::from(
             Maps.service_flow(&reply_key(flow, flow.source, client.tag()))
                 .is_some(),
         );
     }
+
     let key = request_key(flow, client.tag());
-    if !may_be_of_kube_proxy(flow, client) {
+    if !may_belong_to_kube_proxy(flow, client) {
         return is_service(&mut client.service_key(&key));
     }
-    // A connection stays with the one that has seen its SYN, also when the node is switched.
+
+    // A connection stays with the implementation that handled its SYN, kube-proxy or this datapath,
+    // even when the node is switched between the two.
     let is_known = Maps.service_flow(&key).is_some();
     if !is_syn(flow) {
         return is_known.into();
     }
-    let found = is_service(&mut client.service_key(&key));
-    if found == 0 && is_known {
+
+    let service_match = is_service(&mut client.service_key(&key));
+    if service_match == 0 && is_known {
         Maps.remove_service_flow(&key);
     }
-    found
+    service_match
 }
 
 #[inline(always)]
-fn may_be_of_kube_proxy(flow: &Flow, client: Client) -> bool {
+fn may_belong_to_kube_proxy(flow: &Flow, client: Client) -> bool {
     is_beside_kube_proxy() && !client.is_pod() && flow.protocol == protocol::TCP
 }
 
@@ -402,6 +419,7 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
+
     let Some(socket) = translation_of_datagram(skb, flow) else {
         return 0;
     };
@@ -409,6 +427,7 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         // The service is deleted. Only connected sockets are refused, because any other socket has addressed the backend directly.
         return translation_of_sender(skb, reloaded(flow)).is_some().into();
     };
+
     let has_moved = || {
         Maps.service_flow(&request_key(reloaded(flow), tag as u16))
             .is_some()
@@ -421,7 +440,7 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
 
 /// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
 #[inline(always)]
-fn find_called(
+fn find_called_service(
     skb: Option<*mut __sk_buff>,
     flow: &Flow,
     key: &mut ServiceKey,
@@ -475,13 +494,17 @@ pub extern "C" fn find_backend_global(
     find_existing(Some(skb), flow, Client((client as u16).into()), receiver)
 }
 
-/// The same for an external client, which has no socket here.
+/// Looks up the backend of an existing connection of an external client, which has no socket on
+/// this node.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_external_global(flow: *mut Flow, receiver: *mut ServiceFlow) -> u64 {
     find_existing(None, flow, Client::EXTERNAL, receiver)
 }
 
+/// Writes the backend of a known connection to `receiver` and returns [`EXISTING`]. Otherwise
+/// returns [`NEW`] if a backend has to be selected, 0 if the packet needs no translation, or a drop
+/// reason.
 #[inline(always)]
 fn find_existing(
     skb: Option<*mut __sk_buff>,
@@ -490,29 +513,32 @@ fn find_existing(
     receiver: *mut ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and not aliased.
-    let (Some(flow), Some(found)) = (unsafe { flow.as_mut() }, unsafe { receiver.as_mut() }) else {
+    let (Some(flow), Some(receiver)) = (unsafe { flow.as_mut() }, unsafe { receiver.as_mut() })
+    else {
         return 0;
     };
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
+
     if client.is_pod() && is_hairpin_reply(flow) {
-        *found = ServiceFlow {
+        *receiver = ServiceFlow {
             address: flow.source,
             port: flow.destination_port,
             ..ServiceFlow::default()
         };
         return EXISTING;
     }
+
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_called(skb, flow, &mut key) else {
-        if may_be_of_kube_proxy(flow, client)
+    let Some(service) = find_called_service(skb, flow, &mut key) else {
+        if may_belong_to_kube_proxy(flow, client)
             && !is_syn(flow)
-            && let Some(known) = Maps.service_flow(flow_key)
+            && let Some(known_entry) = Maps.service_flow(flow_key)
         {
-            *found = known;
+            *receiver = known_entry;
             return EXISTING;
         }
 
@@ -522,11 +548,15 @@ fn find_existing(
         }
         return 0;
     };
+
     // SAFETY: the kernel keeps the entry while the program runs.
-    let (number, is_restricted) = unsafe { ((*service).service, (*service).is_restricted) };
-    if is_restricted != 0 && is_allowed_source(number, &flow_key.client) == 0 {
+    let service_id = unsafe { (*service).service };
+    // SAFETY: the kernel keeps the entry while the program runs.
+    let is_restricted = unsafe { (*service).is_restricted };
+    if is_restricted != 0 && is_allowed_source(service_id, &flow_key.client) == 0 {
         return u64::from(Reason::FORBIDDEN_SOURCE.0);
     }
+
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
     let backends = ServiceBackends {
@@ -534,7 +564,7 @@ fn find_existing(
         key: &key,
         flow_key,
     };
-    if service_nat::existing_backend(&Maps, &backends, flow, flow_key, now, found) {
+    if service_nat::existing_backend(&Maps, &backends, flow, flow_key, now, receiver) {
         EXISTING
     } else if flow.is_error() && client.is_pod() {
         0
@@ -555,13 +585,15 @@ pub extern "C" fn assign_backend_global(
     assign(Some(skb), flow, Client((client as u16).into()), receiver)
 }
 
-/// The same for an external client.
+/// Selects the backend for a new connection of an external client.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn assign_external_global(flow: *const Flow, receiver: *mut ServiceFlow) -> u64 {
     assign(None, flow, Client::EXTERNAL, receiver)
 }
 
+/// Selects the backend of a new connection and writes it to `receiver`. Returns [`NEW`], 0 if the
+/// packet needs no translation, or a drop reason.
 #[inline(always)]
 fn assign(
     skb: Option<*mut __sk_buff>,
@@ -570,16 +602,20 @@ fn assign(
     receiver: *mut ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
-    let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
+    let (Some(flow), Some(receiver)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() })
+    else {
         return 0;
     };
+
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
-    let Some(service) = find_called(skb, flow, &mut key) else {
+    let Some(service) = find_called_service(skb, flow, &mut key) else {
         return 0;
     };
-    // A router hashes an ICMP error by its own addresses. So it reaches any node, and that has to select as the first one did.
+
+    // A router hashes an ICMP error by the error's own addresses, so the error can reach any node.
+    // Only consistent hashing lets that node select the same backend as the connection's node.
     // SAFETY: the kernel keeps the entry while the program runs.
     if !client.is_pod()
         && flow.is_error()
@@ -587,6 +623,7 @@ fn assign(
     {
         return 0;
     }
+
     // SAFETY: the helper only reads the clock.
     let now = unsafe { bpf_ktime_get_ns() };
     let backends = ServiceBackends {
@@ -594,7 +631,7 @@ fn assign(
         key: &key,
         flow_key,
     };
-    match service_nat::assign_backend(&Maps, &backends, flow_key, now, found) {
+    match service_nat::assign_backend(&Maps, &backends, flow_key, now, receiver) {
         Ok(is_new) => {
             // SAFETY: the kernel keeps the entry while the program runs.
             if is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
@@ -612,25 +649,29 @@ fn assign(
     }
 }
 
-/// Takes direct server return from a client in the mesh, and lets an ICMP error start no connection. `number` is the result of
-/// [`assign_external_global`], and so is that of this function.
+/// Disables direct server return for a client in the mesh, and prevents an ICMP error from creating
+/// a connection. Takes the `outcome` of [`assign_external_global`], and returns the updated
+/// outcome.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn check_dsr_global(
     flow: *const Flow,
     receiver: *mut ServiceFlow,
-    number: u64,
+    outcome: u64,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
-    let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
+    let (Some(flow), Some(receiver)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() })
+    else {
         return 0;
     };
-    if found.has_dsr() && !is_outsider(sender_entry(&flow.origin)) {
-        found.position &= !ServiceFlow::DSR;
+
+    if receiver.has_dsr() && !is_outsider(sender_entry(&flow.origin)) {
+        receiver.position &= !ServiceFlow::DSR;
     }
+
     match flow.is_error() {
-        false => number,
-        true if number == NEW && found.has_dsr() => EXISTING,
+        false => outcome,
+        true if outcome == NEW && receiver.has_dsr() => EXISTING,
         true => 0,
     }
 }
@@ -660,23 +701,27 @@ pub extern "C" fn find_alias_global(
     receiver: *mut ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
-    let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() }) else {
+    let (Some(flow), Some(receiver)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() })
+    else {
         return 0;
     };
+
     let tag = Client(client).tag();
     let now = to_nanoseconds(flow.time);
     if flow.is_error() || !Maps.needs_alias(&flow.connection(Direction::Egress, tag), now) {
         return 0;
     }
+
     let flow_key = request_key(reloaded(flow), tag);
     let flow_key = reloaded(&flow_key);
-    if service_nat::existing_backend(&Maps, &Direct(flow_key), flow, flow_key, now, found) {
+    if service_nat::existing_backend(&Maps, &Direct(flow_key), flow, flow_key, now, receiver) {
         return EXISTING;
     }
-    found.address = flow_key.server;
-    found.port = flow_key.server_port;
-    found.position = 0;
-    service_nat::assign_client_port(&Maps, flow_key, now, found)
+
+    receiver.address = flow_key.server;
+    receiver.port = flow_key.server_port;
+    receiver.position = 0;
+    service_nat::assign_client_port(&Maps, flow_key, now, receiver)
         .map_or_else(|reason| reason.0.into(), |()| NEW)
 }
 
@@ -692,11 +737,12 @@ impl Candidates for ServiceBackends<'_> {
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
         // Two calls, because the stack has no room for both functions at once.
         let position = consistent_position_global(self.service, self.key, self.flow_key, attempt);
-        let number = candidate_global(self.service, self.key, self.flow_key, attempt, position);
-        if number == NONE {
+        let packed_candidate =
+            candidate_global(self.service, self.key, self.flow_key, attempt, position);
+        if packed_candidate == NONE {
             return None;
         }
-        let index = number as u32;
+        let index = packed_candidate as u32;
         // SAFETY: the kernel keeps the entry while the program runs, and user space replaces entries whole.
         let entry = entry_of(
             unsafe { &*self.service },
@@ -705,7 +751,7 @@ impl Candidates for ServiceBackends<'_> {
         );
         Some(Candidate {
             entry,
-            is_new: number & NEWLY_SELECTED != 0,
+            is_new: packed_candidate & NEWLY_SELECTED != 0,
         })
     }
 
@@ -715,8 +761,9 @@ impl Candidates for ServiceBackends<'_> {
     }
 }
 
-/// No backend, and a flag beside the index of one.
+/// The result of a selection that found no backend.
 const NONE: u64 = u64::MAX;
+/// A flag above the backend index, set if the backend was newly selected.
 const NEWLY_SELECTED: u64 = 1 << 32;
 
 /// See [`service_nat::consistent_position`]. Returns the position, or [`NONE`].
@@ -755,14 +802,18 @@ pub extern "C" fn candidate_global(
     else {
         return NONE;
     };
-    // SAFETY: the helpers take nothing.
-    let (number, now) = unsafe { (bpf_get_prandom_u32(), bpf_ktime_get_ns()) };
+
+    // SAFETY: the helper takes no arguments.
+    let number = unsafe { bpf_get_prandom_u32() };
+    // SAFETY: the helper only reads the clock.
+    let now = unsafe { bpf_ktime_get_ns() };
     let request = Request {
         number,
         turn: service.round_robin,
         position: u32::try_from(position).ok(),
         now,
     };
+
     match service_nat::select_candidate(&ServiceMaps, service, key, flow_key, &request, attempt) {
         Some(selected) if selected.is_new => u64::from(selected.index) | NEWLY_SELECTED,
         Some(selected) => u64::from(selected.index),
@@ -797,6 +848,7 @@ pub extern "C" fn own_service_flow_global(
     let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else {
         return 0;
     };
+
     let connection = || {
         connection_key(
             &request_key(reloaded(flow), Client(client).tag()),
@@ -804,9 +856,10 @@ pub extern "C" fn own_service_flow_global(
         )
     };
     if forget_service_flow_global(&connection()) != 0 {
-        // An earlier connection had the same ports, and has left its slot.
+        // An earlier connection with the same ports has left an owner slot, which is reused.
         return 1;
     }
+
     let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else {
         return 0;
     };
@@ -848,6 +901,7 @@ pub extern "C" fn reverse_dnat_global(
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { service.as_mut() }) else {
         return forgotten;
     };
+
     match Maps.service_flow(&reply_key(flow, flow.destination, Client(client).tag())) {
         Some(service) => *found = service,
         None => return forgotten,

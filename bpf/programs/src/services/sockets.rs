@@ -71,8 +71,9 @@ pub fn forget_connect(socket: u64) {
     let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
         return;
     };
-    // SAFETY: as above. If two CPUs change the counter at once, an entry may stay in the hash map until it is
-    // evicted; its cookie is never used again.
+    // SAFETY: `slot` points to a map value, which the kernel keeps while the program runs. If two
+    // CPUs change the counter at once, an entry may stay in the hash map until it is evicted; its
+    // cookie is never used again.
     unsafe {
         let holder = &raw mut (*slot).socket_cookie;
         if holder.read_volatile() == socket {

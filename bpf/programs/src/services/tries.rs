@@ -1,5 +1,6 @@
-//! The SYNs of connections to services: their first try, and the choice of another backend. See
-//! [`handshake`](landbridge_bpf_verdict::handshake) for the rules, and [`answers`](crate::packet::answers) for the replies.
+//! Handles the SYNs of connections to services: records the first attempt, and selects another
+//! backend for a connection retry. See [`handshake`](landbridge_bpf_verdict::handshake) for the
+//! rules, and [`answers`](crate::packet::answers) for the replies.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32, programs::TcContext};
 use landbridge_bpf_maps::{
@@ -28,8 +29,9 @@ use crate::state::handshakes::{
 };
 use crate::state::tables::{Maps, ipcache_entry};
 
-/// Results that are no drop reasons: the backend is known; the connection is new.
+/// Result code for a connection that already has a backend. It is larger than any drop reason.
 pub const EXISTING: u64 = 256;
+/// Result code for a new connection, whose NAT entries are not stored yet.
 pub const NEW: u64 = 257;
 
 /// Whether a TCP packet of a pod has to be translated, although its socket is connected to a backend. Begins the handshake of
@@ -38,6 +40,7 @@ pub const NEW: u64 = 257;
 pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> bool {
     let skb = ctx.skb.skb;
     let tag = sender.tag().into();
+
     if !is_whole_syn(flow) {
         is_redirected_global(flow, tag, 0) != 0
     } else if let Some(state) = repeated(ctx, flow) {
@@ -49,13 +52,14 @@ pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> boo
     }
 }
 
-/// Whether a packet is a SYN whose backend is not the one that the connection would have otherwise.
+/// Whether a packet is a repeated SYN that must go to a backend other than the first choice.
 #[inline(always)]
 pub fn is_redirected(ctx: &impl ReadSyn, flow: &Flow) -> bool {
     repeated(ctx, flow).is_some_and(|state| state.wants_other_backend() || state.is_redirected())
 }
 
-/// Begins the handshake of a SYN to a service, for which `backend` is selected. Returns whether it has to go elsewhere.
+/// Starts tracking the handshake of a SYN for which `backend` was selected. Returns true if the
+/// backend is ejected or at its connection limit, so that the SYN needs another backend.
 #[inline(always)]
 pub fn begin(ctx: &impl ReadSyn, flow: &Flow, scope: u8, backend: &ServiceFlow) -> bool {
     // No answer would come back from a backend with direct server return.
@@ -71,12 +75,14 @@ pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut Servic
     let Some(handshake) = ctx.syn(flow).handshake(flow) else {
         return Reason::CONNECTION_NOT_TRACKED.0.into();
     };
+
     if state_of(handshake).wants_other_backend() && leave_backend_global(handshake) == 0 {
         remove_handshake_global(ctx.syn(flow).0, flow);
         return Reason::CONNECTION_LIMIT.0.into();
     }
-    let number = state_of(handshake).present();
-    let Some(backend) = tried(handshake, number) else {
+
+    let attempt = state_of(handshake).present();
+    let Some(backend) = tried(handshake, attempt) else {
         return Reason::CONNECTION_NOT_TRACKED.0.into();
     };
     redirect_global(flow, tag.into(), backend, receiver)
@@ -96,7 +102,8 @@ pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
     0
 }
 
-/// Returns the state of a handshake after its SYN has come again. `None` for a first SYN, and for other packets.
+/// Records a retransmitted SYN, and returns the resulting handshake state. Returns `None` for a
+/// first SYN and for other packets.
 #[inline(always)]
 fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
     Some(repeated_global(ctx.syn(flow).0, flow))
@@ -117,11 +124,13 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
     let Some(handshake) = Syn(syn).handshake(flow) else {
         return u64::MAX;
     };
+
     // Some scanners use one sequence number for all connections.
     let ports = (handshake.client_port, handshake.called_port);
     if ports != (flow.source_port, flow.destination_port) || handshake.called != flow.destination {
         return u64::MAX;
     }
+
     let state = state_of(handshake);
     let is_duplicate = now().wrapping_sub(handshake.sent_at) < MIN_TIMEOUT || state.is_skipped();
     if is_duplicate {
@@ -139,6 +148,7 @@ pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32)
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let key = request_key(flow, tag as u16);
     let is_redirected = Maps
         .service_flow(&key)
@@ -161,6 +171,7 @@ pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Fl
     let Some(socket) = translation_of_sender(skb, flow) else {
         return 0;
     };
+
     let Some(new) = new_handshake() else { return 0 };
     new.frontend = called_service(socket, protocol::TCP);
     new.client = flow.source;
@@ -169,7 +180,8 @@ pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Fl
     1
 }
 
-/// The same for a packet to a service.
+/// Fills in the frontend, the client and the first backend of the new handshake, for a packet that
+/// is addressed to a service. Returns 1 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn prepare_for_packet_global(
@@ -181,6 +193,7 @@ pub extern "C" fn prepare_for_packet_global(
     let (Some(flow), Some(backend)) = (unsafe { (flow.as_ref(), backend.as_ref()) }) else {
         return 0;
     };
+
     let Some(new) = new_handshake() else { return 0 };
     new.frontend = service_key(&request_key(flow, 0), scope as u8);
     new.client = flow.source;
@@ -205,19 +218,25 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     if service.tries == 0 {
         return 0;
     }
+
     new.service = service.service;
     new.state = State::new(service.all_backends().min(service.tries.into())).0;
+    // A SYN with data (TCP Fast Open) gets a single attempt, so that its data cannot reach two
+    // backends.
     if Syn(syn).has_data() {
         new.state = State::new(1).0;
     }
     if take_allowance_global(&raw const *new, service, &raw const new.tried[0]) == 0 {
         new.state = State(new.state).after(Event::Skipped).0;
     }
+
     new.called = flow.destination;
     new.called_port = flow.destination_port;
     new.client_port = flow.source_port;
-    (new.tried[1], new.tried[2]) = Default::default();
+    new.tried[1] = TriedBackend::default();
+    new.tried[2] = TriedBackend::default();
     new.sent_at = now();
+
     let is_stored = Syn(syn)
         .sequence()
         .is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
@@ -237,7 +256,8 @@ pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
     0
 }
 
-/// Takes a new connection from the allowances of a backend. Returns 0 if it is ejected for the client, or at its limit.
+/// Charges a new connection to the allowances of a backend. Returns 0 if the backend is ejected for
+/// the client, or at its connection limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_allowance_global(
@@ -251,6 +271,7 @@ pub extern "C" fn take_allowance_global(
     else {
         return 1;
     };
+
     let mut key = BackendKey::new(
         handshake.client,
         service.service,
@@ -260,6 +281,8 @@ pub extern "C" fn take_allowance_global(
     if !client_allowance(&mut key, is_of_external_client(handshake), -1) {
         return 0;
     }
+
+    // The connection limit is shared by all clients and services of the backend.
     key.client = BackendKey::OUTSIDE;
     key.service = BackendKey::UNKNOWN_SERVICE;
     u64::from(service.has_limit == 0 || allowance(&key, -1))
@@ -273,14 +296,16 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         return 0;
     };
+
     let state = state_of(handshake);
     if let Some(failed) = tried(handshake, state.present()) {
         locate(failed);
     }
+
     let frontend = handshake.frontend;
     let service = service(&frontend).unwrap_or(core::ptr::null_mut());
-    let found = find_substitute(service, handshake, Search::RANDOM);
-    let Some(backend) = found.and_then(|index| ServiceMaps.backend(index)) else {
+    let substitute_index = find_substitute(service, handshake, Search::RANDOM);
+    let Some(backend) = substitute_index.and_then(|index| ServiceMaps.backend(index)) else {
         if state.is_skipped() {
             count_failure(service);
             return 0;
@@ -288,13 +313,15 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
         apply(handshake, Event::Stayed);
         return 1;
     };
-    let whole = &raw const *handshake;
-    let Some(next) = tried(handshake, state.present() + u32::from(!state.is_skipped())) else {
+
+    let handshake_ptr = &raw const *handshake;
+    let Some(next_backend) = tried(handshake, state.present() + u32::from(!state.is_skipped()))
+    else {
         return 1;
     };
-    next.address = backend.address;
-    next.port = backend.port;
-    take_allowance_global(whole, service, next);
+    next_backend.address = backend.address;
+    next_backend.port = backend.port;
+    take_allowance_global(handshake_ptr, service, next_backend);
     handshake.sent_at = now();
     apply(handshake, Event::Moved);
     1
@@ -313,7 +340,7 @@ fn locate(backend: &mut TriedBackend) {
 pub struct Search(u64);
 
 impl Search {
-    /// A search for a handshake, which has the protocol. It gets a random seed.
+    /// A search with a random seed. The protocol is taken from the handshake.
     pub const RANDOM: Self = Self(0);
 
     /// A search for a socket of the node. The same `seed` finds the same substitute.
@@ -333,7 +360,8 @@ impl Search {
     }
 }
 
-/// Returns the index of the best backend for a handshake; without one, for a socket of the node.
+/// Returns the index of the best substitute backend for a handshake. If `handshake` is null, the
+/// search is for a socket of the node.
 #[inline(always)]
 pub fn find_substitute(
     service: *const ServiceEntry,
@@ -369,7 +397,9 @@ pub extern "C" fn seed_global(
     search: u64,
 ) -> u64 {
     // SAFETY: null or valid, see `tables`.
-    let (service, handshake) = unsafe { (service.as_ref(), handshake.as_ref()) };
+    let service = unsafe { service.as_ref() };
+    // SAFETY: null or valid, see `tables`.
+    let handshake = unsafe { handshake.as_ref() };
     let search = Search(search);
 
     let seed = if service.is_some_and(|service| service.affinity_seconds > 0) {
@@ -382,10 +412,13 @@ pub extern "C" fn seed_global(
         // SAFETY: the helper takes no arguments.
         unsafe { bpf_get_prandom_u32() }
     };
+
+    // Keep the protocol in the upper half, and replace the seed in the lower half.
     search.0 >> 32 << 32 | u64::from(seed)
 }
 
-/// One step of [`find_substitute_global`]: returns its backend if that is better than `best`.
+/// Runs one step of [`find_substitute_global`]. Returns the packed rank and index of the step's
+/// candidate if the candidate outranks `best`, and `best` otherwise.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn better_global(
@@ -403,6 +436,7 @@ pub extern "C" fn better_global(
     let Some(index) = substitute(&ServiceMaps, service, Search(search).seed(), step) else {
         return best;
     };
+
     let rank = rank_global(service, handshake, index, search);
     if Rank(rank as u32) > rank_of_best {
         rank << 32 | u64::from(index)
@@ -430,6 +464,7 @@ pub extern "C" fn rank_global(
     let Some(service) = (unsafe { service.as_ref() }) else {
         return 0;
     };
+
     let mut key = BackendKey::limit(backend.address, backend.port);
     // SAFETY: null or valid, see `tables`.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
@@ -440,10 +475,12 @@ pub extern "C" fn rank_global(
             .0
             .into();
     };
+
     key.is_udp = (handshake.frontend.protocol == protocol::UDP).into();
     if service.has_limit != 0 && !allowance(&key, 0) {
         return 0;
     }
+
     key.client = handshake.client;
     key.service = service.service;
     let is_ejected = !client_allowance(&mut key, is_of_external_client(handshake), 0);
@@ -456,16 +493,18 @@ pub extern "C" fn rank_global(
     if state.is_skipped() {
         return rank.0.into();
     }
-    let lowered = after_tries_global(handshake, backend, rank.0);
+
+    let lowered_rank = after_tries_global(handshake, backend, rank.0);
     // A session has the same substitute before and after the ejection of its backend.
-    if service.affinity_seconds > 0 && lowered != 0 {
+    if service.affinity_seconds > 0 && lowered_rank != 0 {
         rank.0.into()
     } else {
-        lowered
+        lowered_rank
     }
 }
 
-/// Lowers a rank by the tries of a handshake, see [`Rank::after`].
+/// Lowers the rank of a backend according to the failed attempts of a handshake. See
+/// [`Rank::after`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn after_tries_global(
@@ -478,6 +517,7 @@ pub extern "C" fn after_tries_global(
     else {
         return 0;
     };
+
     const _: () = assert!(MAX_TRIES == 3);
     let mut candidate = TriedBackend {
         address: backend.address,
@@ -485,9 +525,10 @@ pub extern "C" fn after_tries_global(
         ..TriedBackend::default()
     };
     locate(&mut candidate);
+
     let rank = Rank(rank).after(&handshake.tried[0], reloaded(&candidate));
-    let has_second = state_of(handshake).present() > 0;
-    (if has_second {
+    let has_second_attempt = state_of(handshake).present() > 0;
+    (if has_second_attempt {
         rank.after(&handshake.tried[1], reloaded(&candidate))
     } else {
         rank
@@ -506,20 +547,22 @@ pub extern "C" fn redirect_global(
     receiver: *mut ServiceFlow,
 ) -> u64 {
     // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
-    let (Some(flow), Some(backend), Some(found)) =
+    let (Some(flow), Some(backend), Some(receiver)) =
         (unsafe { (flow.as_ref(), backend.as_ref(), receiver.as_mut()) })
     else {
         return Reason::CONNECTION_NOT_TRACKED.0.into();
     };
+
     let flow_key = request_key(flow, tag as u16);
     let flow_key = reloaded(&flow_key);
     let now = to_nanoseconds(flow.time);
-    if service_nat::existing_backend(&Maps, &Redirected(backend), flow, flow_key, now, found) {
+    if service_nat::existing_backend(&Maps, &Redirected(backend), flow, flow_key, now, receiver) {
         return EXISTING;
     }
-    found.address = backend.address;
-    found.port = backend.port;
-    found.position = ServiceFlow::REDIRECTED;
-    service_nat::assign_client_port(&Maps, flow_key, now, found)
+
+    receiver.address = backend.address;
+    receiver.port = backend.port;
+    receiver.position = ServiceFlow::REDIRECTED;
+    service_nat::assign_client_port(&Maps, flow_key, now, receiver)
         .map_or_else(|reason| reason.0.into(), |()| NEW)
 }

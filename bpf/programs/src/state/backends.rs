@@ -36,7 +36,8 @@ static NO_STATS: ConnectStats = ConnectStats([0; 7]);
 /// `word` has to be valid and aligned.
 #[inline(always)]
 unsafe fn add(word: *mut i64, amount: i64) {
-    // SAFETY: see above. Assembly, because the compiler has no atomic operations for this target.
+    // SAFETY: the caller guarantees that `word` is valid and aligned. Assembly is needed because
+    // the compiler has no atomic operations for this target.
     unsafe {
         asm!("lock *(u64 *)({word} + 0) += {amount}", word = in(reg) word, amount = in(reg) amount, options(nostack));
     }

@@ -33,7 +33,8 @@ static CONNECTION_STATES: Array<ConnectionGroup, { (1 << 14) + 1 }, { BPF_F_MMAP
 #[btf_map]
 static FRAGMENTS: LruHashMap<FragmentKey, FragmentPorts, { 1 << 13 }> = LruHashMap::new();
 
-/// How many groups `CONNECTION_STATES` has. The element behind them is the secret of the hash.
+/// The number of groups in `CONNECTION_STATES`. One more element after the groups holds the hash
+/// secret.
 #[unsafe(no_mangle)]
 static CONNECTION_GROUPS: Global<u32> = Global::new(1 << 14);
 
@@ -69,9 +70,10 @@ impl Slots {
     }
 }
 
-/// Limits the number of a slot for the verifier. The compiler would remove an ordinary mask as superfluous.
+/// Masks a slot number so that the verifier knows its bounds. This uses assembly because the
+/// compiler would remove an ordinary mask as redundant.
 #[inline(always)]
-fn of_group(mut slot: usize) -> usize {
+fn bounded_slot(mut slot: usize) -> usize {
     const LAST: usize = CONNECTIONS_PER_GROUP - 1;
     // SAFETY: plain arithmetic.
     unsafe {
@@ -107,12 +109,13 @@ impl Found {
             | (self.group as u64) << 34
     }
 
-    /// The reverse of [`Found::number`].
+    /// Unpacks a value that [`Found::number`] has packed.
     #[inline(always)]
     fn of(number: u64) -> Option<Self> {
         let slot = (number >> 28) as usize % (2 * CONNECTIONS_PER_GROUP);
-        // Also bounded where there is no slot: a verifier that merges both branches must not find an unknown number.
-        let bounded = of_group(slot);
+        // Bound the number even if there is no slot, so that a verifier that merges both branches
+        // does not see an unbounded value.
+        let bounded = bounded_slot(slot);
         let found = Self {
             group: (number >> 34) as u32,
             fingerprint: number as u32 & FINGERPRINT,
@@ -123,6 +126,7 @@ impl Found {
             },
             is_it: number >> 33 & 1 != 0,
         };
+
         if number == Self::NOWHERE {
             None
         } else {
@@ -152,8 +156,9 @@ pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
     let Some(secret) = CONNECTION_STATES.get_ptr(CONNECTION_GROUPS.load()) else {
         return 0;
     };
+
     let secret: *const u64 = secret.cast();
-    // SAFETY: the secret has as many words, and does not change.
+    // SAFETY: the secret contains every word that `side_hash` reads, and does not change.
     side_hash(address, port, |word| unsafe { *secret.add(word) })
 }
 
@@ -167,12 +172,14 @@ pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
     let Some(key) = (unsafe { key.as_ref() }) else {
         return Found::NOWHERE;
     };
+
     let groups = CONNECTION_GROUPS.load();
     let Location { group, fingerprint } =
         locate(key, groups, |address, port| hash_side(address, port));
     let Some(slots) = Slots::of(group) else {
         return Found::NOWHERE;
     };
+
     let slot = connection_table::find_fingerprint(&slots, fingerprint);
     let is_it = slot.is_some_and(|slot| slots.has_key(slot, key));
     Found {
@@ -185,7 +192,7 @@ pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
 }
 
 /// Length of a key in words of 8 bytes.
-const KEY: usize = size_of::<ConnectionKey>() / size_of::<u64>();
+const KEY_WORDS: usize = size_of::<ConnectionKey>() / size_of::<u64>();
 
 /// A key as words, without a copy. The compiler must not know where the pointer comes from, or it would keep
 /// one pointer per word on the stack.
@@ -206,13 +213,13 @@ impl Group for Slots {
 
     #[inline(always)]
     fn set_state(&self, slot: usize, state: u64) {
-        // SAFETY: as above.
+        // SAFETY: the slot is within the group, and all CPUs write the state as a whole word.
         unsafe { self.pointer(slot).write_volatile(state) }
     }
 
     #[inline(always)]
     fn compare_exchange(&self, slot: usize, old: u64, new: u64) -> bool {
-        // SAFETY: as above.
+        // SAFETY: the slot is within the group, so the pointer refers to a map value.
         unsafe { compare_exchange(self.pointer(slot), old, new) }
     }
 
@@ -221,12 +228,16 @@ impl Group for Slots {
         let Some(connection) = CONNECTIONS.get_ptr((self.first + slot as u64) as u32) else {
             return false;
         };
-        let (theirs, ours): (*const u64, *const u64) = (connection.cast(), words_of(key));
+
+        let stored_words: *const u64 = connection.cast();
+        let key_words = words_of(key);
         let mut word = 0;
-        while word < KEY {
+        while word < KEY_WORDS {
             // SAFETY: a connection starts with its key. A slot that is being rewritten has another
             // fingerprint by now.
-            if unsafe { theirs.add(word).read_volatile() != ours.add(word).read_volatile() } {
+            if unsafe {
+                stored_words.add(word).read_volatile() != key_words.add(word).read_volatile()
+            } {
                 return false;
             }
             word += 1;
@@ -239,14 +250,18 @@ impl Group for Slots {
         let Some(connection) = CONNECTIONS.get_ptr_mut((self.first + slot as u64) as u32) else {
             return;
         };
-        let (theirs, ours): (*mut u64, *const u64) = (connection.cast(), words_of(key));
+
+        let stored_words: *mut u64 = connection.cast();
+        let key_words = words_of(key);
         let mut word = 0;
-        while word < KEY {
-            // SAFETY: as above, and only the CPU that locked the slot writes to it.
-            unsafe { theirs.add(word).write_volatile(*ours.add(word)) };
+        while word < KEY_WORDS {
+            // SAFETY: a connection starts with its key, and only the CPU that locked the slot
+            // writes to it.
+            unsafe { stored_words.add(word).write_volatile(*key_words.add(word)) };
             word += 1;
         }
-        // SAFETY: as above.
+
+        // SAFETY: `connection` points to a map value, and this CPU has locked its slot.
         unsafe {
             (&raw mut (*connection).peer).write_volatile(peer);
             (&raw mut (*connection).flags).write_volatile(0);
@@ -256,13 +271,14 @@ impl Group for Slots {
 
     #[inline(always)]
     fn next_slot(&self, slot: usize) -> usize {
-        one_more(slot)
+        opaque_increment(slot)
     }
 
     #[inline(always)]
     fn smaller(&self, one: u64, mut other: u64) -> u64 {
-        // SAFETY: plain arithmetic: if the difference is negative, its sign fills the mask that swaps the
-        // numbers.
+        // Compute the minimum without a branch. If the difference is negative, its sign bit fills a
+        // mask that replaces `other` with `one`.
+        // SAFETY: the assembly only does arithmetic on registers.
         unsafe {
             asm!(
                 "{difference} = {one}",
@@ -282,7 +298,7 @@ impl Group for Slots {
 
     #[inline(always)]
     fn slot_to_reuse(&self, now: u64) -> usize {
-        of_group(
+        bounded_slot(
             slot_to_reuse_global((self.first / CONNECTIONS_PER_GROUP as u64) as u32, now) as usize,
         )
     }
@@ -290,7 +306,7 @@ impl Group for Slots {
 
 /// Adds 1. Assembly, so that the compiler does not unroll the loops that use it.
 #[inline(always)]
-fn one_more(mut number: usize) -> usize {
+fn opaque_increment(mut number: usize) -> usize {
     // SAFETY: plain arithmetic.
     unsafe { asm!("{number} += 1", number = inout(reg) number, options(nomem, nostack)) };
     number
@@ -338,29 +354,30 @@ impl Connections for Maps {
     ) -> Option<ConntrackStatus> {
         match update_connection_global(locate_connection(key), protocol.into(), flags, now) {
             UNKNOWN => None,
-            seen => Some(ConntrackStatus(seen as u8)),
+            status => Some(ConntrackStatus(status as u8)),
         }
     }
 }
 
-/// Replaces a word if it is `old`, in one step for all CPUs. Returns whether it was.
+/// Atomically replaces a word with `new` if it equals `old`. Returns whether it was replaced.
 ///
 /// # Safety
 /// `word` points into the value of a map.
 #[inline(always)]
 pub unsafe fn compare_exchange(word: *mut u64, old: u64, new: u64) -> bool {
-    let found: u64;
-    // SAFETY: see above. Assembly, because the compiler has no atomic operations for this target.
+    let previous_value: u64;
+    // SAFETY: the caller guarantees that `word` points into a map value. Assembly is needed because
+    // the compiler has no atomic operations for this target.
     unsafe {
         asm!(
             "r0 = cmpxchg_64({word} + 0, r0, {new})",
             word = in(reg) word,
             new = in(reg) new,
-            inout("r0") old => found,
+            inout("r0") old => previous_value,
             options(nostack),
         );
     }
-    found == old
+    previous_value == old
 }
 
 impl Fragments for Maps {
@@ -421,14 +438,15 @@ pub extern "C" fn remember_ports_global(flow: *const Flow) -> u64 {
 /// See [`Connections::connection_flags`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn connection_flags_global(found: u64, now: u64) -> u64 {
-    let Some(found) = Found::of(found) else {
+pub extern "C" fn connection_flags_global(location: u64, now: u64) -> u64 {
+    let Some(location) = Found::of(location) else {
         return UNKNOWN;
     };
-    let Some((slots, slot)) = found.slot() else {
+    let Some((slots, slot)) = location.slot() else {
         return UNKNOWN;
     };
-    match connection_table::read_slot(&slots, slot, found.fingerprint) {
+
+    match connection_table::read_slot(&slots, slot, location.fingerprint) {
         Some(entry) if is_alive(&entry, now) => {
             u64::from(visible_flags(&entry, now) | slots.flags(slot))
         }
@@ -441,7 +459,7 @@ pub extern "C" fn connection_flags_global(found: u64, now: u64) -> u64 {
 #[inline(never)]
 pub extern "C" fn create_connection_global(
     key: *const ConnectionKey,
-    found: u64,
+    location: u64,
     peer: u32,
     flags: u32,
     now: u64,
@@ -455,18 +473,22 @@ pub extern "C" fn create_connection_global(
         fingerprint,
         slot,
         ..
-    }) = Found::of(found)
+    }) = Found::of(location)
     else {
         return 0;
     };
     let Some(slots) = Slots::of(group) else {
         return 0;
     };
+
     let entry = new_entry(key.protocol, peer, flags, now);
-    let Some(before) = connection_table::insert(&slots, slot, key, fingerprint, &entry, now) else {
+    let Some(previous_state) =
+        connection_table::insert(&slots, slot, key, fingerprint, &entry, now)
+    else {
         return 0;
     };
-    if connection_table::has_evicted(before, fingerprint, now) {
+
+    if connection_table::has_evicted(previous_state, fingerprint, now) {
         count_no_room(LruMap::Connections);
     }
     1
@@ -481,29 +503,35 @@ pub fn remaining_lifetime(key: &ConnectionKey, now: u64) -> u32 {
 /// Returns when a connection expires; 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn expiry_global(found: u64) -> u64 {
-    let Some(found) = Found::of(found) else {
+pub extern "C" fn expiry_global(location: u64) -> u64 {
+    let Some(location) = Found::of(location) else {
         return 0;
     };
-    let Some((slots, slot)) = found.slot() else {
+    let Some((slots, slot)) = location.slot() else {
         return 0;
     };
-    connection_table::read_slot(&slots, slot, found.fingerprint)
+    connection_table::read_slot(&slots, slot, location.fingerprint)
         .map_or(0, |entry| entry.expires_at.into())
 }
 
 /// See [`Connections::update_connection`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn update_connection_global(found: u64, protocol: u32, flags: u32, now: u64) -> u64 {
+pub extern "C" fn update_connection_global(
+    location: u64,
+    protocol: u32,
+    flags: u32,
+    now: u64,
+) -> u64 {
     let lifetimes = Lifetimes::of(protocol as u8);
-    let Some(found) = Found::of(found) else {
+    let Some(location) = Found::of(location) else {
         return UNKNOWN;
     };
-    let Some((slots, slot)) = found.slot() else {
+    let Some((slots, slot)) = location.slot() else {
         return UNKNOWN;
     };
-    match connection_table::update(&slots, slot, found.fingerprint, lifetimes, flags, now) {
+
+    match connection_table::update(&slots, slot, location.fingerprint, lifetimes, flags, now) {
         Some(updated) => u64::from(u32::from(updated.status().0) | slots.flags(slot)),
         None => UNKNOWN,
     }
@@ -517,6 +545,7 @@ pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr:
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return Reason::INVALID_PACKET.0.into();
     };
+
     match service_nat::track_request(
         &Maps,
         flow,
@@ -529,8 +558,8 @@ pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr:
     }
 }
 
-/// Tracks a reply to an external client, which has no endpoint that would be checked. Returns what the reply
-/// is to its connection.
+/// Tracks a reply to an external client, and returns its connection tracking status. An external
+/// client has no endpoint whose policy check would track the reply.
 #[inline(always)]
 pub fn track_reply(flow: &Flow) -> ConntrackStatus {
     if flow.is_error() {
@@ -556,11 +585,13 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let located = locate_connection(&flow.connection(Direction::Egress, tag as u16));
     if connection_flags_global(located, to_nanoseconds(flow.time)) == UNKNOWN {
         return 0;
     }
-    let Some((slots, slot)) = Found::of(located).and_then(|found| found.slot()) else {
+
+    let Some((slots, slot)) = Found::of(located).and_then(|location| location.slot()) else {
         return 0;
     };
     CONNECTIONS
@@ -576,8 +607,9 @@ pub extern "C" fn index_of_external(flow: *const Flow) -> u64 {
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return u32::MAX.into();
     };
+
     let located = locate_connection(&flow.connection(Direction::Egress, 0));
-    match Found::of(located).and_then(|found| found.slot()) {
+    match Found::of(located).and_then(|location| location.slot()) {
         Some((slots, slot)) => slots.first + slot as u64,
         None => u32::MAX.into(),
     }
@@ -599,7 +631,7 @@ pub extern "C" fn set_proxied(flow: *const Flow, tag: u32, direction: u32) -> u6
     set_flags(flow, tag, direction, ConnectionEntry::PROXIED)
 }
 
-/// The reverse of [`set_proxied`], for a connection that a pod has opened.
+/// Clears the flag that [`set_proxied`] sets, for a connection that a pod has opened.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clear_proxied(flow: *const Flow, tag: u32) -> u64 {
@@ -653,5 +685,5 @@ fn connection_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<*mut
     CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32)
 }
 
-/// No such connection; flags are smaller.
+/// The result for a connection that does not exist. It is larger than any set of flags.
 const UNKNOWN: u64 = 1 << 32;

@@ -250,8 +250,10 @@ pub extern "C" fn create_mapping_global(
     };
     result.address = client.address(flow.version);
     result.endpoint_tag = client.tag();
-    // SAFETY: the helpers take no arguments.
-    let (choice, now) = unsafe { (bpf_get_prandom_u32(), bpf_ktime_get_ns()) };
+    // SAFETY: the helper takes no arguments.
+    let choice = unsafe { bpf_get_prandom_u32() };
+    // SAFETY: the helper only reads the clock.
+    let now = unsafe { bpf_ktime_get_ns() };
     let search = PortSearch {
         ports: masquerade_ports(),
         choice,
@@ -299,7 +301,7 @@ pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const Masquer
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut MasqueradeEntry) -> u64 {
-    // SAFETY: as in `find_mapping_global`.
+    // SAFETY: null or valid (see `tables`), and not aliased.
     let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else {
         return 0;
     };

@@ -36,7 +36,7 @@ pub fn is_written(map: LruMap, outcome: Result<(), i32>) -> bool {
 #[inline(always)]
 pub fn count_no_room(map: LruMap) {
     if let Some(count) = UNWRITTEN.get_ptr_mut(map as u32) {
-        // SAFETY: as above.
+        // SAFETY: the counter is a per-CPU value, so no other CPU writes it.
         unsafe { *count += 1 };
     }
 }

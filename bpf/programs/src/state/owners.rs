@@ -1,4 +1,4 @@
-//! The arrays with the owners of translations, see [`owners`].
+//! The arrays that record which connection owns each NAT translation. See [`owners`].
 
 use core::arch::asm;
 
@@ -15,7 +15,8 @@ static MASQUERADE_OWNERS: Array<Owner, 2> = Array::new();
 #[btf_map]
 static FLOW_OWNERS: Array<Owner, 2> = Array::new();
 
-/// How many slots `MASQUERADE_OWNERS` and `FLOW_OWNERS` have. The element behind them counts translations.
+/// The number of slots in `MASQUERADE_OWNERS` and `FLOW_OWNERS`. Each array has one more element
+/// after its slots, which counts translations.
 #[unsafe(no_mangle)]
 static MASQUERADE_SLOTS: Global<u32> = Global::new(1);
 #[unsafe(no_mangle)]
@@ -28,8 +29,9 @@ const NONE: u64 = u64::MAX;
 pub struct Slot(*mut Owner);
 
 impl Slot {
-    /// Finds a slot for a translation in `map`, which is `MASQUERADE` or `SERVICE_FLOWS`. Counts it if there is none.
-    /// `time` is that of a [`Flow`](landbridge_bpf_verdict::Flow).
+    /// Finds a slot for a translation in `map`, which is `MASQUERADE` or `SERVICE_FLOWS`. Counts a
+    /// failed insertion if no slot is available. `time` is the timestamp of a
+    /// [`Flow`](landbridge_bpf_verdict::Flow).
     #[inline(always)]
     pub fn find(map: LruMap, time: u32) -> Option<Self> {
         match owner_slot_global(map as u32, time) {
@@ -41,17 +43,18 @@ impl Slot {
         }
     }
 
-    /// The connection that has the slot. Its translation has to be deleted.
+    /// Returns the previous owner of the slot, whose translation the caller has to delete.
     #[inline(always)]
     pub fn connection(&self) -> *const ConnectionKey {
         // SAFETY: the kernel keeps the memory.
         unsafe { &raw const (*self.0).connection }
     }
 
-    /// If two CPUs take a slot at once, one translation has no owner. The map evicts it in the end.
+    /// Makes `connection` the owner of the slot. If two CPUs take a slot at once, one translation
+    /// is left without an owner, and the LRU map eventually evicts that translation.
     #[inline(always)]
     pub fn take(self, connection: ConnectionKey, time: u32) {
-        // SAFETY: as above.
+        // SAFETY: the pointer refers to an element of an array map, which the kernel keeps.
         unsafe {
             *self.0 = Owner {
                 connection,
@@ -80,21 +83,22 @@ pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
     } else {
         FLOW_SLOTS.load()
     };
+
+    let turn = next_turn_global(map, slots) as u32;
     // SAFETY: the helper takes no arguments.
-    let (turn, random) = (next_turn_global(map, slots) as u32, unsafe {
-        bpf_get_prandom_u32()
-    });
+    let random = unsafe { bpf_get_prandom_u32() };
     let remaining = |slot| owner_lifetime_global(map, slot, time) as u32;
     owners::slot_to_reuse(slots, turn, random, remaining).map_or(NONE, u64::from)
 }
 
-/// Counts a new translation. Returns how many there were before.
+/// Atomically increments the translation counter, and returns its previous value.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
     let Some(counter) = owner(map, slots) else {
         return 0;
     };
+
     let mut turn: u64 = 1;
     // SAFETY: the element begins with an aligned word. Assembly, because the compiler has no atomic operations for this
     // target.
@@ -116,7 +120,9 @@ pub extern "C" fn owner_lifetime_global(map: u32, slot: u32, time: u32) -> u64 {
     let Some(owner) = owner(map, slot) else {
         return u32::MAX.into();
     };
+
     // SAFETY: the kernel keeps the memory. A slot that another CPU is writing names no connection.
-    let (owner, now) = (unsafe { &*owner }, to_nanoseconds(time));
+    let owner = unsafe { &*owner };
+    let now = to_nanoseconds(time);
     owners::remaining_lifetime(owner, now, || remaining_lifetime(&owner.connection, now)).into()
 }

@@ -15,7 +15,7 @@ pub struct Flow {
     pub origin: Address,
     /// Port at `origin` in network byte order; the identifier of an ICMP echo; 0 for protocols without ports.
     pub source_port: [u8; 2],
-    /// Port at `destination`, likewise.
+    /// Port at `destination`, with the same encoding as `source_port`.
     pub destination_port: [u8; 2],
     /// The port that policy checks: the destination port of TCP, UDP and SCTP, the type of ICMP.
     pub policy_port: [u8; 2],
@@ -165,7 +165,7 @@ impl Flow {
         }
     }
 
-    /// The connection that this packet belongs to if it is a reply, likewise.
+    /// Returns the key of the connection that this packet belongs to if the packet is a reply.
     #[inline(always)]
     pub fn replied_connection(&self, direction: Direction, endpoint_tag: u16) -> ConnectionKey {
         ConnectionKey {
