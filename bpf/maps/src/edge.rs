@@ -62,6 +62,7 @@ pub struct Pacing {
 
 /// Size of the `EXTERNAL_RANGES` map, a `BPF_MAP_TYPE_LPM_TRIE` with [`CidrKey`](crate::CidrKey) as key.
 ///
-/// It has the load balancer pool and the external addresses of services. A router may send all packets for them to this node, which
-/// must not send those back that no service takes.
+/// The map holds the load balancer pool and the external addresses of services. A router may send
+/// all packets for these ranges to this node, so the node must not route a packet back if no
+/// service accepts it.
 pub const EXTERNAL_RANGES_LEN: u32 = 1 << 16;

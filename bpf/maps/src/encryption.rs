@@ -2,8 +2,9 @@
 
 /// Size of the `ENCRYPTED` map, a `BPF_MAP_TYPE_LPM_TRIE` with a [`CidrKey`](crate::CidrKey).
 ///
-/// It has the underlay address of each node that is reached through WireGuard, with its [number](crate::NodeNumber), and the
-/// pod CIDRs of their clusters, with 0.
+/// The map holds the underlay address of each node that is reached through WireGuard, with the
+/// [node number](crate::NodeNumber) as the value. It also holds the pod CIDRs of those nodes'
+/// clusters, with the value 0.
 pub const ENCRYPTED_LEN: u32 = 1 << 17;
 
 /// UDP port of WireGuard.

@@ -39,7 +39,8 @@ pub struct Endpoint {
 impl Endpoint {
     /// The key of the node itself, while a host policy selects it: `::1`, which no valid packet on a link has.
     pub const HOST_KEY: Address = Address::from_words([0, 0, 0, 1u32.to_be()]);
-    /// Its interface: the loopback interface, so that its [tag](Self::tag) is that of no pod.
+    /// The interface index of the host endpoint. It is the loopback interface, so that no pod has
+    /// the same [tag](Self::tag).
     pub const HOST_INTERFACE: u32 = 1;
 
     /// Audit mode: reports traffic that policies would deny, but lets it through.
@@ -52,8 +53,8 @@ impl Endpoint {
 
     /// Distinguishes this pod from earlier pods with the same address.
     ///
-    /// It is the lower half of the interface index, which the kernel counts up. `id` would not do: the next
-    /// pod may get the same one.
+    /// The tag is the lower half of the interface index, which the kernel increments for each new
+    /// interface. `id` is unsuitable because the next pod may get the same ID.
     #[must_use]
     pub const fn tag(&self) -> u16 {
         Self::tag_of(self.interface)

@@ -46,15 +46,17 @@ pub struct HeldSlots {
     pub next: u32,
     /// When the last one arrived, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
     pub last_time: u32,
-    /// A hash of the datagram in the upper half, and the time in the lower one. 0 is free, and 1 is being copied.
+    /// The state of each slot: a hash of the datagram in the upper half, and a timestamp in the
+    /// lower half. 0 marks a free slot, and 1 a slot whose fragment is being copied.
     pub states: [u64; HELD_FRAGMENTS_PER_HOOK as usize],
 }
 
-/// A fragment that has overtaken the first one. Value of the `HELD_FRAGMENTS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// A fragment that arrived before the first fragment of its datagram. Value of the `HELD_FRAGMENTS`
+/// map, a `BPF_MAP_TYPE_ARRAY`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct HeldFragment {
-    /// Source and identity of its tunnel packet, if it had one.
+    /// The tunnel source address and identity, if the fragment arrived through a tunnel.
     pub tunnel: [u32; 5],
     pub len: u32,
     pub frame: [u8; MAX_HELD_LEN],

@@ -1,4 +1,5 @@
-//! What host policies need besides their rules. Those are at [`Endpoint::HOST_KEY`](crate::Endpoint::HOST_KEY).
+//! Map types that the host firewall needs besides its rules. The rules belong to the endpoint at
+//! [`Endpoint::HOST_KEY`](crate::Endpoint::HOST_KEY).
 
 use crate::{Address, NodeNumber};
 
@@ -51,6 +52,7 @@ impl Exemption {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeAddress {
     pub node: NodeNumber,
-    /// 1 while it has a policy. Pods then call it through the tunnel, so that it learns their identity.
+    /// 1 while the node has a host policy. Pods then reach the node through the tunnel, so that the
+    /// node learns their identity.
     pub has_policy: u32,
 }

@@ -9,7 +9,8 @@ use crate::Address;
 /// are below the cluster ID. If these bits are 0, the address is in a pod CIDR of the cluster, but its record
 /// has not arrived yet.
 pub mod identity {
-    /// In the ipcache: an address of a service CIDR. Nothing has it, except for the services in `SERVICES`.
+    /// In the ipcache, this identity marks the addresses of a service CIDR. Only the services in
+    /// `SERVICES` use such addresses.
     pub const UNKNOWN: u32 = 0;
     /// This node.
     pub const HOST: u32 = 1;
@@ -19,14 +20,15 @@ pub mod identity {
     pub const HEALTH: u32 = 4;
     /// Any other node, of all clusters.
     pub const REMOTE_NODE: u32 = 6;
-    /// Not an identity: the VNI of packets for direct server return. They have the addresses of client and service.
+    /// The VNI of packets that are forwarded for direct server return, rather than a real identity.
+    /// These packets carry the client and service addresses.
     pub const DSR: u32 = 255;
     /// The first identity that an apiserver may allocate.
     pub const FIRST_ALLOCATED: u32 = 256;
     /// The largest identity that fits into the VNI of a VXLAN header, which has 24 bits.
     pub const MAX: u32 = (1 << 24) - 1;
-    /// The first node-local identity. A node gives these to CIDRs in its policies, and other nodes do not
-    /// know them. In rules, this one stands for all of them.
+    /// The first node-local identity. A node assigns such identities to the CIDRs in its policies,
+    /// and other nodes do not know them. In a rule, this value matches all node-local identities.
     pub const FIRST_LOCAL: u32 = 1 << 24;
     /// The first number in `IP_BLOCKS`, see [`BlockEntry`](crate::BlockEntry).
     pub const FIRST_BLOCK: u32 = 2 << 24;
@@ -82,8 +84,8 @@ pub struct IpcacheSlot {
     pub address_suffix: [u8; 4],
     /// Counts up when the slot is filled and when it is cleared. While it is even, the slot is empty.
     pub sequence: u16,
-    /// In the first slot: number of addresses of this bucket that are in `IPCACHE_REST`. It stays at 65,535
-    /// once it is there.
+    /// The number of addresses in this bucket that overflowed into `IPCACHE_REST`. Only the first
+    /// slot uses this field. Once the count reaches 65,535, it no longer changes.
     pub overflow: u16,
     pub entry: IpcacheEntry,
 }

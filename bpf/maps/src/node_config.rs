@@ -76,10 +76,10 @@ pub struct NodeConfig {
     pub flags: u32,
     /// First and last port for masquerading; zeros for [`MASQUERADE_PORTS`].
     pub masquerade_ports: [u16; 2],
-    /// First and last port that the programs look up as `NodePort`; zeros for those of Kubernetes.
+    /// The first and last port of the `NodePort` range. Zeros select the Kubernetes default range.
     pub node_ports: [u16; 2],
     pub reserved: u32,
-    /// The kernel's `HZ`. With 0, clients repeat their SYN as late as without the programs.
+    /// The kernel's `HZ`. If it is 0, the programs do not shorten the SYN retransmission timeout.
     pub ticks_per_second: u32,
     /// Cookie of the node's own network namespace (`SO_NETNS_COOKIE`). Its sockets cannot bind ports of
     /// services. With 0, they can, and host ports do not work at loopback addresses.
@@ -95,7 +95,8 @@ impl NodeConfig {
     pub const MASQUERADE: u32 = 2;
     /// Socket programs select backends for the node's own sockets only. For pods, the packets are translated.
     pub const HOST_SOCKETS_ONLY: u32 = 4;
-    /// kube-proxy runs, too. It keeps the TCP connections from outside that the programs do not know.
+    /// kube-proxy also runs on the node, and keeps handling the external TCP connections that the
+    /// programs do not know.
     pub const BESIDE_KUBE_PROXY: u32 = 8;
     /// The node may have pods of another CNI. The network stack forwards between them and the tunnel.
     pub const MIGRATION: u32 = 16;

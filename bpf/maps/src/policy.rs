@@ -130,9 +130,10 @@ impl BlockKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockEntry {
-    /// For addresses outside of the mesh.
+    /// The block number that applies to addresses outside of the mesh.
     pub outside: u32,
-    /// For pods and nodes. Only the CIDRs of Kubernetes' policies select them.
+    /// The block number that applies to pods and nodes, which only the CIDRs of Kubernetes policies
+    /// select.
     pub mesh: u32,
 }
 
@@ -154,7 +155,8 @@ impl KeyForms {
     pub const UNKNOWN_PODS: Self = Self(1 << 14);
     /// Set if a policy set has keys with [`identity::FIRST_NAME`].
     pub const NAMES: Self = Self(1 << 13);
-    /// Stands for entries with [`PolicyEntry::PROXY`] or [`PolicyEntry::AUTHENTICATION`].
+    /// Set if a policy set has entries with [`PolicyEntry::PROXY`] or
+    /// [`PolicyEntry::AUTHENTICATION`].
     pub const PROXY: Self = Self(1 << 12);
     /// Number of forms for each [`PeerKind`].
     const PER_PEER: u8 = 3;

@@ -22,7 +22,8 @@ pub const GATEWAY_ADDRESSES_LEN: u32 = 256;
 pub struct Proxy {
     /// Index of the node's end of the veth pair to the proxy's network namespace; 0 without one.
     pub interface: u32,
-    /// The proxy counts as stopped from then on. In the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
+    /// The time after which the proxy is considered stopped, in the unit of
+    /// [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
     pub alive_until: u32,
 }
 
@@ -46,7 +47,8 @@ impl Proxy {
     /// The bit beside [`Proxy::EGRESS`] if the destination is a service that is balanced per request. In place of an identity,
     /// the mark has the [tag](crate::Endpoint::tag) of the client.
     pub const BALANCED: u32 = 1 << 27;
-    /// The proxy sends from this port and higher ones, above those that Linux selects for pods.
+    /// The lowest source port that the proxy uses. It is above the ephemeral ports that Linux
+    /// selects for pods.
     pub const FIRST_PORT: u16 = 61_000;
 
     /// Returns the mark of a packet to the proxy: the direction of the rules, and the identity of the other side.
@@ -111,7 +113,8 @@ impl ProxyBudget {
     /// The index in `HELD_BUDGETS` for all clients that are not pods, and so can choose their address.
     pub const EXTERNAL_CLIENTS: u32 = 0;
 
-    /// Returns the index in `HELD_BUDGETS` for a client pod. It is never that of external clients.
+    /// Returns the index in `HELD_BUDGETS` for a client pod. A pod never gets the index that
+    /// external clients use.
     #[inline]
     #[must_use]
     pub const fn index_of_pod(address: Address) -> u32 {

@@ -9,7 +9,8 @@
 pub struct Reason(pub u8);
 
 impl Reason {
-    /// Not a drop, and not in [`Reason::ALL`]: counts the forwarded packets that XDP has sent, a second time.
+    /// Counts the packets that XDP has forwarded, which are also counted as forwarded. This is not
+    /// a drop reason, and is not part of [`Reason::ALL`].
     pub const ACCELERATED: Self = Self(127);
 }
 

@@ -17,11 +17,12 @@ pub struct ServiceKey {
 }
 
 impl ServiceKey {
-    /// For clients inside of the mesh: pods and nodes.
+    /// The scope of frontends for clients inside the mesh: pods and nodes.
     pub const INTERNAL: u8 = 0;
-    /// For clients outside of the mesh, which cannot reach cluster IPs.
+    /// The scope of frontends for external clients, which cannot reach cluster IPs.
     pub const EXTERNAL: u8 = 1;
-    /// Not a frontend, but a mark for the address of a node, see [`ServiceKey::node_address`].
+    /// The scope of keys that mark a node IP instead of a frontend. See
+    /// [`ServiceKey::node_address`].
     pub const NODE_ADDRESS: u8 = 2;
     /// The address in the key of a `NodePort`, which stands for every IPv4 address of every node.
     pub const NODE_PORT: Address = Address::from_ipv4([0; 4]);
@@ -104,13 +105,14 @@ pub struct ServiceSettings {
     pub affinity_seconds: u32,
     /// Only clients in the `SOURCES` map may use the frontend. Sockets of the node itself are exempt.
     pub is_restricted: bool,
-    /// A `NodePort` that stands for this node only: calls of other nodes go there unchanged, because only their own
-    /// backends may answer (`externalTrafficPolicy: Local`).
+    /// Whether a `NodePort` applies to this node only. Connections to other nodes are not
+    /// translated, because only their local backends may answer (`externalTrafficPolicy: Local`).
     pub is_for_this_node: bool,
     /// How many backends a TCP connection tries, at most [`MAX_TRIES`](crate::MAX_TRIES). It is 1 for UDP. With 0,
     /// results are not counted, and ejections do not apply.
     pub tries: u8,
-    /// Pods repeat their SYN after a second that is halved this often, at most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
+    /// How many times the initial SYN retransmission timeout of one second is halved for pods, at
+    /// most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
     pub timeout_shift: u8,
     /// Whether the [limits](crate::BackendKey::limit) of its backends apply. So a service cannot limit the backends of another.
     pub has_limit: bool,
@@ -247,9 +249,9 @@ pub struct Backend {
     /// Share of new connections, relative to the weights of the other backends. With 0, a backend has only clients that
     /// keep it by session affinity.
     pub weight: u16,
-    /// 1 if the backend gets only second tries, and the connections of ejected backends.
+    /// 1 if the backend gets only connection retries and the connections of ejected backends.
     pub is_standby: u8,
-    /// 1 if it replies to clients outside of the mesh itself (direct server return).
+    /// 1 if the backend replies directly to external clients (direct server return).
     pub has_dsr: u8,
 }
 
@@ -405,7 +407,8 @@ pub struct UdpPeerKey {
 }
 
 impl UdpPeerKey {
-    /// A socket keeps its backends for so many services. For further ones, only while their backends stay the same.
+    /// The number of services for which a socket remembers its backend. For further services, the
+    /// socket keeps its backend only while the set of backends stays the same.
     pub const SESSIONS: u16 = 16;
 
     /// The key for replies of a backend.

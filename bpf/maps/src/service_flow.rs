@@ -42,8 +42,9 @@ pub struct ServiceFlow {
     pub address: Address,
     /// Network byte order.
     pub port: [u8; 2],
-    /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]: the one that the backend sees in
-    /// the entry for requests, the client's own in the entry for replies.
+    /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]. The
+    /// request entry holds the port that the backend sees, and the reply entry holds the client's
+    /// original port.
     pub client_port: [u8; 2],
     /// Position of the backend among the service's backends when it was selected, maybe with [`ServiceFlow::DSR`] and
     /// [`ServiceFlow::STANDBY`]; or [`ServiceFlow::REDIRECTED`].

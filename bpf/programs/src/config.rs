@@ -81,7 +81,8 @@ pub fn uplink_interface(number: u32) -> u32 {
     uplink!(number, interface as u32)
 }
 
-/// The number of the uplink with an interface. The first one stands for interfaces that are none.
+/// Returns the number of the uplink with this interface index. Falls back to the first uplink if
+/// the interface is not an uplink.
 #[inline(always)]
 pub fn uplink_number(interface: u32) -> u32 {
     (1..MAX_UPLINKS as u32)
@@ -176,7 +177,7 @@ pub fn is_masquerading() -> bool {
 /// The masquerading address of an uplink for an IP version; `::` if there is none.
 #[inline(always)]
 pub fn masquerade_address(uplink: u32, version: u8) -> Address {
-    // By words, as in `address`.
+    // Read the address as words, which takes fewer instructions and less stack than bytes.
     Address::from_words(if version == 4 {
         uplink!(uplink, masquerade as [u32; 4])
     } else {

@@ -162,8 +162,9 @@ fn audit_flags(direction: Direction, peer: u32) -> u32 {
     Endpoint::AUDIT | (Endpoint::AUDIT_WORLD * u32::from(is_from_world))
 }
 
-/// Whether a packet must not replace the entry of a translated connection. Only the packets of a pod can get an alias. Of
-/// those to a pod, a SYN has to wait, and a datagram takes over the replies.
+/// Whether a packet must not replace the entry of a translated connection. Only packets from a pod
+/// can get a port alias. Among the packets to a pod, a SYN has to wait, and a datagram takes over
+/// the replies.
 #[inline(always)]
 fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
     let is_of_pod = matches!(direction, Direction::Egress)

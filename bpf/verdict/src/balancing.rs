@@ -1,7 +1,9 @@
-//! Tracks the connections of pods to services that are balanced per request.
+//! Tracks the connections of pods to services with L7 load balancing.
 //!
-//! - Only these connections are tracked with the address of a service. Policies apply to those of the proxy instead.
-//! - A connection stays with the proxy, or away from it, whatever the service says later.
+//! - Only these connections are tracked under a service address. Policies apply to the proxy's
+//!   upstream connections instead.
+//! - Whether a connection goes through the proxy is decided once, even if the service changes
+//!   later.
 
 use landbridge_bpf_maps::{ConnectionEntry, Direction, identity};
 

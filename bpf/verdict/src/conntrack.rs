@@ -34,7 +34,8 @@ pub trait Connections {
         self.update_connection_as(key, key.protocol, flags, now)
     }
 
-    /// The same with the [`Lifetimes`] of any protocol.
+    /// Applies a packet to its connection, using the [`Lifetimes`] of `protocol` instead of the
+    /// key's protocol.
     fn update_connection_as(
         &self,
         key: &ConnectionKey,
@@ -64,12 +65,15 @@ pub(crate) const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
 /// Seven heartbeats, as in Linux (`nf_conntrack_sctp_timeout_established`).
 const LIFETIME_SCTP: u32 = coarse_seconds(210);
-/// For TCP with direct server return, as in IPVS. This node sees no replies, so the client may be spoofed. A flood must not
-/// outlast the other idle connections.
+/// The lifetime of a TCP connection with direct server return, as in IPVS. This node sees no
+/// replies, so the client may be spoofed. Entries from a flood must not outlast other idle
+/// connections.
 const LIFETIME_ONE_WAY: u32 = coarse_seconds(900);
-/// Stands for such connections in [`Lifetimes::of`]. IANA has reserved the number.
+/// The protocol number that [`Lifetimes::of`] takes for TCP with direct server return. IANA has
+/// reserved the number.
 pub(crate) const ONE_WAY_TCP: u8 = 255;
-/// As in Linux (`nf_conntrack_udp_timeout`).
+/// The lifetime of a connection that is not established yet, as in Linux
+/// (`nf_conntrack_udp_timeout`).
 pub(crate) const LIFETIME_OPENING: u32 = coarse_seconds(30);
 /// How long a connection that is not established surely keeps its masquerading port.
 const PORT_LIFETIME: u32 = coarse_seconds(2);
@@ -279,7 +283,7 @@ impl Lifetimes {
 #[must_use]
 pub const fn visible_flags(entry: &ConnectionEntry, now: u64) -> u32 {
     let rest = entry.expires_at.wrapping_sub(coarse_time(now));
-    // The sign of the difference, without a branch.
+    // The sign bit of the difference compares the two lifetimes without a branch.
     let is_replaceable = rest.wrapping_sub(LIFETIME_OPENING - PORT_LIFETIME) >> 31;
     entry.flags | (is_replaceable * REPLACEABLE)
 }

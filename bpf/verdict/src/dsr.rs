@@ -51,8 +51,8 @@ pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
     ]
 }
 
-/// Returns the address and the port that [`encode`] has written. `gateway` is that of this node's pods, in the IP version of the
-/// packet.
+/// Returns the address and the port that [`encode`] has written. `gateway` is the gateway address
+/// of this node's pods, in the IP version of the packet.
 #[inline(always)]
 #[must_use]
 #[expect(

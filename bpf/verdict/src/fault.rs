@@ -35,9 +35,10 @@ pub enum Effect {
 /// Returns the effect of all faults on a packet. `node` is the node of the packet's peer, with zeros if it has none, and
 /// `now` is the time since the machine was started, in nanoseconds.
 ///
-/// If several faults lose packets, the largest share counts, because they share the random number. Delays add up. Those of
-/// packets from the target are added to the packets towards it: a client cannot tell the difference, and a node can hold
-/// only the packets that it sends.
+/// If several faults drop packets, the highest loss rate applies, because the faults share one
+/// random number. Delays add up. A delay for packets from the target is applied to the packets
+/// towards the target: a client cannot tell the difference, and a node can delay only the packets
+/// that it sends.
 #[inline(always)]
 pub fn effect(
     faults: &impl Faults,

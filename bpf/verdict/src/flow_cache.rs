@@ -184,7 +184,7 @@ pub fn is_cacheable(flow: &Flow, status: ConntrackStatus, generation: u32) -> bo
         protocol::UDP => !status.contains(ConntrackStatus::UPDATED),
         _ => false,
     };
-    // With an entry for the packets of the proxy, those of the pod could bypass it.
+    // A cache entry for the proxy's packets would let the pod's packets bypass the proxy.
     let is_expected = is_expected && !status.contains(ConntrackStatus::PROXIED);
     // Replies to the hairpin address are rewritten one by one.
     is_expected

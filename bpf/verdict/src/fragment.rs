@@ -84,7 +84,8 @@ pub fn remember_ports<F: Fragments + ?Sized>(fragments: &F, flow: &Flow) {
     }
 }
 
-/// Returns whether a fragment has to wait for the first one of its datagram. Stores the ports if it is the first one.
+/// Returns whether a fragment has to wait for the first fragment of its datagram. Stores the ports
+/// of a first fragment.
 #[inline(always)]
 pub fn must_wait<F: Fragments + ?Sized>(fragments: &F, flow: &Flow) -> bool {
     remember_ports(fragments, flow);

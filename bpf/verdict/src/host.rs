@@ -69,7 +69,7 @@ pub fn takes_tunnel<T: MasqueradeMappings>(
         return !has_mapping(tables, flow);
     }
     if node.has_policy != 0 {
-        // Of an earlier connection with the same ports.
+        // Delete any mapping that an earlier connection with the same ports has left.
         forget_mapping(tables, &flow.connection(Direction::Egress, endpoint_tag));
     }
     node.has_policy != 0

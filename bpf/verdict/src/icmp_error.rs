@@ -153,7 +153,7 @@ pub(crate) fn with_checksum([a, b]: [u8; 2], sum: u64) -> [u8; 4] {
 pub fn tunnel_mtu(node: &NodeEntry, overlay_mtu: u32, version: u8) -> u32 {
     /// An IPv6 header is longer than an IPv4 header by this many bytes.
     const LONGER_HEADER: u32 = 20;
-    /// IPv6 senders ignore less (RFC 8201, section 4).
+    /// The minimum IPv6 MTU. Senders ignore smaller values (RFC 8201, section 4).
     const SMALLEST6: u32 = 1280;
     let of_interfaces = if node.underlay.is_ipv4() {
         overlay_mtu

@@ -290,7 +290,8 @@ pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
     let back = reloaded(&back);
     let holder = tables.mapping(back)?;
     if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, back), now) {
-        // The stack has opened this one. With kube-proxy, it masquerades to any port.
+        // The network stack opened this connection. With kube-proxy, the stack may masquerade to
+        // any port.
         tables.remove_mapping(back);
         return None;
     }

@@ -1,8 +1,9 @@
 //! Makes room for a new translation, so that `MASQUERADE` and `SERVICE_FLOWS` never evict one that is in use.
 //!
-//! These maps evict the entry that was unused for the longest time. That is an idle connection, not a closed one. So
-//! they must not get full. Each translation takes a slot in an array of owners, which has fewer slots than the map has
-//! room, and deletes the translation that had the slot.
+//! These maps evict the least recently used entry, which belongs to an idle connection rather than
+//! a closed connection. The maps must therefore never fill up. Each translation takes a slot in an
+//! array of owners, which is smaller than the map, and deletes the translation that previously had
+//! the slot.
 //!
 //! ```text
 //!  new translation ─► the oldest slot ─ has its connection ended? ─ yes ─► delete its entries, take the slot
@@ -13,17 +14,20 @@
 //! Invariants:
 //! - An established TCP or SCTP connection keeps its translation. If all probed slots have one, the new connection is
 //!   refused, as Linux does with a full `nf_conntrack`.
-//! - An established UDP flow keeps it for 30 s after its last packet in any case, and for 60 s unless room is short.
-//! - A translation whose connection was never created, because a policy denied it, goes like one that has expired.
+//! - An established UDP flow always keeps its translation for 30 s after its last packet, and for
+//!   60 s unless slots are scarce.
+//! - A translation whose connection was never created, because a policy denied it, is treated as
+//!   expired.
 
 use landbridge_bpf_maps::Owner;
 
 use crate::conntrack::{LIFETIME_OPENING, LIFETIME_TCP_CLOSED, coarse_seconds, coarse_time};
 use crate::hash::MULTIPLIERS;
 
-/// After so many slots, a connection that is not established has to give way, too.
+/// The number of probed slots after which a connection that is not established may also be evicted.
 const PROBES_FOR_ENDED: u32 = 8;
-/// After so many slots, the new connection is refused: one in a hundred if 87 % are established.
+/// The number of probed slots after which the new connection is refused. About 1 % of new
+/// connections are refused if 87 % of the slots hold established connections.
 const PROBES: u32 = 32;
 /// A connection with at most this lifetime left has been closed for a second, so its last packets have passed.
 const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);

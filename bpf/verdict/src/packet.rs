@@ -58,10 +58,11 @@ pub trait Packet {
     /// Reads `N` words of 4 bytes from `offset` on, without changing their byte order. `None` if the frame
     /// ends before.
     ///
-    /// By words, because the BPF machine would need an instruction for each byte.
+    /// Reading words avoids one BPF instruction per byte.
     fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]>;
 
-    /// The same for headers that every packet has. The kernel side reads them without a helper call.
+    /// Reads words from the headers that every packet has. The BPF programs read these headers
+    /// without a helper call.
     #[inline(always)]
     fn first_words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
         self.words(offset)
@@ -92,7 +93,7 @@ pub enum Scope {
 /// The reason to drop the frame.
 #[inline(always)]
 pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, Reason> {
-    // From the end of the Ethernet header to that of an IPv4 header without options: no packet is shorter.
+    // Read the last word of the Ethernet header and a minimal IPv4 header. No packet is shorter.
     let [link, header @ ..]: [u32; 1 + ipv4::WORDS] = packet
         .first_words(ETHERNET_LEN - 4)
         .ok_or(Reason::INVALID_PACKET)?;

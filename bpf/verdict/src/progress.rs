@@ -75,7 +75,8 @@ pub const fn begin(service: u32, syn: SequenceNumbers) -> Progress {
 
 /// Applies a later segment of the client to an observed connection. `now` is in [`millis`](crate::handshake::millis).
 ///
-/// It needs the first segment after the SYN and the segment that closes the connection. Others may be left out.
+/// The caller must pass the first segment after the SYN and the segment that closes the connection.
+/// Other segments may be skipped.
 #[inline(always)]
 pub fn advance(
     progress: &mut Progress,

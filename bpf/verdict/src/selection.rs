@@ -183,7 +183,8 @@ pub fn choose<S: Services>(
     (place < service.backend_count).then_some(service.first_backend.wrapping_add(place))
 }
 
-/// The search for a substitute first draws backends by their weights, then looks at some in a row, then at the standby ones.
+/// The search for a substitute first draws `DRAWN` backends by weight, then examines `IN_A_ROW`
+/// consecutive backends, and finally the standby backends.
 const DRAWN: u32 = 8;
 const IN_A_ROW: u32 = 16;
 /// Number of steps in the search for a substitute.
@@ -261,8 +262,8 @@ pub fn tuple_hash(
     (hash.word(key.protocol as u64).end() >> 32) as u32
 }
 
-/// Backends of a service with session affinity keep their positions when others leave. With more positions per
-/// backend than this, all get new ones.
+/// Backends of a service with session affinity keep their positions when other backends leave. If
+/// the number of positions per backend exceeds this limit, all positions are reassigned.
 pub const MAX_POSITIONS_PER_BACKEND: usize = 4;
 
 /// How many [`SlotGroup`]s a table of this length needs.

@@ -4,8 +4,9 @@
 //! starts, and the identity of a pod must belong to the cluster of that node. A node also forwards packets of external
 //! clients to services, with its own address and the identity "world".
 //!
-//! The identity need not be the one in the pod's record. That record is old for a moment after each change of labels, and
-//! for as long as a store is away. A node could name any address of its pods anyway.
+//! The claimed identity need not match the pod's record. The record is stale for a moment after
+//! each label change, and for as long as a store is unreachable. A node could use the address of
+//! any of its pods anyway.
 
 use landbridge_bpf_maps::{Address, NodeNumber, Reason, identity};
 

@@ -123,7 +123,7 @@ impl Candidates for Direct<'_> {
     }
 }
 
-/// The backend that a [second try](crate::handshake) goes to, as the only one.
+/// A candidate set that contains only the backend of a [connection retry](crate::handshake).
 #[derive(Clone, Copy, Debug)]
 pub struct Redirected<'a>(pub &'a TriedBackend);
 
@@ -152,7 +152,8 @@ impl Candidates for Redirected<'_> {
 
 /// How many ports or backends are tried if other connections of the client are in the way.
 const ATTEMPTS: u32 = 4;
-/// The first alias, and their number: below the ports that Linux and Windows choose for clients.
+/// The first alias port and the number of alias ports. The range is below the ephemeral ports of
+/// Linux and Windows.
 const ALIASES: (u16, u64) = (10_000, 20_000);
 /// A backend with a larger index is only found if its index has not changed. A power of two.
 const MOST_BACKENDS: u32 = 1 << 16;
@@ -162,8 +163,8 @@ const ROW: u32 = 32;
 
 /// The address that a pod sees as the client if it is its own backend: the same as in Cilium.
 const HAIRPIN: Address = Address::from_ipv4([169, 254, 42, 1]);
-/// The same for IPv6, in the prefix for local translation (RFC 8215). Unlike a link-local address it is
-/// routed to the pod's gateway.
+/// The IPv6 hairpin address, in the prefix for local translation (RFC 8215). Unlike a link-local
+/// address, it is routed to the pod's gateway.
 const HAIRPIN6: Address = Address([0, 0x64, 0xff, 0x9b, 0, 1, 0, 0, 0, 0, 0, 0, 169, 254, 42, 1]);
 
 #[inline(always)]
@@ -180,8 +181,8 @@ pub fn is_hairpin_reply(flow: &Flow) -> bool {
     flow.destination == HAIRPIN || flow.destination == HAIRPIN6
 }
 
-/// The key for packets from a client to a service. `endpoint` is the tag of the client, 0 for an external
-/// one.
+/// Returns the key for packets from a client to a service. `endpoint_tag` is the tag of the client
+/// pod, or 0 for an external client.
 #[inline(always)]
 #[must_use]
 pub const fn request_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
@@ -435,7 +436,8 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
         return false;
     };
     let is_new_syn = is_syn(flow);
-    // Clients of SCTP often have a fixed port, so a new association has the entry of the old one.
+    // SCTP clients often use a fixed port, so a new association finds the previous association's
+    // entry.
     let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
     let may_change_backend = is_new_syn || is_init || flow.policy_protocol == protocol::UDP;
     if is_new_syn && flags & ConnectionEntry::CLOSED != 0
@@ -483,7 +485,7 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
 /// Does the same as [`assign_backend`] if the backend in `entry` is the only candidate, with a quarter of the instructions.
 ///
 /// # Errors
-/// Those of [`assign_backend`].
+/// Returns the same errors as [`assign_backend`].
 #[inline(always)]
 pub fn assign_client_port<T: ServiceFlows + Connections>(
     tables: &T,
@@ -566,7 +568,8 @@ const fn is_translated(flags: u32) -> bool {
 /// about an unknown connection.
 ///
 /// # Errors
-/// Those of [`assign_backend`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full.
+/// Returns the errors of [`assign_backend`], or [`Reason::CONNECTION_NOT_TRACKED`] if the map is
+/// full.
 #[inline(always)]
 pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     tables: &T,

@@ -28,7 +28,8 @@ pub trait PacketMut: Packet {
 
 /// Returns the length of the IP packet, if it is a whole TCP or UDP packet without IP options that a router may forward.
 ///
-/// Datagrams without a checksum are left out, because that of a tunnel over IPv6 is derived from it.
+/// Datagrams without a checksum are excluded, because the checksum of an IPv6 tunnel packet is
+/// derived from the inner checksum.
 #[inline(always)]
 pub fn plain_len<P: Packet>(packet: &P, flow: &Flow) -> Option<u16> {
     let is_tcp = flow.policy_protocol == protocol::TCP;
@@ -153,7 +154,8 @@ pub struct Tunnel {
     pub vni: u32,
     /// Selects the source port, so that networks spread the connections over their paths.
     pub hash: u16,
-    /// For the outer IPv4 header, which routers may fragment.
+    /// The identification field of the outer IPv4 header, needed because routers may fragment the
+    /// packet.
     pub identification: u16,
     pub port: u16,
     /// Length of the inner IP packet, from [`plain_len`].
@@ -240,7 +242,7 @@ fn set_type<P: PacketMut>(packet: &mut P, [a, b]: [u8; 2]) -> Option<()> {
 
 /// What the outer headers need of the inner packet.
 struct Inner {
-    /// For the outer header (RFC 3168, section 9.1.1).
+    /// The ECN bits for the outer header (RFC 3168, section 9.1.1).
     ecn: u8,
     /// The ones' complement sum from the EtherType to the end.
     sum: u64,

@@ -115,7 +115,7 @@ fn arrive(ctx: &TcContext) -> Outcome {
         return dropped(Reason::UNSUPPORTED_PROTOCOL);
     }
     let client = sender_entry(&flow.origin);
-    // No node may speak for a pod or node in this way.
+    // A node must not be able to impersonate a pod or a node through direct server return.
     if !is_outsider(client) {
         return dropped(Reason::INVALID_SOURCE);
     }
@@ -174,8 +174,9 @@ pub extern "C" fn is_fenced_from_sender(skb: *mut __sk_buff, interface: u32) -> 
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    /// A tunnel over IPv6 needs this many bytes more.
+    /// The extra overhead of an IPv6 tunnel compared with an IPv4 tunnel, in bytes.
     const LONGER_HEADER: u32 = 20;
+
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| flow.tcp_flags & tcp::SYN != 0) else {
         return 0;
@@ -190,7 +191,8 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
     {
         return 0;
     }
-    // Linux and gVisor put this option first.
+
+    // Linux and gVisor put the MSS option first.
     let ctx = TcContext::new(skb);
     let header = usize::from(flow.transport);
     let Ok([offset, _, old]) = ctx.load::<[u32; 3]>(header + 12) else {

@@ -5,7 +5,8 @@
 //!                    └─► refuse_plain                             marks
 //! ```
 //!
-//! Routes lead tunnel packets into WireGuard. Other programs may delete those, so nothing relies on them.
+//! Routes direct tunnel packets into WireGuard. Other software may delete these routes, so nothing
+//! relies on them.
 
 use core::mem::MaybeUninit;
 

@@ -224,8 +224,9 @@ fn drop_with_error(ctx: &TcContext) -> Outcome {
 
 /// Returns the ipcache entry that routes a reply to a client. `called` is the source address of the reply.
 ///
-/// A node accepts only the addresses of this node from its tunnel. It has reached any other one, such as that of a load balancer,
-/// through the network, so the reply goes that way, too.
+/// Another node accepts only this node's own addresses from the tunnel. A request to any other
+/// address, such as a load balancer IP, came through the underlay, so the reply takes the underlay
+/// too.
 #[inline(always)]
 fn entry_for_reply(client: &Address, called: &Address) -> IpcacheEntry {
     let entry = ipcache_entry(client);
@@ -387,7 +388,7 @@ fn reply(ctx: &TcContext) -> Outcome {
         )
         .or_drop(OUT)?;
     } else if !status.contains(ConntrackStatus::TRANSLATED) {
-        // From a tunnel, and not a reply.
+        // The packet came from a tunnel and is not a reply, so it may be a request to a service.
         return tail_call(ctx, Step::ExternalDnat, IN);
     }
     if is_ttl_expired(&flow) {

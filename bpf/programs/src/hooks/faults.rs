@@ -159,7 +159,7 @@ fn receive(ctx: &TcContext) -> Outcome {
 fn send(ctx: &TcContext) -> Outcome {
     if mark(ctx) == RELEASED {
         if interface(ctx) == overlay_interface() {
-            // `to_overlay` clears it.
+            // `to_overlay` clears the mark.
             ctx.set_mark(TUNNEL_KEY_SET);
             return Ok(PASS);
         }

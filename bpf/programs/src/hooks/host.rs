@@ -1,11 +1,12 @@
-//! Programs that enforce host policies. They are attached only while one selects the node: to the uplinks, the tunnel interface
-//! and the interfaces of pods.
+//! The host firewall. Its programs are attached to the uplinks, the tunnel interface and the pod
+//! interfaces, but only while a host policy selects the node.
 //!
 //! ```text
 //! from_uplink, from_overlay, from_pod ─► to_host ─► network stack ─► from_host ─► to_uplink, to_overlay, to_pod
 //! ```
 //!
-//! So they see what sockets see: services are translated already, and packets that go to pods directly never come here.
+//! The programs see what sockets see: service addresses are already translated, and packets that go
+//! directly to pods never arrive here.
 
 use core::hint::black_box;
 
@@ -67,6 +68,7 @@ fn enforce(ctx: &TcContext, direction: Direction) -> i32 {
     let Some(host) = endpoint(&black_box(Endpoint::HOST_KEY)) else {
         return PASS;
     };
+
     let checked = check(ctx, host, direction);
     let rules = if direction == IN {
         host.ingress
@@ -77,14 +79,17 @@ fn enforce(ctx: &TcContext, direction: Direction) -> i32 {
     if rules == PolicySet::NOT_ENFORCED || host.flags & Endpoint::AUDIT != 0 || is_forwarded {
         return PASS;
     }
+
     finish(ctx, checked.map(|()| PASS).or_drop(direction))
 }
 
+/// Tracks a packet to or from the node, and checks it against the host policy.
 #[inline(always)]
 fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), Reason> {
     if !is_ip(ctx) {
         return Ok(());
     }
+
     let mut flow = Flow::default();
     match read_packet(ctx, &mut flow) {
         Ok(Scope::Link) => return Ok(()),
@@ -92,6 +97,7 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
         Ok(Scope::Network) | Err(Reason::UNKNOWN_TRANSPORT) => {}
         Err(reason) => return Err(reason),
     }
+
     let peer = if direction == IN {
         sender_global(ctx.skb.skb, &flow)
     } else {
@@ -100,46 +106,63 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     if peer == 0 {
         return Ok(());
     }
+
     Maps.fill_in_ports(&mut flow)?;
     let has_no_rules = peer & UNRESTRICTED != 0;
     let peer = peer as u32;
     let is_ingress = u32::from(direction == IN);
     let exemption = exemption_global(&flow, is_ingress, peer);
+
     if exemption == ALWAYS || is_older_reply(ctx, &flow, is_ingress) {
         Maps.remember_ports(&flow);
         return Ok(());
     }
+
     if has_no_rules || exemption == EXEMPT {
-        // If the table is full, replies count as those of an older connection.
-        let open = black_box(Endpoint {
+        // Track the connection without enforcing rules. If the table is full, replies are treated
+        // as belonging to a connection that predates the policy.
+        let unrestricted_host = black_box(Endpoint {
             interface: Endpoint::HOST_INTERFACE,
             ..Endpoint::default()
         });
-        let _ = check_host(ctx, &open, direction, &mut flow, peer);
+        let _ = check_host(ctx, &unrestricted_host, direction, &mut flow, peer);
         return Ok(());
     }
+
     check_host(ctx, host, direction, &mut flow, peer)
 }
 
-/// Whether the network stack takes a packet for IP. One of a VLAN belongs to another interface.
+/// Whether the network stack treats a packet as IP. A VLAN packet belongs to another interface.
 #[inline(always)]
 fn is_ip(ctx: &TcContext) -> bool {
+    const IPV4: u16 = 0x0800;
+    const IPV6: u16 = 0x86dd;
+    const VLAN: u16 = 0x8100;
+    const SERVICE_VLAN: u16 = 0x88a8;
+
     // SAFETY: the kernel passes a valid context.
-    let kind = unsafe { (*ctx.skb.skb).protocol };
+    let ether_type = unsafe { (*ctx.skb.skb).protocol };
     // The stack removes further tags that name no VLAN. The parser refuses such packets.
-    !belongs_to_vlan(ctx) && matches!(u16::from_be(kind as u16), 0x0800 | 0x86dd | 0x8100 | 0x88a8)
+    !belongs_to_vlan(ctx)
+        && matches!(
+            u16::from_be(ether_type as u16),
+            IPV4 | IPV6 | VLAN | SERVICE_VLAN
+        )
 }
 
 /// Returns the identity of the sender; 0 if the packet is not for the node.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    let ctx = &TcContext::new(skb);
     // SAFETY: null or valid, see `tables`.
-    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else {
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    // Only the kernel knows all addresses that it accepts, such as broadcast and link-local ones. For those of all networks, a
-    // lookup finds the default route, which packets do not take.
+
+    // Only the kernel knows all addresses that it accepts, such as broadcast and link-local
+    // addresses. For addresses that are valid on every network, such as multicast, a route lookup
+    // finds the default route although the packets are not forwarded.
     let is_for_all = flow
         .destination
         .ipv4()
@@ -148,6 +171,7 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     if receiver != identity::HOST && !is_for_all && is_forwarded(ctx, flow) {
         return 0;
     }
+
     // The program before this one has checked that the source of a tunnel or a pod is genuine.
     let peer = if interface(ctx) == overlay_interface() {
         tunnel_identity(ctx).unwrap_or(identity::WORLD)
@@ -174,10 +198,12 @@ const UNRESTRICTED: u64 = 1 << 32;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    let ctx = &TcContext::new(skb);
     // SAFETY: null or valid, see `tables`.
-    let (ctx, Some(flow)) = (&TcContext::new(skb), unsafe { flow.as_ref() }) else {
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     // Firewall rules may masquerade the containers of other networks, such as Docker's.
     let is_forwarded = arrival_interface(ctx) != 0;
     if is_forwarded
@@ -186,6 +212,7 @@ pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64
     {
         return 0;
     }
+
     // The node may always reach its own pods, because kubelet probes come from there.
     let is_unrestricted = is_forwarded || endpoint(&black_box(flow.destination)).is_some();
     u64::from(sender_entry(&flow.destination).identity)
@@ -204,6 +231,7 @@ pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let direction = if is_ingress != 0 { IN } else { OUT };
     if always_passes(flow, direction, peer, overlay_port()) {
         return ALWAYS;
@@ -217,12 +245,13 @@ pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32
 
 /// Whether a packet is the reply of a TCP connection that is older than the first host policy, and therefore not tracked.
 ///
-/// The sockets of the node tell which side has opened it: only a server listens at its port.
+/// The node's sockets show which side opened the connection: only a server listens on its port.
 #[inline(always)]
 fn is_older_reply(ctx: &TcContext, flow: &Flow, is_ingress: u32) -> bool {
     if flow.protocol != protocol::TCP || is_syn(flow) || is_tracked_global(flow, is_ingress) != 0 {
         return false;
     }
+
     let is_server = has_socket_global(ctx.skb.skb, flow, is_ingress, 0) != 0;
     if is_ingress == 0 {
         is_server
@@ -246,7 +275,8 @@ pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
     )
 }
 
-/// Whether the node has a TCP socket for a packet. With a `mask` of 0 for the port of the peer, only a listener fits.
+/// Whether the node has a TCP socket for a packet. `mask` is applied to the peer's port, so a mask
+/// of 0 matches only listening sockets.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_socket_global(
@@ -256,38 +286,42 @@ pub extern "C" fn has_socket_global(
     mask: u32,
 ) -> u64 {
     const CURRENT_NAMESPACE: u64 = u64::MAX;
+
     // SAFETY: null or valid, see `tables`.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let source = (&flow.source, flow.source_port);
     let destination = (&flow.destination, flow.destination_port);
-    let ((peer, peer_port), (own, port)) = if is_ingress != 0 {
+    let ((peer, peer_port), (local_address, port)) = if is_ingress != 0 {
         (source, destination)
     } else {
         (destination, source)
     };
     let peer_port = u16::from_ne_bytes(peer_port) & mask as u16;
     let port = u16::from_ne_bytes(port);
+
     // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
-        let both = &mut tuple.__bindgen_anon_1;
+        let tuple_union = &mut tuple.__bindgen_anon_1;
         let size = if flow.version == 4 {
-            let ipv4 = &mut both.ipv4;
+            let ipv4 = &mut tuple_union.ipv4;
             ipv4.saddr = peer.words()[3];
             ipv4.sport = peer_port;
-            ipv4.daddr = own.words()[3];
+            ipv4.daddr = local_address.words()[3];
             ipv4.dport = port;
             size_of_val(ipv4)
         } else {
-            let ipv6 = &mut both.ipv6;
+            let ipv6 = &mut tuple_union.ipv6;
             ipv6.saddr = peer.words();
             ipv6.sport = peer_port;
-            ipv6.daddr = own.words();
+            ipv6.daddr = local_address.words();
             ipv6.dport = port;
             size_of_val(ipv6)
         };
+
         let socket = bpf_skc_lookup_tcp(skb.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
         if socket.is_null() {
             return 0;
@@ -316,11 +350,13 @@ pub extern "C" fn protected_node_global(
     let (Some(flow), Some(sender)) = (unsafe { flow.as_ref() }, unsafe { sender.as_ref() }) else {
         return 0;
     };
+
     let encrypted = encrypted(&flow.destination);
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
         // A reply keeps the address of the pod anyway.
         return encrypted.unwrap_or_default().0.into();
     }
+
     let node = match encrypted {
         Some(node) => Some(NodeAddress {
             node,

@@ -46,7 +46,8 @@ pub fn overlay_slow(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Hook: packets to other nodes. Those of pods have a tunnel key already, those of the node get one here.
+/// Hook: packets to other nodes. Pod packets already have a tunnel key, and the node's own packets
+/// get their key here.
 #[classifier]
 pub fn to_overlay(ctx: TcContext) -> i32 {
     let outcome = egress(&ctx);
@@ -257,7 +258,7 @@ fn egress(ctx: &TcContext) -> Outcome {
     if receiver.node == NodeNumber::NONE {
         return dropped(Reason::NO_TUNNEL_ENDPOINT);
     }
-    // Probes measure which packets fit into the path.
+    // Health probes measure the path MTU, so they must not be fragmented.
     let may_fragment = !(flow.may_be_probe() && receiver.identity == identity::REMOTE_NODE);
     set_tunnel_key_with(
         ctx,

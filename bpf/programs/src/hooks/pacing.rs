@@ -25,7 +25,8 @@ const ATTEMPTS: u32 = 8;
 static PACING: HashMap<u32, Pacing, { PACING_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
 
-/// Hook: packets from a pod with a rate. Those that stay on the node do not count.
+/// Hook: packets from a pod with a bandwidth limit. Packets that stay on the node do not count
+/// towards the limit.
 #[classifier]
 pub fn pace(ctx: TcContext) -> i32 {
     let Some(pacing) = PACING.get_ptr_mut(interface(&ctx)) else {

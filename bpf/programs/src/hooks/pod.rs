@@ -66,21 +66,27 @@ pub fn pod_ndp(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Hook: packets that the node's network stack sends to a pod, from the node itself or from outside of the
-/// mesh. Packets from pods and other nodes bypass the stack, and this program unless the pod's rate is limited.
+/// Hook: packets that the node's network stack sends to a pod, from the node itself or from
+/// external clients. Packets from pods and other nodes bypass the stack. They also bypass this
+/// program, unless the pod has a bandwidth limit.
 #[classifier]
 pub fn to_pod(ctx: TcContext) -> i32 {
     let outcome = ingress(&ctx);
     finish(&ctx, outcome)
 }
 
+/// Handles a packet from a pod on the slow path: validates the source, diverts service traffic,
+/// enforces policy, and forwards the packet. `is_translated` is true if the service address has
+/// already been replaced with a backend address.
 #[inline(always)]
 fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     const OUT: Direction = Direction::Egress;
     const IN: Direction = Direction::Ingress;
+
     if !is_translated && is_copy(ctx, Hook::FromPod) {
         return tail_call(ctx, Step::HeldFragment, OUT);
     }
+
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
         return tail_call(ctx, Step::PodNdp, OUT);
@@ -90,6 +96,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     } else {
         Translated::NOT
     };
+
     // An odd generation is never cached: the packet that arrives next still has the service's address.
     let generation = generation() | u32::from(is_translated);
     let sender = match endpoint(&flow.source) {
@@ -104,9 +111,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             });
         }
     };
+
     if !is_translated && is_held(ctx, &flow, Hook::FromPod, None) {
         return Ok(DROP);
     }
+
     let receiver = endpoint(&flow.destination);
     let destination = match receiver {
         Some(receiver) => IpcacheEntry {
@@ -115,9 +124,10 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         },
         None => ipcache_entry(&flow.destination),
     };
+
     // Pod addresses are never service addresses.
     let is_pod = receiver.is_some() || is_allocated(destination.identity);
-    // An unknown identity: the address is in a service CIDR, but maybe no service has it.
+    // An unknown identity means that the address is in a service CIDR, though it may be unused.
     let may_be_service = !is_translated && !is_pod;
     if may_be_service
         && (destination.identity == identity::UNKNOWN
@@ -134,29 +144,34 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         }
         return tail_call(ctx, Step::PodDnat, OUT);
     }
-    // This is never a connection to the balancer, even if its first try has gone to the proxy.
+
+    // This connection never uses L7 load balancing, even if its first attempt went to the proxy.
     if !is_translated && has_lost_backend(ctx, &mut flow, sender) {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
+
     let identities = (sender.identity, destination.identity);
     if !is_translated {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
+
     let peer = named_peer(sender, &raw mut flow, destination.identity) as u32;
     let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
-        // The connection needs an alias.
+        // The connection collides with a translated connection, and needs a source port alias.
         Err(Reason::CONNECTION_CONFLICT) if !is_translated => {
             return tail_call(ctx, Step::PodDnat, OUT);
         }
         status => status.or_drop(OUT)?,
     };
-    let routed = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
-    observe_from_pod(ctx.skb.skb, &raw const flow, peer, routed as u32);
-    let status = ConntrackStatus(routed as u8);
+
+    let routing_flags = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
+    observe_from_pod(ctx.skb.skb, &raw const flow, peer, routing_flags as u32);
+    let status = ConntrackStatus(routing_flags as u8);
     if is_translated && flow.protocol == protocol::UDP {
         leave_if_ejected(&flow, sender.tag().into(), status);
     }
-    if routed & NEEDS_PROXY != 0 {
+
+    if routing_flags & NEEDS_PROXY != 0 {
         let is_reply = status.contains(ConntrackStatus::REPLY);
         let mark = if is_reply {
             Proxy::INGRESS
@@ -170,6 +185,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         .write(ctx);
         return tail_call(ctx, Step::ToProxy, OUT);
     }
+
     if status.contains(ConntrackStatus::TRANSLATED) {
         // The pod is the backend of an external client, which expects the service's address.
         TailCallArgs {
@@ -179,6 +195,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         .write(ctx);
         return tail_call(ctx, Step::ExternalReply, OUT);
     }
+
+    // The destination is a local pod, so its ingress policy is enforced here too.
     if let Some(receiver) = receiver {
         count(Reason::FORWARDED, OUT, ctx.len());
         let ingress_status =
@@ -192,6 +210,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
                 Reason::TTL_EXCEEDED,
             ));
         }
+
         let is_service_reply = ingress_status.needs_reply_step();
         if is_service_reply || flow.is_hairpin() {
             TailCallArgs {
@@ -209,6 +228,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
                 IN,
             );
         }
+
         let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
         count(Reason::FORWARDED, IN, ctx.len());
         cache_flow(
@@ -228,12 +248,14 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         );
         return Ok(action);
     }
+
     if is_tunnel_packet(&flow) && !is_allocated(destination.identity) {
         return Err(Dropped {
             reason: Reason::ENCAPSULATION_PROHIBITED,
             direction: OUT,
         });
     }
+
     let is_for_node =
         destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
     let node = if is_for_node {
@@ -242,16 +264,19 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         destination.node
     };
     let is_outside = node == NodeNumber::NONE;
+
     let mut underlay = Address::default();
     let mut target = sender.identity;
     let mut mtu = 0;
-    // The rest is the same for all ways, because the verifier follows each of them to the end.
-    let (forward_to, point) = if has_tunnel(node) {
+
+    // All routes share the code after this choice, because the verifier follows each branch to the
+    // end of the program.
+    let (forward_to, trace_point) = if has_tunnel(node) {
         underlay = node_underlay(node).or_drop(OUT)?;
         mtu = tunnel_mtu(node, &flow);
         if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {
             let error = IcmpError::PacketTooBig(mtu as u16);
-            let origin = if status.contains(ConntrackStatus::PROXIED) {
+            let origin_interface = if status.contains(ConntrackStatus::PROXIED) {
                 proxy_interface()
             } else {
                 sender.interface
@@ -259,11 +284,12 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             return Ok(drop_with_error(
                 ctx,
                 &flow,
-                origin,
+                origin_interface,
                 error,
                 Reason::FRAGMENTATION_NEEDED,
             ));
         }
+
         set_tunnel_key(ctx, &underlay, sender.identity).or_drop(OUT)?;
         ctx.set_mark(TUNNEL_KEY_SET);
         (ForwardTo::Tunnel, TracePoint::ToOverlay)
@@ -272,7 +298,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         target = if !is_outside && !is_chained() {
             uplink_towards(ctx, &flow)
         } else if is_for_host || is_ttl_expired(&flow) {
-            // The stack sends the error.
+            // Leave the packet to the network stack, which sends the ICMP error for an expired TTL.
             0
         } else {
             uplink_to_outside(ctx, &flow)
@@ -293,16 +319,18 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             (ForwardTo::Uplink, TracePoint::ToNetwork)
         }
     };
+
     count(Reason::FORWARDED, OUT, ctx.len());
-    let cached = (
+    let cached_route = (
         Hook::FromPod,
         forward_to,
         None,
         Some((&underlay, mtu as u16)),
         target,
     );
-    cache_flow(ctx, &flow, status, generation, cached);
-    trace(ctx, &flow, point, OUT, identities, status);
+    cache_flow(ctx, &flow, status, generation, cached_route);
+    trace(ctx, &flow, trace_point, OUT, identities, status);
+
     Ok(match forward_to {
         // SAFETY: the helper takes two numbers.
         ForwardTo::Tunnel => unsafe { bpf_redirect(overlay_interface(), 0) as i32 },
@@ -334,6 +362,8 @@ fn is_tunnel_packet(flow: &Flow) -> bool {
         && u32::from(u16::from_be_bytes(flow.destination_port)) == overlay_port()
 }
 
+/// Handles a packet from the network stack to a pod: determines the sender's identity, enforces
+/// ingress policy, and restores the service address in replies.
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
@@ -343,19 +373,23 @@ fn ingress(ctx: &TcContext) -> Outcome {
             direction: IN,
         })
     };
+
     if mark(ctx) == DELIVERED {
         // Another program has checked the packet. The mark is for this program only.
         ctx.set_mark(0);
         return Ok(PASS);
     }
+
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return Ok(PASS);
     }
+
     let receiver = match endpoint(&flow.destination) {
         Some(receiver) if receiver.interface == interface(ctx) => receiver,
         _ => return dropped(Reason::UNKNOWN_TARGET),
     };
+
     let peer = if let Some(sender) = endpoint(&flow.source) {
         // Another pod of this node: the packet must come from its interface.
         if sender.interface != arrival_interface(ctx) {
@@ -371,6 +405,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         {
             return dropped(Reason::INVALID_SOURCE);
         }
+
         match source.identity {
             // Packets without an ingress interface were sent by this node, whatever their source address.
             _ if is_from_node => identity::HOST,
@@ -379,12 +414,14 @@ fn ingress(ctx: &TcContext) -> Outcome {
             identity => identity,
         }
     };
-    let point = if peer == identity::HOST {
+
+    let trace_point = if peer == identity::HOST {
         TracePoint::FromHost
     } else {
         TracePoint::FromStack
     };
-    trace_arrival(ctx, &flow, point, IN, (peer, receiver.identity));
+    trace_arrival(ctx, &flow, trace_point, IN, (peer, receiver.identity));
+
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
     if status.contains(ConntrackStatus::PROXIED) {
         // A program at an egress hook cannot redirect to the other end of a veth pair. `from_proxy` does that.
@@ -392,9 +429,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
         // SAFETY: the helper takes two numbers.
         return Ok(unsafe { bpf_redirect(proxy_interface(), BPF_F_INGRESS.into()) } as i32);
     }
+
     if status.contains(ConntrackStatus::TRANSLATED) {
         reverse_dnat(ctx, &mut flow, receiver).or_drop(IN)?;
     }
+
     count(Reason::FORWARDED, IN, ctx.len());
     trace(
         ctx,

@@ -1,4 +1,5 @@
-//! The way through the node's proxy. It has a network namespace of its own, behind an interface like that of a pod.
+//! Redirects packets through the node's proxy. The proxy has its own network namespace, which is
+//! connected to the node in the same way as a pod.
 //!
 //! ```text
 //! egress    client ─► from_pod ┈► to_proxy ─► proxy ─► from_proxy ─► from_pod, with a mark ─► server
@@ -76,12 +77,13 @@ static PROXY_LISTENER: SockMap<1> = SockMap::new();
 /// Hook in the namespace of the proxy: one socket accepts connections to all addresses and ports.
 #[sk_lookup]
 pub fn to_listener(ctx: SkLookupContext) -> u32 {
-    // For UDP it fails, and the kernel searches as usual.
+    // The redirect fails for UDP, and the kernel then does its normal socket lookup.
     let _ = PROXY_LISTENER.redirect_sk_lookup(&ctx, 0, 0);
     SK_PASS
 }
 
-/// Hands a packet to the proxy. Its arguments are those of a packet to a pod, or else [`TailCallArgs::peer`] is its mark.
+/// Hands a packet to the proxy. If the status in [`TailCallArgs`] has `PROXIED`, the arguments
+/// describe a packet to a pod. Otherwise [`TailCallArgs::peer`] holds the packet mark.
 #[classifier]
 pub fn to_proxy(ctx: TcContext) -> i32 {
     let TailCallArgs { peer, status } = TailCallArgs::read(&ctx);
@@ -93,7 +95,8 @@ pub fn to_proxy(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Packets from the proxy, which have no mark, and those that `to_pod` has for it.
+/// Handles unmarked packets from the proxy, and marked packets that `to_pod` has redirected towards
+/// the proxy.
 #[classifier]
 pub fn from_proxy(ctx: TcContext) -> i32 {
     let outcome = match mark(&ctx) {
@@ -347,8 +350,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return 0;
     }
 
-    // All clients share the queue of held packets, so none may fill it. In a SYN flood from outside, the kernel answers
-    // at once, with SYN cookies if it has to.
+    // All clients share the queue of held packets, so no client may fill it. During an external SYN
+    // flood, the kernel answers immediately, with SYN cookies if necessary.
     let is_external = direction == IN && !is_allocated(peer);
     let (budget, over_budget) = if is_external {
         (ProxyBudget::EXTERNAL_CLIENTS, 0)
@@ -440,7 +443,8 @@ pub extern "C" fn is_reply_at(flow: *const Flow, tag: u32, direction: u32) -> u6
     .into()
 }
 
-/// Delivers a packet of the proxy's own connection to a pod. The policies have checked those of the client.
+/// Delivers a packet of the proxy's upstream connection to a pod. Policy was already enforced on
+/// the client's packets.
 #[inline(always)]
 fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Outcome {
     let Some(server) = server.filter(|_| flow.protocol == protocol::TCP) else {
@@ -450,7 +454,8 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
         });
     };
     let client = identity_of(&flow.source);
-    // Only the tunnel header had the identity that they have allowed. The node is always allowed, and so is the pod itself.
+    // The client identity that the policies allowed was only in the tunnel header. The node is
+    // always allowed, and so is the pod itself.
     let is_own = flow.source == hairpin_address(&flow.source);
     let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_own {
         identity::HOST

@@ -181,7 +181,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             (cookie.wrapping_mul(SPREAD) >> 32) as u32
         };
         let mut chosen = select_backend(&key, service, namespace, number, !connects);
-        // The packets of pods leave an ejected backend, see `tries` and `ejections`.
+        // Pods avoid ejected backends at the packet level instead; see `tries` and `ejections`.
         if (connects || is_message) && !is_of_pod() {
             let search = Search::for_node(number, protocol == protocol::UDP);
             chosen = chosen.and_then(|first| for_node(service, first, search));
@@ -259,7 +259,8 @@ pub extern "C" fn is_left_to_packets(
         return 0;
     }
 
-    // The socket has no source address yet, so allowed sources are checked in the packets of the pod. Those also find the proxy.
+    // The socket has no source address yet, so source ranges are checked on the pod's packets. The
+    // redirect to the proxy for L7 load balancing also works on packets.
     let needs_packets = service.is_restricted | service.is_per_request != 0;
     u64::from(needs_packets || SOCKET_BYPASS.get_ptr(cookie).is_some())
 }

@@ -5,7 +5,8 @@
 //!  end:      has the backend responded?
 //! ```
 //!
-//! For pods, the results of handshakes come from their packets. Those of the node's own sockets are counted here.
+//! For pods, handshake results are derived from packets. This module counts the handshake results
+//! of the node's own sockets.
 
 use aya_ebpf::{
     bindings::{
@@ -63,7 +64,8 @@ impl Ends {
         let mut ends = Self {
             local: Address::from_words([0, 1, 2, 3].map(|word| field!(ops, local_ip6[word]))),
             remote: Address::from_words([0, 1, 2, 3].map(|word| field!(ops, remote_ip6[word]))),
-            // One is in the byte order of the machine, the other in that of the network, with 32 bits.
+            // Both fields have 32 bits. The local port is in host byte order, and the remote port
+            // is in network byte order.
             local_port: (field!(ops, local_port) as u16).to_be_bytes(),
             remote_port: (u32::from_be(field!(ops, remote_port)) as u16).to_be_bytes(),
         };
@@ -159,7 +161,8 @@ fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
     find_service(&mut key).map(|service| unsafe { &*service })
 }
 
-/// Lets a socket repeat its SYN more often. Each time doubles its timeout, so it makes up for half the first one.
+/// Allows a socket `more` additional SYN retransmissions. Each retransmission doubles the timeout,
+/// and so compensates for one halving of the initial timeout.
 #[inline(always)]
 fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
     let mut count = 0i32;

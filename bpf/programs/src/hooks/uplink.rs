@@ -39,8 +39,8 @@ use crate::state::tables::{endpoint, has_tunnel, ipcache_entry, is_unused, sende
 
 const IN: Direction = Direction::Ingress;
 
-/// Hook: packets from the underlay. With direct routing, those from pods of other nodes are among them. Known
-/// flows take the fast path.
+/// Hook: packets from the underlay. With direct routing, these include packets from pods on other
+/// nodes. Known flows take the fast path.
 #[classifier]
 pub fn from_uplink(ctx: TcContext) -> i32 {
     fast_path(
@@ -111,7 +111,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
     }
     let mut flow = Flow::default();
     let parsed = read_packet(ctx, &mut flow);
-    // Also behind XDP, which an uplink may lack.
+    // The prefilter is also checked here, because an uplink may have no XDP program.
     if parsed != Ok(Scope::Link) && is_prefiltered(&flow) != 0 {
         return dropped(Reason::PREFILTERED);
     }
@@ -123,7 +123,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
     };
     let generation = generation();
     if endpoint(&flow.source).is_some() {
-        // Pods of this node are not outside.
+        // A packet from the underlay cannot come from a pod on this node.
         return dropped(Reason::INVALID_SOURCE);
     }
     let Some(receiver) = endpoint(&flow.destination) else {

@@ -223,7 +223,7 @@ pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
             to_nanoseconds(flow.time),
         )
     {
-        // tc gets the same error.
+        // An error can be ignored here, because the tc program runs into the same error.
         let _ = track_request(flow, identities[1], backend.has_dsr());
     }
     0

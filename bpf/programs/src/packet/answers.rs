@@ -42,7 +42,7 @@ pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) ->
 pub struct Syn(pub u64);
 
 impl Syn {
-    /// For other packets.
+    /// The value for a packet that is not a SYN.
     const NONE: Self = Self(u64::MAX);
 
     #[inline(always)]
@@ -203,7 +203,7 @@ pub extern "C" fn after_check_global(
     } else {
         tcp::RST
     };
-    // The proxy's own connection has taken no place.
+    // The proxy's own connections do not count towards the connection limit.
     let client_port = u16::from_be_bytes(if ingress != 0 {
         flow.destination_port
     } else {
@@ -230,7 +230,8 @@ fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Han
     }
 }
 
-/// Notes that a SYN was refused before it left the node. Returns whether its connection has another try.
+/// Records that a SYN was refused before it left the node. Returns whether the connection has an
+/// attempt left.
 #[inline(always)]
 pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
     handshake_of_syn(ctx.skb.skb, flow).is_some_and(|handshake| {
@@ -268,14 +269,14 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
         );
     }
     let passes = state.passes(answer);
-    // After several tries, other backends may still answer.
+    // Keep the handshake after several attempts, because other backends may still answer.
     if passes && !state.is_redirected() {
         remove_handshake(&flow.destination, sequence);
     }
     !passes
 }
 
-/// Returns the number of the try that a reply belongs to, or [`MAX_TRIES`].
+/// Returns the number of the attempt that a reply belongs to, or [`MAX_TRIES`] if none matches.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) -> u64 {
@@ -294,7 +295,7 @@ pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) ->
         .into()
 }
 
-/// Sends the client's next packets to the backend of an earlier try, which has answered first.
+/// Sends the client's next packets to the backend of an earlier attempt, which has answered first.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn return_to_backend_global(

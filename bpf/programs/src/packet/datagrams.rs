@@ -51,7 +51,7 @@ pub fn observe_reply(ctx: &TcContext, flow: &Flow, client: Client, status: Connt
 /// Lets the next datagram of a translated flow select another backend, if the present backend is ejected. `flow` has the backend as
 /// its destination, and `tag` is the pod's tag, or 0 for an external client.
 ///
-/// It looks only when the connection's entry is refreshed, which is once a second.
+/// The check runs only when the connection's entry is refreshed, which is once a second.
 #[inline(always)]
 pub fn leave_if_ejected(flow: &Flow, tag: u32, status: ConntrackStatus) {
     if status.contains(ConntrackStatus::UPDATED) && has_ejected_backend_global(flow, tag) != 0 {

@@ -133,7 +133,7 @@ pub extern "C" fn emit_packet_event(
     )
 }
 
-/// The same in XDP.
+/// Emits a packet event from an XDP program.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn emit_xdp_event(
@@ -483,7 +483,7 @@ pub fn trace_xdp(
     }
 }
 
-/// Like [`report_drop`], for a packet from outside that XDP drops.
+/// Reports an external packet that XDP drops. This is the XDP counterpart of [`report_drop`].
 #[inline(always)]
 pub fn report_xdp_drop(ctx: *mut xdp_md, flow: &Flow, reason: Reason) {
     if is_wanted(EventKind::Drop) {

@@ -70,7 +70,7 @@ pub extern "C" fn observe_segment_global(
     }
 }
 
-/// Stands for a SYN with direct server return, beside the numbers of [`Finding`].
+/// A value outside the range of [`Finding`] that represents a SYN sent with direct server return.
 const SENT_SYN: u32 = u32::MAX;
 
 /// Returns the ID of the service that a SYN has called, or 0 if this node has not selected its backend.

@@ -6,8 +6,9 @@
 //!                  └─► copy, with a mark ─► hook ┈► held_fragment ┈► slow path
 //! ```
 //!
-//! A program cannot create a packet. So a copy of the first fragment arrives at the same hook, and gets the contents of a held
-//! one. It makes another copy before, for the next one. The slow path checks these packets like all others.
+//! A BPF program cannot create a packet. Instead, a copy of the first fragment is sent to the same
+//! hook and overwritten with a held fragment. Before that, the program makes another copy for the
+//! next held fragment. The slow path checks these packets like all others.
 
 use core::hint::black_box;
 
@@ -64,7 +65,7 @@ pub fn is_held(ctx: &TcContext, flow: &Flow, hook: Hook, tunnel: Option<&TunnelK
 /// Like [`read_tunnel_key`], also for a released fragment: the copy has lost the key.
 ///
 /// # Errors
-/// Those of [`read_tunnel_key`].
+/// Returns the errors of [`read_tunnel_key`].
 #[inline(always)]
 pub fn read_arrival_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), Reason> {
     if mark(ctx) != HAS_TUNNEL_KEY {
@@ -80,7 +81,8 @@ pub fn read_arrival_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), R
     Ok(())
 }
 
-/// Turns the copy of a first fragment into a held one, or drops it if there is none.
+/// Overwrites the copy of a first fragment with a held fragment, or drops the copy if no fragment
+/// is waiting.
 #[classifier]
 pub fn held_fragment(ctx: TcContext) -> i32 {
     let outcome = release(&ctx);

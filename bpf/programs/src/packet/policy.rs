@@ -42,7 +42,7 @@ pub fn check_endpoint(
     to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
 }
 
-/// Like [`check_endpoint`], for the node itself, which has neither a proxy nor second tries.
+/// Like [`check_endpoint`], for the node itself, which has neither a proxy nor connection retries.
 ///
 /// # Errors
 /// The drop reason.

@@ -9,7 +9,7 @@ use crate::config::is_health_address;
 /// The link-layer source of replies. VXLAN drops a frame with the address of its own interface as a loop, and probes have no other.
 const REPLY_SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// Whether a packet of another node is a health probe for this one.
+/// Whether a packet from another node is a health probe for this node.
 #[inline(always)]
 pub fn is_probe(flow: &Flow) -> bool {
     flow.may_be_probe() && is_health_address(&flow.destination)

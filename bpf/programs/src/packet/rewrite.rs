@@ -98,7 +98,7 @@ pub extern "C" fn rewrite_global(
 /// replaced, too.
 ///
 /// # Errors
-/// Those of [`rewrite`].
+/// Returns the errors of [`rewrite`].
 #[inline(always)]
 pub fn rewrite_sender(
     ctx: &TcContext,
@@ -291,7 +291,7 @@ fn last(address: &Address) -> u64 {
     u64::from(last)
 }
 
-/// Position of a port in the transport header; for an ICMP echo, that of its identifier.
+/// Returns the offset of a port in the transport header, or of the identifier of an ICMP echo.
 #[inline(always)]
 fn port_offset(protocol: u8, is_source: bool) -> usize {
     match (has_ports(protocol), is_source) {

@@ -21,7 +21,7 @@ const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 /// The kernel has found a route, but does not know the link-layer address of the next hop yet.
 const BPF_FIB_LKUP_RET_NO_NEIGH: i64 = 7;
-/// It has found a route with too small an MTU.
+/// The FIB lookup found a route whose MTU is too small for the packet.
 const BPF_FIB_LKUP_RET_FRAG_NEEDED: i64 = 8;
 
 /// Returns the uplink through which a packet of a pod leaves the node, and is masqueraded there. 0 if the packet is

@@ -7,7 +7,7 @@ use landbridge_bpf_verdict::icmp_error::IcmpError;
 
 use crate::packet::frame::{Dropped, Outcome};
 
-// The loader fills it before it attaches any program.
+// The loader fills this map before it attaches any program.
 #[map]
 static STEPS: ProgramArray = ProgramArray::with_max_entries(Step::ALL.len() as u32, 0);
 
@@ -57,7 +57,7 @@ impl TailCallArgs {
 #[derive(Clone, Copy)]
 pub struct Refusal {
     pub reason: Reason,
-    /// For [`Reason::FRAGMENTATION_NEEDED`], otherwise 0.
+    /// The MTU to report with [`Reason::FRAGMENTATION_NEEDED`], otherwise 0.
     pub mtu: u16,
     /// False for an external client.
     pub is_for_pod: bool,

@@ -99,13 +99,13 @@ pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32, flags: 
     key.tunnel_id = identity;
     key.tunnel_ttl = TUNNEL_TTL;
     let flags = if let Some(underlay) = underlay.ipv4() {
-        // The only address in host byte order.
+        // Unlike other addresses, the IPv4 address of a tunnel key is in host byte order.
         key.__bindgen_anon_1.remote_ipv4 = u32::from_be_bytes(underlay);
         flags | BPF_F_ZERO_CSUM_TX
     } else {
         key.__bindgen_anon_1.remote_ipv6 = underlay.words();
-        // With a checksum: an IPv6 header has none of its own. RFC 6935 makes it optional, but receivers may
-        // insist.
+        // Keep the UDP checksum, because IPv6 has no header checksum. RFC 6935 makes the UDP
+        // checksum optional, but receivers may require it.
         BPF_F_TUNINFO_IPV6
     };
     // SAFETY: the key is valid for its size.
@@ -137,7 +137,7 @@ pub fn read_tunnel_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), Re
 /// Returns the identity in the tunnel key of a packet.
 ///
 /// # Errors
-/// Those of [`read_tunnel_key`].
+/// Returns the errors of [`read_tunnel_key`].
 #[inline(always)]
 pub fn tunnel_identity(ctx: &TcContext) -> Result<u32, Reason> {
     let mut tunnel = TunnelKey::default();

@@ -206,8 +206,9 @@ pub fn forget_udp_peer(key: &UdpPeerKey) {
     }
 }
 
-/// Finds the session of a socket with the service in `translation`, and writes its backend there. Returns its number, or
-/// that of the next session if it has none; 0 if the socket has too many.
+/// Finds the session of a socket with the service in `translation`, and writes the session's
+/// backend there. Returns the session number, the next free number if there is no such session, or
+/// 0 if the socket has too many sessions.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation) -> u64 {
@@ -229,7 +230,7 @@ pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation)
     0
 }
 
-/// Deletes the sessions of a closed socket, so that they do not push those of idle sockets out of the map.
+/// Deletes the sessions of a closed socket, so that they do not evict the sessions of idle sockets.
 #[inline(always)]
 pub fn forget_sessions(socket: u64) {
     let mut number = 1;

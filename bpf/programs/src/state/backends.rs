@@ -27,7 +27,7 @@ static ALLOWANCES: ByBackend<Allowance, { BACKEND_KEYS_LEN as usize }> = HashMap
 static OBSERVED: LruHashMap<BackendKey, ObservedBackend, { OBSERVED_LEN as usize }> =
     LruHashMap::new();
 
-/// Not on the stack, which has no room for it.
+/// The initial value of a statistics entry. It is a static because the stack has no room for it.
 static NO_STATS: ConnectStats = ConnectStats([0; 7]);
 
 /// Adds to a word atomically.
@@ -112,7 +112,8 @@ pub fn observed(key: &BackendKey) -> Option<&'static mut ObservedBackend> {
 /// Counts the traffic of `key` for its service from now on. It changes the service in `key`.
 #[inline(always)]
 pub fn observe(key: &mut BackendKey) {
-    /// Not on the stack, which has no room for it.
+    /// The initial value of an `OBSERVED` entry. It is a static because the stack has no room for
+    /// it.
     static NEW_ENTRY: ObservedBackend = ObservedBackend {
         service: BackendKey::UNKNOWN_SERVICE,
         request_at: 0,

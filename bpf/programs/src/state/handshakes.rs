@@ -31,8 +31,8 @@ pub fn now() -> u32 {
 
 #[inline(always)]
 pub fn handshake(client: &Address, sequence: u32) -> Option<&'static mut Handshake> {
-    // SAFETY: the kernel keeps the entry while the program runs. Other CPUs change only its state, atomically, and a try
-    // that the state does not have yet.
+    // SAFETY: the kernel keeps the entry while the program runs. Other CPUs change only the state,
+    // atomically, and an attempt that the state does not include yet.
     HANDSHAKES
         .get_ptr_mut(HandshakeKey {
             client: *client,
@@ -41,7 +41,8 @@ pub fn handshake(client: &Address, sequence: u32) -> Option<&'static mut Handsha
         .map(|entry| unsafe { &mut *entry })
 }
 
-/// Returns memory for a new handshake. It has the values of an earlier one.
+/// Returns per-CPU scratch memory for a new handshake. The memory still holds the values of the
+/// previous handshake.
 #[inline(always)]
 pub fn new_handshake() -> Option<&'static mut Handshake> {
     // SAFETY: this CPU's own entry, see `metrics`.
@@ -50,7 +51,7 @@ pub fn new_handshake() -> Option<&'static mut Handshake> {
         .map(|entry| unsafe { &mut *entry })
 }
 
-/// Stores a handshake. If that fails, the connection has a single try.
+/// Stores a handshake. If that fails, the connection gets a single attempt.
 #[inline(always)]
 pub fn insert_handshake(client: &Address, sequence: u32, handshake: &Handshake) -> bool {
     HANDSHAKES
@@ -128,7 +129,7 @@ pub extern "C" fn next_state_global(state: u64, event: u32) -> u64 {
     State(state).after(Event::unpack(event)).0
 }
 
-/// Counts the results of one try that differ between two states.
+/// Counts the results of one attempt that differ between two states.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_changes_global(

@@ -155,7 +155,7 @@ pub fn has_proxy_rules(pod: &Endpoint, direction: u32) -> bool {
     !unused_forms.has(KeyForms::PROXY) && set != PolicySet::NOT_ENFORCED
 }
 
-/// Whether a number is that of a selector whose rules allow a packet.
+/// Whether `selector` is the identity of a DNS name selector whose rules allow a packet.
 #[inline(always)]
 fn allows(sender: &Endpoint, flow: &Flow, selector: u32) -> bool {
     selector >= identity::FIRST_NAME

@@ -100,7 +100,7 @@ impl Ipcache for Maps {
 
     #[inline(always)]
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
-        // Linux 6.1 accepts no key in the memory of an argument.
+        // Copy the address, because Linux 6.1 rejects a map key that points into an argument.
         let peer = *flow.peer_address(direction);
         // SAFETY: entries are replaced as a whole, and copied at once.
         let address = unsafe { ROUTERS.get(peer) }.copied().unwrap_or(peer);
@@ -296,7 +296,8 @@ pub fn encrypted(address: &Address) -> Option<NodeNumber> {
         .map(|node| NodeNumber(*node))
 }
 
-/// Whether packets to and from a node take the tunnel. With direct routing, those are the encrypted ones.
+/// Whether packets to and from a node take the tunnel. With direct routing, only encrypted traffic
+/// does.
 #[inline(always)]
 pub fn has_tunnel(node: NodeNumber) -> bool {
     if is_direct() {

@@ -19,7 +19,7 @@ pub struct Flow {
     pub destination_port: [u8; 2],
     /// The port that policy checks: the destination port of TCP, UDP and SCTP, the type of ICMP.
     pub policy_port: [u8; 2],
-    /// IP protocol of the connection; for an ICMP error, that of the quoted packet.
+    /// IP protocol of the connection. For an ICMP error, this is the protocol of the quoted packet.
     pub protocol: u8,
     /// IP protocol of the packet itself.
     pub policy_protocol: u8,
@@ -119,7 +119,8 @@ impl Flow {
         self.icmp_kind == IcmpKind::REQUEST
     }
 
-    /// Whether the packet is a whole echo request. Those with the identifier 0 are notices for the agent.
+    /// Whether the packet is an unfragmented echo request that may be a health probe. Echo requests
+    /// with the identifier 0 are notices for the agent instead.
     #[inline(always)]
     pub fn may_be_probe(&self) -> bool {
         let is_echo = matches!(self.policy_port, [0, 8 | 128]);
