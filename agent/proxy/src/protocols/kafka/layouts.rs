@@ -9,25 +9,26 @@ use self::Kind::{
     Session, Text, Topics, Unset,
 };
 
-/// An API, up to a version.
+/// The request and response fields of a Kafka API, for versions up to `max_version`.
 pub(super) struct Layout {
     api: KafkaApi,
     pub(super) max_version: i16,
     /// The first version with compact lengths and tagged fields.
     pub(super) flexible: i16,
-    /// Empty if it has no topics. The proxy then needs only the response for a denial.
+    /// The request fields. Empty for an API without topics, for which the proxy only needs the
+    /// response fields to write a denial.
     pub(super) request: &'static [Field],
     pub(super) response: &'static [Field],
 }
 
-/// A field, with its first and its last version.
+/// A message field, with the first and the last API version that contain it.
 pub(super) struct Field(pub(super) Kind, pub(super) i16, pub(super) i16);
 
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
-    /// So many bytes. The proxy writes zeros.
+    /// A field of this many bytes, which is zero in messages that the proxy generates.
     Fixed(usize),
-    /// Likewise, but it writes -1.
+    /// A field of this many bytes, which is -1 in messages that the proxy generates.
     Unset(usize),
     Text,
     Bytes,

@@ -1,6 +1,8 @@
-//! Finds the topics in a message, and writes messages with other ones. Records are never decoded. Pure.
+//! Finds the topics in a Kafka message, and rewrites its topic lists. Records are never decoded.
+//! Pure.
 //!
-//! Each step consumes a byte or fails, and results have a limit. So time and memory are bounded by the size of a message.
+//! Every parsing step consumes at least one byte or fails, and the number of results is limited, so
+//! time and memory are bounded by the message size.
 
 use std::ops::Range;
 
@@ -8,7 +10,7 @@ use bytes::{BufMut as _, Bytes};
 
 use super::layouts::{Field, Kind};
 
-/// Topics and partitions of a message.
+/// Maximum total number of topics and partitions in a message.
 const MAX_ELEMENTS: usize = 1 << 18;
 
 /// The version of a message.
@@ -30,7 +32,7 @@ pub(super) struct Fields {
 
 /// An array of topics.
 pub(super) struct TopicList {
-    /// Of the whole array, with its length.
+    /// The byte range of the whole array, including its length prefix.
     span: Range<usize>,
     /// The fields of an element.
     fields: &'static [Field],
@@ -40,14 +42,14 @@ pub(super) struct TopicList {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Topic {
     span: Range<usize>,
-    /// `None` if it has only an ID.
+    /// The topic name, or `None` if the topic is identified only by its ID.
     pub(super) name: Option<Bytes>,
     pub(super) partitions: Vec<i32>,
-    /// The first one, also of a partition.
+    /// The first non-zero error code of the topic or any of its partitions.
     pub(super) error_code: i16,
 }
 
-/// Reads a message. All methods return `None` if it is invalid.
+/// Parses a message. The parsing methods return `None` if the message is invalid.
 pub(super) struct Reader<'a> {
     message: &'a Bytes,
     pub(super) at: usize,
@@ -69,11 +71,14 @@ impl Format {
             .map(|field| field.0)
     }
 
-    /// Writes the length of an array, of bytes or, with a `width` of 2, of a text.
+    /// Writes a length prefix. `width` is the prefix size in non-flexible versions: 2 bytes for a
+    /// string, and 4 bytes for an array or a byte sequence.
     fn put_len(self, out: &mut Vec<u8>, len: usize, width: usize) {
         if !self.is_flexible {
             return out.put_uint(len as u64, width);
         }
+
+        // Flexible versions encode the length plus one as an unsigned varint.
         let mut rest = len + 1;
         while rest >= 0x80 {
             out.push(rest.to_le_bytes()[0] | 0x80);
@@ -87,7 +92,8 @@ impl Format {
         self,
         out: &mut Vec<u8>,
         fields: &[Field],
-        (topic, index): (&Topic, i32),
+        topic: &Topic,
+        index: i32,
         error_code: i16,
     ) {
         for kind in self.fields(fields) {
@@ -103,7 +109,7 @@ impl Format {
                 Kind::Partitions(fields) => {
                     self.put_len(out, topic.partitions.len(), 4);
                     for index in &topic.partitions {
-                        self.put_error(out, fields, (topic, *index), error_code);
+                        self.put_error(out, fields, topic, *index, error_code);
                     }
                 }
                 Kind::Index => out.put_i32(index),
@@ -114,35 +120,43 @@ impl Format {
         out.put_bytes(0, self.is_flexible.into());
     }
 
-    /// Returns the pieces of a message that has only some of its topics, and further ones with an error code.
+    /// Removes the topics that `is_kept` rejects from a message, and adds topics that carry
+    /// `error_code`. Returns the new message in pieces.
     ///
-    /// `added` has the further ones of each list. Lists that stay as they are keep their bytes, so that null stays null.
+    /// `added` holds the topics to add to each list. An unchanged list keeps its original bytes, so
+    /// that a null array stays null.
     pub(super) fn rewrite(
         self,
-        (message, lists): (&Bytes, &[TopicList]),
+        message: &Bytes,
+        lists: &[TopicList],
         is_kept: impl Fn(&Topic) -> bool,
-        (added, error_code): (&[Vec<Topic>], i16),
+        added: &[Vec<Topic>],
+        error_code: i16,
     ) -> Vec<Bytes> {
-        let (mut pieces, mut at) = (Vec::new(), 0);
+        let mut pieces = Vec::new();
+        let mut offset = 0;
+
         for (number, list) in lists.iter().enumerate() {
             let kept: Vec<_> = list.topics.iter().filter(|topic| is_kept(topic)).collect();
             let added = added.get(number).map_or(&[][..], Vec::as_slice);
             if kept.len() == list.topics.len() && added.is_empty() {
                 continue;
             }
+
             let mut start = Vec::new();
             self.put_len(&mut start, kept.len() + added.len(), 4);
             for topic in added {
-                self.put_error(&mut start, list.fields, (topic, 0), error_code);
+                self.put_error(&mut start, list.fields, topic, 0, error_code);
             }
-            pieces.extend([message.slice(at..list.span.start), start.into()]);
+            pieces.extend([message.slice(offset..list.span.start), start.into()]);
             pieces.extend(
                 kept.into_iter()
                     .map(|topic| message.slice(topic.span.clone())),
             );
-            at = list.span.end;
+            offset = list.span.end;
         }
-        pieces.push(message.slice(at..));
+
+        pieces.push(message.slice(offset..));
         pieces
     }
 }
@@ -171,7 +185,8 @@ impl<'a> Reader<'a> {
         Some(i32::from_be_bytes(self.bytes(4)?.try_into().ok()?))
     }
 
-    /// Kafka reads a signed number of 32 bits, and would lose higher ones.
+    /// Reads a varint. Values above `i32::MAX` are rejected, because Kafka reads a signed 32-bit
+    /// number and would lose the higher bits.
     fn varint(&mut self) -> Option<usize> {
         let mut number = 0_u64;
         for shift in [0, 7, 14, 21, 28] {
@@ -184,7 +199,7 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// Reads a length. That of null is -1.
+    /// Reads a length prefix. A null value has the length -1.
     fn len_or_null(&mut self, is_text: bool) -> Option<i32> {
         match (self.format.is_flexible, is_text) {
             (true, _) => Some(i32::try_from(self.varint()?).ok()? - 1),
@@ -205,11 +220,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn skip_tags(&mut self) -> Option<()> {
-        for _ in 0..if self.format.is_flexible {
-            self.varint()?
-        } else {
-            0
-        } {
+        if !self.format.is_flexible {
+            return Some(());
+        }
+
+        for _ in 0..self.varint()? {
             self.varint()?;
             let len = self.varint()?;
             self.bytes(len)?;
@@ -219,23 +234,33 @@ impl<'a> Reader<'a> {
 
     /// Reads the body of a message, as far as its layout goes.
     pub(super) fn body(&mut self, layout: &[Field]) -> Option<Fields> {
-        let mut found = Fields::default();
-        self.fields(layout, &mut found, &mut Topic::default())
-            .map(|()| found)
+        let mut parsed_fields = Fields::default();
+        self.fields(layout, &mut parsed_fields, &mut Topic::default())
+            .map(|()| parsed_fields)
     }
 
-    fn structure(&mut self, layout: &[Field], found: &mut Fields, topic: &mut Topic) -> Option<()> {
-        self.fields(layout, found, topic)?;
+    fn structure(
+        &mut self,
+        layout: &[Field],
+        parsed_fields: &mut Fields,
+        topic: &mut Topic,
+    ) -> Option<()> {
+        self.fields(layout, parsed_fields, topic)?;
         self.skip_tags()
     }
 
-    fn fields(&mut self, layout: &[Field], found: &mut Fields, topic: &mut Topic) -> Option<()> {
+    fn fields(
+        &mut self,
+        layout: &[Field],
+        parsed_fields: &mut Fields,
+        topic: &mut Topic,
+    ) -> Option<()> {
         self.format
             .fields(layout)
-            .try_for_each(|kind| self.field(kind, found, topic))
+            .try_for_each(|kind| self.field(kind, parsed_fields, topic))
     }
 
-    fn field(&mut self, kind: Kind, found: &mut Fields, topic: &mut Topic) -> Option<()> {
+    fn field(&mut self, kind: Kind, parsed_fields: &mut Fields, topic: &mut Topic) -> Option<()> {
         match kind {
             Kind::Fixed(len) | Kind::Unset(len) => drop(self.bytes(len)?),
             Kind::Text => drop(self.text()?),
@@ -245,53 +270,61 @@ impl<'a> Reader<'a> {
                     .and_then(|len| self.bytes(len.checked_mul(4)?))?,
             ),
             Kind::Array(layout) | Kind::Partitions(layout) => {
-                (0..self.count()?).try_for_each(|_| self.structure(layout, found, topic))?;
+                (0..self.count()?)
+                    .try_for_each(|_| self.structure(layout, parsed_fields, topic))?;
             }
             Kind::Indexes => {
-                (0..self.count()?).try_for_each(|_| self.field(Kind::Index, found, topic))?;
+                (0..self.count()?)
+                    .try_for_each(|_| self.field(Kind::Index, parsed_fields, topic))?;
             }
-            Kind::Topics(layout) => self.topics(layout, found)?,
-            Kind::Names => self.topics(&[], found)?,
+            Kind::Topics(layout) => self.topics(layout, parsed_fields)?,
+            Kind::Names => self.topics(&[], parsed_fields)?,
             Kind::Name => {
-                let len = usize::try_from(self.len_or_null(true)?).ok();
-                topic.name = len
-                    .map_or(Some(None), |len| self.bytes(len).map(Some))?
-                    .map(|name| self.message.slice_ref(name));
+                topic.name = match usize::try_from(self.len_or_null(true)?) {
+                    Ok(len) => {
+                        let name = self.bytes(len)?;
+                        Some(self.message.slice_ref(name))
+                    }
+                    Err(_) => None,
+                };
             }
             Kind::Index => topic.partitions.push(self.count_element().and(self.i32())?),
             Kind::Error => {
-                topic.error_code = self.i16().map(|code| {
-                    if topic.error_code == 0 {
-                        code
-                    } else {
-                        topic.error_code
-                    }
-                })?;
+                let error_code = self.i16()?;
+                if topic.error_code == 0 {
+                    topic.error_code = error_code;
+                }
             }
-            Kind::Acks => found.acks = Some(self.i16()?),
-            Kind::MaxWait => found.max_wait_millis = self.i32()?,
-            Kind::Session => found.session = self.bytes(8).map(|_| Some(self.at - 8))?,
+            Kind::Acks => parsed_fields.acks = Some(self.i16()?),
+            Kind::MaxWait => parsed_fields.max_wait_millis = self.i32()?,
+            Kind::Session => parsed_fields.session = self.bytes(8).map(|_| Some(self.at - 8))?,
         }
         Some(())
     }
 
-    /// Without fields, an element is a name.
-    fn topics(&mut self, fields: &'static [Field], found: &mut Fields) -> Option<()> {
-        let (start, mut topics) = (self.count_element().map(|()| self.at)?, Vec::new());
+    /// Reads an array of topics. If `fields` is empty, each element is just a topic name.
+    fn topics(&mut self, fields: &'static [Field], parsed_fields: &mut Fields) -> Option<()> {
+        self.count_element()?;
+        let list_start = self.at;
+        let mut topics = Vec::new();
+
         for _ in 0..self.count()? {
-            let (start, mut topic) = (self.count_element().map(|()| self.at)?, Topic::default());
+            self.count_element()?;
+            let topic_start = self.at;
+            let mut topic = Topic::default();
             if fields.is_empty() {
-                self.field(Kind::Name, found, &mut topic)
+                self.field(Kind::Name, parsed_fields, &mut topic)
             } else {
-                self.structure(fields, found, &mut topic)
+                self.structure(fields, parsed_fields, &mut topic)
             }?;
             topics.push(Topic {
-                span: start..self.at,
+                span: topic_start..self.at,
                 ..topic
             });
         }
-        found.lists.push(TopicList {
-            span: start..self.at,
+
+        parsed_fields.lists.push(TopicList {
+            span: list_start..self.at,
             fields,
             topics,
         });

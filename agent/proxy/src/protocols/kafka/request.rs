@@ -1,7 +1,7 @@
-//! Decides about a request to Kafka, and corrects its response. Pure.
+//! Authorizes a Kafka request, and rewrites its response to match. Pure.
 //!
-//! The broker gets the request without the denied topics, and the client gets the response with an error for each of them. A
-//! broker's own ACLs have the same effect.
+//! The broker receives the request without the denied topics, and the client receives the response
+//! with an error for each denied topic. A broker's own ACLs have the same effect.
 
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 const API_VERSIONS_MAX: i16 = 4;
 const API_VERSIONS_FLEXIBLE: i16 = 3;
 const METADATA: KafkaApi = KafkaApi(3);
+const INIT_PRODUCER_ID: KafkaApi = KafkaApi(22);
+const ADD_OFFSETS_TO_TXN: KafkaApi = KafkaApi(25);
+const END_TXN: KafkaApi = KafkaApi(26);
 /// Longest delay of a response without data.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
@@ -43,27 +46,28 @@ pub(super) struct Checked<'a> {
     pub(super) header: Header,
     /// Each topic with the rule that allows it. A request without topics has one entry.
     pub(super) verdicts: Vec<(Option<Bytes>, Option<Rule<'a>>)>,
-    /// The pieces of the request for the broker. None if it gets nothing.
+    /// The pieces of the request to send to the broker. Empty if nothing is forwarded.
     pub(super) forwarded: Vec<Bytes>,
     pub(super) reply: Reply,
 }
 
-/// What the client gets.
+/// How the proxy answers a request.
 #[derive(Debug)]
 pub(super) enum Reply {
     /// The response of the broker, as it is.
     Unchanged,
-    /// That response after [`Header::correct`]. It has the denied topics of each list, and waits for this time.
+    /// The broker's response, rewritten by [`Header::correct`]. The fields are the denied topics of
+    /// each topic list, and the time by which to delay the response.
     Corrected(Vec<Vec<Topic>>, Duration),
     /// A response of the proxy, with its error code.
     Own(Bytes, i16),
-    /// Nothing, because it has asked for none (`acks=0`).
+    /// No response, because the client asked for no acknowledgement (`acks=0`).
     None,
-    /// The end of the connection, because the protocol has no other way to refuse it.
+    /// The proxy closes the connection, because the protocol cannot otherwise refuse the request.
     Close,
 }
 
-/// Returns the verdict on a request, without its length. `None` if it is invalid.
+/// Checks a request, given without its length prefix. Returns `None` if the request is invalid.
 pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'a>> {
     let mut reader = Reader::new(
         message,
@@ -72,41 +76,25 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
             is_flexible: false,
         },
     );
-    let (api, version, correlation_id) = (KafkaApi(reader.i16()?), reader.i16()?, reader.i32()?);
+    let api = KafkaApi(reader.i16()?);
+    let version = reader.i16()?;
+    let correlation_id = reader.i32()?;
     let header = Header {
         api,
         version,
         correlation_id,
         client_id: reader.text()?.to_vec(),
     };
-    let (layout, whole) = (header.layout(), vec![message.clone()]);
+
+    let layout = header.layout();
     let Some(layout) = layout.filter(|layout| layout.has_topics()) else {
-        let rule = header.allowing(access, None);
-        let is_allowed = rule.is_some() || api.is_always_allowed() || !access.is_enforced();
-        let (forwarded, reply) = match api {
-            KafkaApi::API_VERSIONS if version > API_VERSIONS_MAX => {
-                (Vec::new(), header.older_version())
-            }
-            KafkaApi::API_VERSIONS => (whole, Reply::Corrected(Vec::new(), Duration::ZERO)),
-            // Its tokens would have no header. A newer version of an API with topics may hide them, or have no response.
-            KafkaApi::SASL_HANDSHAKE if version < 1 => (Vec::new(), Reply::Close),
-            _ if Layout::of(api).is_some_and(Layout::has_topics) => (Vec::new(), Reply::Close),
-            _ if is_allowed => (whole, Reply::Unchanged),
-            _ => (
-                Vec::new(),
-                layout.map_or(Reply::Close, |layout| header.denial(layout)),
-            ),
-        };
-        return Some(Checked {
-            verdicts: vec![(None, rule)],
-            header,
-            forwarded,
-            reply,
-        });
+        return Some(check_without_topics(access, message, header, layout));
     };
+
     reader.format = header.format(layout);
     reader.skip_tags()?;
     let fields = reader.body(layout.request)?;
+
     let is_kept = |topic: &Topic| header.is_allowed(access, topic);
     let names = fields
         .lists
@@ -116,13 +104,14 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
     let mut verdicts: Vec<_> = names
         .map(|name| (Some(name.clone()), header.allowing(access, Some(name))))
         .collect();
-    // The topics of the response are checked.
+    // If the request names no topics, the topics in its response are checked instead.
     if verdicts.is_empty() {
         verdicts.push((
             None,
             rules(access).find(|(_, rule)| rule.covers(api, version, &header.client_id)),
         ));
     }
+
     let denied: Vec<Vec<Topic>> = fields
         .lists
         .iter()
@@ -136,16 +125,17 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
         .collect();
     let mut forwarded = reader
         .format
-        .rewrite((message, &fields.lists), is_kept, (&[], 0));
-    if let Some(at) = fields.session {
-        end_session(&mut forwarded, at)?;
+        .rewrite(message, &fields.lists, is_kept, &[], 0);
+    if let Some(offset) = fields.session {
+        end_session(&mut forwarded, offset)?;
     }
+
     let denied_count = denied.iter().map(Vec::len).sum::<usize>();
     let reply = match (fields.acks, denied_count) {
         (Some(0), 0) => Reply::None,
         (Some(0), _) => Reply::Close,
         (_, 0) if api == KafkaApi::FETCH => Reply::Unchanged,
-        // The client would ask again at once.
+        // All topics are denied. Without a delay, the client would retry in a tight loop.
         _ if denied_count == verdicts.len() => Reply::Corrected(
             denied,
             Duration::from_millis(fields.max_wait_millis.try_into().unwrap_or_default())
@@ -159,6 +149,42 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
         forwarded,
         reply,
     })
+}
+
+/// Checks a request that has no topics, or whose API version the proxy cannot parse.
+fn check_without_topics<'a>(
+    access: &'a Access,
+    message: &Bytes,
+    header: Header,
+    layout: Option<&Layout>,
+) -> Checked<'a> {
+    let Header { api, version, .. } = header;
+    let rule = header.allowing(access, None);
+    let is_allowed = rule.is_some() || api.is_always_allowed() || !access.is_enforced();
+
+    let whole_request = vec![message.clone()];
+    let (forwarded, reply) = match api {
+        KafkaApi::API_VERSIONS if version > API_VERSIONS_MAX => {
+            (Vec::new(), header.older_version())
+        }
+        KafkaApi::API_VERSIONS => (whole_request, Reply::Corrected(Vec::new(), Duration::ZERO)),
+        // After a version 0 handshake, SASL tokens would be sent without a Kafka header.
+        KafkaApi::SASL_HANDSHAKE if version < 1 => (Vec::new(), Reply::Close),
+        // An unknown version of an API with topics could hide topics, or have no response.
+        _ if Layout::of(api).is_some_and(Layout::has_topics) => (Vec::new(), Reply::Close),
+        _ if is_allowed => (whole_request, Reply::Unchanged),
+        _ => (
+            Vec::new(),
+            layout.map_or(Reply::Close, |layout| header.denial(layout)),
+        ),
+    };
+
+    Checked {
+        verdicts: vec![(None, rule)],
+        header,
+        forwarded,
+        reply,
+    }
 }
 
 fn rules(access: &Access) -> impl Iterator<Item = Rule<'_>> {
@@ -177,16 +203,21 @@ fn detached(topic: &Topic) -> Topic {
 
 /// Turns off the fetch session (KIP-227), so that the client names all topics in each request.
 ///
-/// One with a session from before gets `FETCH_SESSION_ID_NOT_FOUND`. The session is in the first piece, at a position.
-fn end_session(pieces: &mut Vec<Bytes>, at: usize) -> Option<()> {
+/// A client that already has a session gets `FETCH_SESSION_ID_NOT_FOUND`. The session ID and epoch
+/// are at `offset` in the first piece.
+fn end_session(pieces: &mut Vec<Bytes>, offset: usize) -> Option<()> {
     let first = pieces.first()?.clone();
-    let epoch = i32::from_be_bytes(first.get(at + 4..at + 8)?.try_into().ok()?);
+    let epoch = i32::from_be_bytes(first.get(offset + 4..offset + 8)?.try_into().ok()?);
     let session = [0, if epoch == 0 { -1 } else { epoch }]
         .map(i32::to_be_bytes)
         .concat();
     pieces.splice(
         ..1,
-        [first.slice(..at), session.into(), first.slice(at + 8..)],
+        [
+            first.slice(..offset),
+            session.into(),
+            first.slice(offset + 8..),
+        ],
     );
     Some(())
 }
@@ -207,7 +238,8 @@ impl Header {
         rules(access).find(|(_, rule)| rule.allows(self.api, self.version, &self.client_id, topic))
     }
 
-    /// Only `Metadata` has topics without a name. Its response has the names of those that exist.
+    /// Returns whether a topic is allowed. Only `Metadata` may have unnamed topics, because its
+    /// response contains the names of the topics that exist.
     fn is_allowed(&self, access: &Access, topic: &Topic) -> bool {
         let has_rule = |name: &Bytes| self.allowing(access, Some(name)).is_some();
         !access.is_enforced() || topic.name.as_ref().map_or(self.api == METADATA, has_rule)
@@ -215,20 +247,20 @@ impl Header {
 
     /// Refuses a request without topics.
     fn denial(&self, layout: &Layout) -> Reply {
-        let error_code = match self.api.0 {
-            22 => CLUSTER_AUTHORIZATION_FAILED,
-            25 | 26 => TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+        let error_code = match self.api {
+            INIT_PRODUCER_ID => CLUSTER_AUTHORIZATION_FAILED,
+            ADD_OFFSETS_TO_TXN | END_TXN => TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             _ => GROUP_AUTHORIZATION_FAILED,
         };
-        let (format, mut response) = (
-            self.format(layout),
-            self.correlation_id.to_be_bytes().to_vec(),
-        );
+
+        let format = self.format(layout);
+        let mut response = self.correlation_id.to_be_bytes().to_vec();
         response.put_bytes(0, format.is_flexible.into());
         format.put_error(
             &mut response,
             layout.response,
-            (&Topic::default(), 0),
+            &Topic::default(),
+            0,
             error_code,
         );
         Reply::Own(response.into(), error_code)
@@ -246,7 +278,8 @@ impl Header {
         )
     }
 
-    /// Returns the pieces of the response for the client, and the topics in that of the broker. `None` if it is invalid.
+    /// Rewrites the broker's response. Returns the pieces to send to the client and the topics in
+    /// the original response, or `None` if the response is invalid.
     pub(super) fn correct(
         &self,
         access: &Access,
@@ -256,15 +289,19 @@ impl Header {
         let Some(layout) = self.layout() else {
             return Some((vec![self.lower_versions(response)?], Vec::new()));
         };
+
         let mut reader = Reader::new(response, self.format(layout));
         reader.i32()?;
         reader.skip_tags()?;
         let lists = reader.body(layout.response)?.lists;
+
         let is_kept = |topic: &Topic| self.is_allowed(access, topic);
         let pieces = reader.format.rewrite(
-            (response, &lists),
+            response,
+            &lists,
             is_kept,
-            (denied, TOPIC_AUTHORIZATION_FAILED),
+            denied,
+            TOPIC_AUTHORIZATION_FAILED,
         );
         Some((
             pieces,
@@ -272,7 +309,8 @@ impl Header {
         ))
     }
 
-    /// Limits the versions in a response to `ApiVersions` to those that the proxy reads. Its header is never flexible.
+    /// Caps the versions in an `ApiVersions` response at the versions that the proxy can parse.
+    /// The header of this response never uses the flexible format.
     fn lower_versions(&self, response: &Bytes) -> Option<Bytes> {
         let mut reader = Reader::new(
             response,
@@ -285,14 +323,19 @@ impl Header {
         if reader.i16()? != 0 {
             return Some(response.clone());
         }
+
         let mut lowered = response.to_vec();
         for _ in 0..reader.count()? {
-            let (api, _, highest) = (KafkaApi(reader.i16()?), reader.i16()?, reader.i16()?);
-            let own = Layout::of(api)
-                .map(|layout| layout.max_version)
-                .or((api == self.api).then_some(API_VERSIONS_MAX));
-            lowered[reader.at - 2..reader.at]
-                .copy_from_slice(&highest.min(own.unwrap_or(highest)).to_be_bytes());
+            let api = KafkaApi(reader.i16()?);
+            let _min_version = reader.i16()?;
+            let broker_max = reader.i16()?;
+
+            let max_version = match Layout::of(api) {
+                Some(layout) => broker_max.min(layout.max_version),
+                None if api == self.api => broker_max.min(API_VERSIONS_MAX),
+                None => broker_max,
+            };
+            lowered[reader.at - 2..reader.at].copy_from_slice(&max_version.to_be_bytes());
             reader.skip_tags()?;
         }
         Some(lowered.into())
