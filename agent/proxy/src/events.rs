@@ -18,16 +18,19 @@ use crate::authorization::Decision;
 use crate::rules::Access;
 use crate::sync::lock;
 
-/// Requests with events between two calls of the agent, which come ten times a second: of a pod, and of all.
+/// Maximum number of requests per pod that get events between two polls. The agent polls ten times
+/// a second.
 const MAX_EVENTS_OF_POD: usize = 50;
+/// Maximum number of requests across all pods that get events between two polls.
 const MAX_EVENTS: usize = 500;
-/// Different counts of a pod. Beyond that, they lose their client and their topic, and at twice as many they are lost.
+/// Maximum number of distinct counters per pod. Further counters omit the peer IP and the Kafka
+/// topic. At twice this number, no more counters are created.
 const MAX_COUNTS: usize = 1024;
 /// How often the agent gets the counts.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Length limit for the reason of a failed handshake, in characters.
 const MAX_REASON_CHARS: usize = 300;
-/// No events are kept once the agent has not asked for so long.
+/// The proxy stops recording events if the agent has not polled for this long.
 const LEASE: Duration = Duration::from_secs(5);
 
 /// A request that waits for its response.
@@ -48,14 +51,41 @@ struct Records {
     lost: u64,
     requests: usize,
     pods: HashMap<IpAddr, PodRecords>,
-    /// When the agent has last taken the events, and the counts.
-    taken: Option<(Instant, Instant)>,
+    /// When the agent last took the events.
+    events_taken_at: Option<Instant>,
+    /// When the agent last took the counts.
+    counts_taken_at: Option<Instant>,
 }
 
 #[derive(Default)]
 struct PodRecords {
     requests: usize,
-    counts: HashMap<(Intercepted, bool, Outcome), Vec<(u32, u64)>>,
+    /// A latency histogram per key, as sorted pairs of microseconds and number of requests.
+    counts: HashMap<CountKey, Vec<(u32, u64)>>,
+}
+
+/// The labels under which a request is counted.
+#[derive(PartialEq, Eq, Hash)]
+struct CountKey {
+    connection: Intercepted,
+    is_denied: bool,
+    outcome: Outcome,
+}
+
+impl CountKey {
+    /// Clears the peer IP and the Kafka topic, so that more requests share a counter.
+    fn reduce_cardinality(&mut self) {
+        let peer: &mut SocketAddr = if self.connection.is_ingress {
+            &mut self.connection.client
+        } else {
+            &mut self.connection.server
+        };
+        peer.set_ip(Ipv4Addr::UNSPECIFIED.into());
+
+        if let Outcome::Kafka { topic, .. } = &mut self.outcome {
+            *topic = None;
+        }
+    }
 }
 
 impl Recorder {
@@ -151,26 +181,27 @@ impl Recorder {
 impl Records {
     fn take(&mut self) -> StreamEvents {
         let now = Instant::now();
-        let counted = self
-            .taken
-            .map(|(_, counted)| counted)
-            .filter(|counted| now < *counted + COUNT_INTERVAL);
-        (self.taken, self.requests) = (Some((now, counted.unwrap_or(now))), 0);
+        self.events_taken_at = Some(now);
+        self.requests = 0;
         self.pods.values_mut().for_each(|pod| pod.requests = 0);
-        let pods = if counted.is_none() {
+
+        let are_counts_due = self
+            .counts_taken_at
+            .is_none_or(|taken_at| now >= taken_at + COUNT_INTERVAL);
+        let pods = if are_counts_due {
+            self.counts_taken_at = Some(now);
             std::mem::take(&mut self.pods)
         } else {
             HashMap::new()
         };
+
         let counts = pods.into_values().flat_map(|pod| pod.counts);
-        let counts = counts.map(
-            |((connection, is_denied, outcome), durations)| RequestCount {
-                connection,
-                is_denied,
-                outcome,
-                durations,
-            },
-        );
+        let counts = counts.map(|(key, durations)| RequestCount {
+            connection: key.connection,
+            is_denied: key.is_denied,
+            outcome: key.outcome,
+            durations,
+        });
         StreamEvents {
             events: std::mem::take(&mut self.events),
             lost: std::mem::take(&mut self.lost),
@@ -178,20 +209,28 @@ impl Records {
         }
     }
 
-    /// Whether a request gets events. Denied ones have twice the room, so that allowed ones do not hide them.
+    /// Reserves room for the events of a request, and returns whether there was room. Denied and
+    /// audited requests have twice the limit, so that allowed requests cannot crowd them out.
     fn take_room(&mut self, pod: IpAddr, verdict: Verdict, now: Instant) -> bool {
-        if self.taken.is_some_and(|(taken, _)| now > taken + LEASE) {
+        if self
+            .events_taken_at
+            .is_some_and(|taken_at| now > taken_at + LEASE)
+        {
             return false;
         }
-        let (pod, factor) = (
-            self.pods.entry(pod).or_default(),
-            if verdict == Verdict::Allowed { 1 } else { 2 },
-        );
+
+        let pod = self.pods.entry(pod).or_default();
+        let factor = if verdict == Verdict::Allowed { 1 } else { 2 };
         let has_room =
             pod.requests < factor * MAX_EVENTS_OF_POD && self.requests < factor * MAX_EVENTS;
-        pod.requests += usize::from(has_room);
-        self.requests += usize::from(has_room);
-        self.lost += 2 * u64::from(!has_room);
+
+        if has_room {
+            pod.requests += 1;
+            self.requests += 1;
+        } else {
+            // Both the request event and the response event are lost.
+            self.lost += 2;
+        }
         has_room
     }
 
@@ -212,31 +251,24 @@ impl Records {
     ) {
         let counts = &mut self.pods.entry(connection.pod()).or_default().counts;
         connection.client.set_port(0);
-        let mut key = (connection, is_denied, outcome);
+        let mut key = CountKey {
+            connection,
+            is_denied,
+            outcome,
+        };
+
         if counts.len() >= MAX_COUNTS && !counts.contains_key(&key) {
-            let (
-                Intercepted {
-                    client,
-                    server,
-                    is_ingress,
-                    ..
-                },
-                _,
-                outcome,
-            ) = &mut key;
-            let other: &mut SocketAddr = if *is_ingress { client } else { server };
-            other.set_ip(Ipv4Addr::UNSPECIFIED.into());
-            if let Outcome::Kafka { topic, .. } = outcome {
-                *topic = None;
-            }
+            key.reduce_cardinality();
             if counts.len() >= 2 * MAX_COUNTS && !counts.contains_key(&key) {
                 return;
             }
         }
-        let (durations, micros) = (counts.entry(key).or_default(), rounded(duration));
+
+        let durations = counts.entry(key).or_default();
+        let micros = rounded(duration);
         match durations.binary_search_by_key(&micros, |(micros, _)| *micros) {
-            Ok(at) => durations[at].1 += 1,
-            Err(at) => durations.insert(at, (micros, 1)),
+            Ok(index) => durations[index].1 += 1,
+            Err(index) => durations.insert(index, (micros, 1)),
         }
     }
 }
@@ -263,8 +295,10 @@ mod tests {
 
     #[test]
     fn a_busy_pod_loses_events_but_no_counts_and_hides_nothing() {
-        let (mut recorder, now) = (Records::default(), Instant::now());
-        let [busy, other] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 80)));
+        let mut recorder = Records::default();
+        let now = Instant::now();
+        let busy = SocketAddr::from(([10, 0, 0, 1], 80));
+        let other = SocketAddr::from(([10, 0, 0, 2], 80));
         for number in 0..5000_u16 {
             recorder.take_room(busy.ip(), Verdict::Allowed, now);
             let client = (Ipv4Addr::from_bits(number.into()), number).into();

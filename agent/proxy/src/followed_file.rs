@@ -7,12 +7,12 @@ use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 
-/// The version of a file that was read last. It has no name once the agent has replaced it.
+/// Holds the last version of a file open. Its link count drops to zero when the agent replaces it.
 #[derive(Default)]
 pub(crate) struct FollowedFile(Option<File>);
 
 impl FollowedFile {
-    /// Returns the content of the file at `path`, if there is a new one.
+    /// Parses the file at `path` as JSON if it is new or was replaced since the last call.
     pub(crate) fn changed<T: DeserializeOwned>(
         &mut self,
         path: impl FnOnce() -> PathBuf,
@@ -24,6 +24,7 @@ impl FollowedFile {
         {
             return None;
         }
+
         let file = self.0.insert(File::open(path()).ok()?);
         let mut text = Vec::new();
         Some(

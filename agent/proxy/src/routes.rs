@@ -190,7 +190,7 @@ impl Routes {
         // Errors are not logged, because the policy's status already reports them.
         let new = || {
             let client_certificate = source.gateways.get(gateway)?.client_certificate.as_ref();
-            BackendTls::new(policy, (client_certificate, is_http2), &source.certificates)
+            BackendTls::new(policy, client_certificate, is_http2, &source.certificates)
                 .ok()
                 .map(Arc::new)
         };

@@ -26,16 +26,19 @@ use tokio::time::timeout;
 const GATEWAY_KEEPALIVE_PROBES: u32 = 15;
 /// The prefix length that one subscriber typically controls (RFC 6177).
 const CLIENT_PREFIX_BITS: u32 = 64;
-/// Enough for three SYNs.
+/// Timeout for connecting to a server. It is long enough to cover three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Source ports for a connection that comes from another proxy. Linux selects higher ones for pods.
+/// Source ports for forwarding a connection that came from another proxy. The ephemeral ports that
+/// Linux selects for pods are higher.
 const SECOND_HOP_PORTS: Range<u16> = 10_000..32_768;
-/// A client has at most 4,096 connections, so that a port is taken with a probability of 0.2.
-const PORT_TRIES: u32 = 16;
+/// How many random source ports are tried. A client has at most 4,096 connections, so each port is
+/// in use with a probability of up to 0.2.
+const PORT_ATTEMPTS: u32 = 16;
 
-/// Returns how many more file descriptors the process may open, by its newest one.
+/// Estimates how many more file descriptors the process may open, from its newest descriptor.
 ///
-/// Linux gives out the lowest free number. So the result is too high while there are gaps, but filling those takes no new room.
+/// Linux assigns the lowest free number. The estimate is therefore too high while there are gaps,
+/// but filling a gap uses none of the room above the highest descriptor.
 pub(crate) fn room_above(newest: &impl AsRawFd) -> usize {
     let limit = getrlimit(Resource::Nofile)
         .current
@@ -83,7 +86,7 @@ pub(crate) fn client_network(client: IpAddr) -> IpAddr {
     }
 }
 
-/// In whose name the proxy opens a connection.
+/// On whose behalf the proxy opens a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The proxy stands in for the client, and uses its address and its policies.
@@ -92,7 +95,7 @@ pub(crate) enum Origin {
     Gateway,
 }
 
-/// Tells a connection from all others that pass the proxy, whatever the identity of its peer.
+/// Uniquely identifies a proxied connection, independently of the identity of its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
     client: SocketAddr,
@@ -104,9 +107,10 @@ pub(crate) struct ConnectionId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
     WithRules,
-    /// The server is a service that is balanced per request. The number is the tag of the client.
+    /// The destination is a service with L7 load balancing. The number is the client's endpoint tag.
     Balanced(u32),
-    /// It has no mark, so it has come through the interface of a Gateway. The identity of its client is unknown.
+    /// The connection has no mark, so it arrived on a Gateway's interface. The client's identity is
+    /// unknown.
     Gateway,
 }
 
@@ -129,7 +133,8 @@ impl ConnectionId {
     }
 }
 
-/// Returns the ends of an accepted connection, and why it has come. `None` if it has already ended.
+/// Returns the ends of an accepted connection and the reason why it reached the proxy, or `None` if
+/// the connection is already closed.
 pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
     let mark = SockRef::from(stream).mark().ok()?;
     let addresses = [stream.peer_addr().ok()?, stream.local_addr().ok()?];
@@ -176,7 +181,7 @@ pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<Tcp
 
     // The client's proxy selects from the same ports as this one, and two connections with the
     // same port would share an entry in the connection table.
-    for _ in 0..PORT_TRIES {
+    for _ in 0..PORT_ATTEMPTS {
         let port = fastrand::u16(SECOND_HOP_PORTS);
         match connect_from((source, port).into(), ends.server, mark).await {
             Err(error) if is_port_taken(&error) => {}
@@ -200,6 +205,7 @@ async fn connect_from(source: SocketAddr, server: SocketAddr, mark: u32) -> io::
     socket.set_mark(mark)?;
     reset_on_close(&socket)?;
     tune(&socket)?;
+
     timeout(
         CONNECT_TIMEOUT,
         TcpSocket::from_std_stream(socket.into()).connect(server),
@@ -207,17 +213,19 @@ async fn connect_from(source: SocketAddr, server: SocketAddr, mark: u32) -> io::
     .await?
 }
 
-/// Returns the socket for the datagrams that arrive at the interface of a Gateway. That of a successor takes them over.
+/// Opens the socket for datagrams that arrive on a Gateway's interface. When a new proxy opens its
+/// own socket, that socket takes over the traffic.
 pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Result<UdpSocket> {
     let socket = transparent(address, Type::DGRAM)?;
     socket.set_reuse_address(true)?;
-    // Queries that rules for DNS apply to have the same destination, but another interface.
+    // Queries intercepted for DNS policies have the same destination, but use another interface.
     socket.bind_device(Some(interface.as_bytes()))?;
     if address.is_ipv4() {
         setsockopt(&socket, Ipv4RecvTtl, &true)?;
     } else {
         setsockopt(&socket, Ipv6RecvHopLimit, &true)?;
     }
+
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())
 }
@@ -242,6 +250,7 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
             Some(&mut control),
             MsgFlags::empty(),
         )?;
+
         let client = message
             .address
             .as_ref()
@@ -254,6 +263,7 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
             server: None,
             mark: 0,
         };
+
         for part in message.cmsgs()? {
             match part {
                 ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
@@ -278,6 +288,7 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
         }
         Ok(received)
     };
+
     socket.async_io(Interest::READABLE, receive).await
 }
 
@@ -292,7 +303,7 @@ fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
     })
 }
 
-/// A UDP socket of [`listen_for_datagrams`].
+/// A UDP socket that receives intercepted datagrams, as opened by `listen_for_datagrams`.
 pub(crate) struct DatagramListener {
     socket: UdpSocket,
     port: u16,
@@ -322,10 +333,10 @@ impl DatagramListener {
         Ok((len, packet.ok_or(io::ErrorKind::InvalidData)?))
     }
 
-    /// Sends a datagram to a client, as its server.
-    pub(crate) fn reply(&self, to: &Intercepted, datagram: &[u8]) -> io::Result<()> {
+    /// Sends a datagram to a client, with the server's address as the source.
+    pub(crate) fn reply(&self, ends: &Intercepted, datagram: &[u8]) -> io::Result<()> {
         let send = |source| {
-            let client = SockaddrStorage::from(to.client);
+            let client = SockaddrStorage::from(ends.client);
             sendmsg(
                 self.socket.as_raw_fd(),
                 &[IoSlice::new(datagram)],
@@ -334,7 +345,8 @@ impl DatagramListener {
                 Some(&client),
             )
         };
-        match to.server.ip() {
+
+        match ends.server.ip() {
             IpAddr::V4(server) => {
                 let address = libc::in_addr {
                     s_addr: u32::from_ne_bytes(server.octets()),

@@ -7,10 +7,10 @@ use landbridge_kvstore_schema::RequestAlgorithm;
 #[derive(Debug, Default)]
 pub(crate) struct Frontend {
     pub(crate) source: BalancedFrontend,
-    /// For each backend, the sum of its weight and those before it.
+    /// The cumulative weights: for each backend, its weight plus the weights of earlier backends.
     ends: Vec<u64>,
-    /// Round robin goes through the sum of all weights in steps of this size. It visits each position once in a round, and spreads
-    /// the turns of a backend over it.
+    /// The stride with which round robin walks through the total weight. It visits each position
+    /// once per round, and spreads a backend's turns across the round.
     step: u64,
 }
 
@@ -39,7 +39,9 @@ impl Frontend {
             sum
         });
         let ends = ends.collect();
-        // Near the golden section.
+
+        // A step near the golden ratio spreads turns evenly. It must be coprime with the total
+        // weight to visit every position.
         let step = (sum * 618 / 1000..sum)
             .find(|step| common_divisor(*step, sum) == 1)
             .unwrap_or(1);
@@ -62,44 +64,43 @@ impl Frontend {
         self.find(backend).is_some_and(|current| current.weight > 0)
     }
 
-    /// Returns `None` if the service has no backend.
+    /// Selects the backend for an attempt. Returns `None` if the service has no backend.
     pub(super) fn select(
         &self,
         draw: &Draw<'_>,
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
-        let (sum, algorithm) = (
-            *self.ends.last().filter(|sum| **sum > 0)?,
-            self.source.settings.algorithm,
-        );
+        let total_weight = *self.ends.last().filter(|sum| **sum > 0)?;
+        let algorithm = self.source.settings.algorithm;
         let position = if algorithm == RequestAlgorithm::RoundRobin {
             u64::from(draw.turn) * self.step
         } else {
             draw.random[0]
         };
-        let first = self.at(position % sum);
+        let first = self.backend_at(position % total_weight);
+
         if !draw.tried.is_empty() || load(first).is_ejected {
             return self.substitute(draw, load);
         }
         if algorithm != RequestAlgorithm::LeastRequest {
             return Some(first);
         }
-        // From the same cluster, so that the clusters keep their shares.
+
+        // Draw the second candidate from the same cluster, so that each cluster keeps its share.
         let start_of = |cluster: u32| {
-            let before = self
+            let first_index = self
                 .source
                 .backends
                 .partition_point(|backend| u32::from(backend.cluster) < cluster);
-            before.checked_sub(1).map_or(0, |last| self.ends[last])
+            first_index.checked_sub(1).map_or(0, |last| self.ends[last])
         };
-        let (start, end) = (
-            start_of(first.cluster.into()),
-            start_of(u32::from(first.cluster) + 1),
-        );
-        let second = self.at(start
-            + draw.random[1]
-                .checked_rem(end.saturating_sub(start))
-                .unwrap_or_default());
+        let start = start_of(first.cluster.into());
+        let end = start_of(u32::from(first.cluster) + 1);
+        let offset = draw.random[1]
+            .checked_rem(end.saturating_sub(start))
+            .unwrap_or_default();
+        let second = self.backend_at(start + offset);
+
         let is_better = load(second).open * u64::from(first.weight)
             < load(first).open * u64::from(second.weight);
         Some(if is_better && !load(second).is_ejected {
@@ -109,25 +110,26 @@ impl Frontend {
         })
     }
 
-    fn at(&self, position: u64) -> &BalancedBackend {
-        &self.source.backends[self
-            .ends
-            .partition_point(|end| *end <= position)
-            .min(self.ends.len() - 1)]
+    /// Returns the backend whose range of the cumulative weights contains `position`.
+    fn backend_at(&self, position: u64) -> &BalancedBackend {
+        let index = self.ends.partition_point(|end| *end <= position);
+        &self.source.backends[index.min(self.ends.len() - 1)]
     }
 
-    /// Returns one of the best other backends, by weight. The last attempt prefers another cluster, as in the datapath.
+    /// Selects a backend for a retry or in place of an ejected backend, by weight among the
+    /// best-ranked backends. As in the datapath, the last attempt prefers an untried cluster.
     fn substitute(
         &self,
         draw: &Draw<'_>,
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
+        // The lowest rank is the best, and earlier criteria take precedence.
         let rank = |backend: &BalancedBackend| {
             let was_tried = draw
                 .tried
                 .iter()
                 .any(|tried| tried.address == backend.address);
-            let is_near = draw.is_last
+            let repeats_cluster = draw.is_last
                 && draw
                     .tried
                     .iter()
@@ -135,33 +137,33 @@ impl Frontend {
             (
                 was_tried,
                 load(backend).is_ejected,
-                is_near,
+                repeats_cluster,
                 backend.weight == 0,
             )
         };
-        let best = self.source.backends.iter().map(rank).min()?;
-        let all = self
+        let best_rank = self.source.backends.iter().map(rank).min()?;
+        let candidates = self
             .source
             .backends
             .iter()
-            .filter(|backend| rank(backend) == best);
-        let mut all = all.map(|backend| (backend, u64::from(backend.weight.max(1))));
-        let (position, mut end) = (
-            draw.random[1] % all.clone().map(|(_, weight)| weight).sum::<u64>(),
-            0,
-        );
-        all.find_map(|(backend, weight)| {
+            .filter(|backend| rank(backend) == best_rank);
+        let mut candidates = candidates.map(|backend| (backend, u64::from(backend.weight.max(1))));
+
+        let total_weight: u64 = candidates.clone().map(|(_, weight)| weight).sum();
+        let position = draw.random[1] % total_weight;
+        let mut end = 0;
+        candidates.find_map(|(backend, weight)| {
             end += weight;
             (position < end).then_some(backend)
         })
     }
 }
 
-const fn common_divisor(one: u64, other: u64) -> u64 {
-    if other == 0 {
-        one
+const fn common_divisor(dividend: u64, divisor: u64) -> u64 {
+    if divisor == 0 {
+        dividend
     } else {
-        common_divisor(other, one % other)
+        common_divisor(divisor, dividend % divisor)
     }
 }
 
@@ -201,7 +203,8 @@ mod tests {
         (tried, is_last): (&[usize], bool),
         load: impl Fn(u16) -> Load,
     ) -> Vec<u32> {
-        let (mut counts, mut random) = (vec![0; frontend.ends.len()], fastrand::Rng::with_seed(1));
+        let mut counts = vec![0; frontend.ends.len()];
+        let mut random = fastrand::Rng::with_seed(1);
         let tried: Vec<_> = tried
             .iter()
             .map(|at| frontend.source.backends[*at])

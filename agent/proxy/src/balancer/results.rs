@@ -9,8 +9,8 @@ use landbridge_proxy_contract::results::ResultCounts;
 
 /// Stands for all external clients, like `BackendKey::OUTSIDE`.
 pub(super) const ALL_EXTERNAL_CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
-/// Pairs of client and backend between two requests of the agent. Further clients are counted
-/// together.
+/// Maximum number of client and backend pairs between two polls by the agent. Further clients are
+/// counted together.
 const MAX_ENTRIES: usize = 4096;
 
 /// The results that the agent has not fetched yet.

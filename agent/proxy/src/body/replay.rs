@@ -11,9 +11,9 @@ use hyper::body::{Body, Frame, SizeHint};
 use super::{BoxError, RequestBody};
 use crate::sync::lock;
 
-/// A request is not repeated once more of its body was sent.
+/// A request cannot be retried once more than this many bytes of its body have been sent.
 const MAX_BYTES: usize = 32 << 10;
-/// The number of a reader that gets only what is kept, and that no other one stops.
+/// The reader number of a copy, which reads only recorded data and is not stopped by other readers.
 const COPY: u32 = u32::MAX;
 
 /// Streams a body, and keeps its first bytes for a retry.
@@ -22,7 +22,7 @@ pub(crate) struct Replay<B = RequestBody> {
     shared: Option<Arc<Mutex<Recording<B>>>>,
     /// Only the reader with the highest number gets data.
     number: u32,
-    /// How many bytes it has returned.
+    /// The number of bytes that this reader has returned.
     position: usize,
     has_trailers: bool,
 }
@@ -30,7 +30,8 @@ pub(crate) struct Replay<B = RequestBody> {
 struct Recording<B> {
     source: B,
     len: Option<u64>,
-    /// A copy, because a part may hold a much larger buffer. `None` if there were too many, or an error.
+    /// The data read so far. It is copied, because a chunk may keep a much larger buffer alive.
+    /// `None` if the body exceeded [`MAX_BYTES`] or failed.
     bytes: Option<Vec<u8>>,
     trailers: Option<HeaderMap>,
     has_ended: bool,
@@ -40,11 +41,11 @@ struct Recording<B> {
 impl<B: Body> Replay<B> {
     pub(crate) fn new(source: B) -> Self {
         let shared = (!source.is_end_stream()).then(|| {
-            let (len, bytes) = (source.size_hint().exact(), Some(Vec::new()));
+            let len = source.size_hint().exact();
             Arc::new(Mutex::new(Recording {
                 source,
                 len,
-                bytes,
+                bytes: Some(Vec::new()),
                 trailers: None,
                 has_ended: false,
                 reader: 0,
@@ -58,7 +59,7 @@ impl<B: Body> Replay<B> {
         }
     }
 
-    /// Whether all that was read so far is kept.
+    /// Whether all data read so far is still recorded, so that the request can be retried.
     pub(crate) fn can_repeat(&self) -> bool {
         self.shared
             .as_ref()
@@ -75,7 +76,7 @@ impl<B: Body> Replay<B> {
         })
     }
 
-    /// Returns a further reader, if the whole body is read and kept.
+    /// Returns an independent reader, if the whole body has been read and recorded.
     pub(crate) fn copy(&self) -> Option<Self> {
         let is_whole = |recording: &Recording<B>| {
             recording.bytes.is_some() && (recording.has_ended || recording.source.is_end_stream())
@@ -92,7 +93,8 @@ impl<B: Body> Replay<B> {
             .then(copy)
     }
 
-    /// Returns a new reader, and stops the present one. Without [`Replay::rewind`], it may get only the rest of the body.
+    /// Returns a new reader and stops the current reader. Without [`Replay::rewind`], the new
+    /// reader may get only the rest of the body.
     pub(crate) fn again(&self) -> Self {
         let number = self.shared.as_ref().map_or(0, |shared| {
             let recording = &mut *lock(shared);
@@ -129,28 +131,30 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
         if ![recording.reader, COPY].contains(number) {
             return Poll::Ready(Some(Err("a later attempt sends the request".into())));
         }
-        let known = recording
+
+        let recorded = recording
             .bytes
             .as_ref()
             .and_then(|bytes| bytes.get(*position..));
-        if let Some(known) = known.filter(|known| !known.is_empty()) {
-            *position += known.len();
-            return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(known)))));
+        if let Some(recorded) = recorded.filter(|recorded| !recorded.is_empty()) {
+            *position += recorded.len();
+            return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(recorded)))));
         }
+
         while !recording.has_ended {
             match ready!(Pin::new(&mut recording.source).poll_frame(context))
                 .map(|frame| frame.map(Frame::into_data))
             {
                 Some(Ok(Ok(data))) => {
                     *position += data.len();
-                    recording.bytes.take_if(|_| *position > MAX_BYTES);
-                    recording
-                        .bytes
-                        .iter_mut()
-                        .for_each(|bytes| bytes.extend_from_slice(&data));
+                    if *position > MAX_BYTES {
+                        recording.bytes = None;
+                    } else if let Some(bytes) = &mut recording.bytes {
+                        bytes.extend_from_slice(&data);
+                    }
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
-                Some(Ok(Err(other))) => recording.trailers = other.into_trailers().ok(),
+                Some(Ok(Err(frame))) => recording.trailers = frame.into_trailers().ok(),
                 Some(Err(error)) => {
                     recording.bytes = None;
                     return Poll::Ready(Some(Err(error.into())));
@@ -158,10 +162,12 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
                 None => recording.has_ended = true,
             }
         }
-        let trailers = recording
-            .trailers
-            .clone()
-            .filter(|_| !std::mem::replace(has_trailers, true));
+
+        if *has_trailers {
+            return Poll::Ready(None);
+        }
+        let trailers = recording.trailers.clone();
+        *has_trailers = trailers.is_some();
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 

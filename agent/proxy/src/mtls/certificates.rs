@@ -23,7 +23,7 @@ const WAIT_MEMORY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct Certificates {
-    /// By numeric identity.
+    /// The current certificates, keyed by numeric identity.
     current: watch::Sender<HashMap<u32, Certificate>>,
     /// The identities whose certificate is missing. All connections of an identity share one deadline, so that they fail at
     /// once if the certificate stays missing.
@@ -52,7 +52,7 @@ pub(super) enum CertificateError {
 }
 
 impl Certificates {
-    /// Replaces all certificates. Those that cannot be parsed count as missing.
+    /// Replaces all certificates. A certificate that cannot be parsed counts as missing.
     pub(super) fn replace(&self, svids: &Svids, provider: &CryptoProvider) {
         let mut certificates = HashMap::new();
         for (identity, svid) in svids {

@@ -1,4 +1,4 @@
-//! The settings of TLS for listeners and for backends.
+//! TLS configurations for Gateway listeners and for connections to backends.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -32,7 +32,8 @@ type Store = BTreeMap<String, Arc<Certificates>>;
 pub(crate) struct BackendTls {
     connector: TlsConnector,
     name: ServerName<'static>,
-    /// Changes with each setting and certificate, so that no request takes a connection from before.
+    /// A hash of the policy and its certificates, so that no request reuses a connection that was
+    /// opened with an older configuration.
     pub(crate) id: u64,
 }
 
@@ -78,11 +79,13 @@ pub(super) fn server_config(
             accepts_any_client: listener.accepts_any_client,
         })
     };
+
     let keys = listener
         .certificates
         .iter()
         .map(|name| key(name, store).map(Arc::new))
         .collect::<anyhow::Result<_>>()?;
+
     let builder =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = builder
@@ -95,13 +98,16 @@ pub(super) fn server_config(
 }
 
 impl BackendTls {
-    /// `own` names the certificate of the Gateway.
+    /// Builds the configuration for a policy. `client_certificate` names the certificate that the
+    /// Gateway presents to backends.
     pub(super) fn new(
         policy: &schema::BackendTls,
-        (own, is_http2): (Option<&String>, bool),
+        client_certificate: Option<&String>,
+        is_http2: bool,
         store: &Store,
     ) -> anyhow::Result<Self> {
-        let (provider, roots) = (Arc::new(default_provider()), roots(&policy.cas, store)?);
+        let provider = Arc::new(default_provider());
+        let roots = roots(&policy.cas, store)?;
         let signatures =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()?;
@@ -123,19 +129,20 @@ impl BackendTls {
         let builder = builder
             .dangerous()
             .with_custom_certificate_verifier(verifier);
-        let mut config = match own {
-            Some(own) => builder
-                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key(own, store)?))),
+        let mut config = match client_certificate {
+            Some(name) => builder
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key(name, store)?))),
             None => builder.with_no_client_auth(),
         };
-        config
-            .alpn_protocols
-            .extend(is_http2.then(|| b"h2".to_vec()));
-        let (mut hasher, used) = (
-            DefaultHasher::new(),
-            policy.cas.iter().chain(own).map(|name| store.get(name)),
-        );
-        (policy, used.collect::<Vec<_>>()).hash(&mut hasher);
+        if is_http2 {
+            config.alpn_protocols.push(b"h2".to_vec());
+        }
+
+        let certificate_names = policy.cas.iter().chain(client_certificate);
+        let certificates: Vec<_> = certificate_names.map(|name| store.get(name)).collect();
+        let mut hasher = DefaultHasher::new();
+        (policy, certificates).hash(&mut hasher);
+
         let name = policy.hostname.clone().try_into()?;
         Ok(Self {
             connector: Arc::new(config).into(),
@@ -164,18 +171,18 @@ fn find<'a>(
     name: &str,
     store: &'a Store,
 ) -> anyhow::Result<(&'a Certificates, Vec<CertificateDer<'static>>)> {
-    let found = store
+    let record = store
         .get(name)
         .with_context(|| format!("{name} has not arrived"))?;
     Ok((
-        found,
-        CertificateDer::pem_slice_iter(found.chain.as_bytes()).collect::<Result<_, _>>()?,
+        record,
+        CertificateDer::pem_slice_iter(record.chain.as_bytes()).collect::<Result<_, _>>()?,
     ))
 }
 
 fn key(name: &str, store: &Store) -> anyhow::Result<CertifiedKey> {
-    let (found, chain) = find(name, store)?;
-    let key = PrivateKeyDer::from_pem_slice(found.key.as_bytes())
+    let (record, chain) = find(name, store)?;
+    let key = PrivateKeyDer::from_pem_slice(record.key.as_bytes())
         .ok()
         .with_context(|| format!("{name} has no key"))?;
     Ok(CertifiedKey::from_der(chain, key, &default_provider())?)
@@ -205,11 +212,11 @@ fn has_dns_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
-fn has_uri(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
+fn has_uri(certificate: &CertificateDer<'_>, expected_uri: &str) -> bool {
     let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else {
         return false;
     };
-    parsed.valid_uri_names().any(|uri| uri == wanted)
+    parsed.valid_uri_names().any(|uri| uri == expected_uri)
 }
 
 /// Checks the validity period of a certificate that is itself trusted. Returns its common name if
@@ -245,7 +252,7 @@ impl ResolvesServerCert for BestCertificate {
             let has_name = hello
                 .server_name()
                 .zip(key.cert.first())
-                .is_some_and(|(name, own)| has_dns_name(own, name));
+                .is_some_and(|(name, certificate)| has_dns_name(certificate, name));
             (
                 !has_name,
                 key.key.choose_scheme(hello.signature_schemes()).is_none(),
@@ -258,21 +265,21 @@ impl ResolvesServerCert for BestCertificate {
 impl ServerCertVerifier for BackendVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        // webpki refuses a CA certificate as that of a server. But `openssl req -x509` creates one
-        // that is both, and OpenSSL accepts it if the user has trusted exactly this certificate.
+        // webpki rejects a CA certificate as a server certificate. But `openssl req -x509` creates
+        // a certificate that is both, and OpenSSL accepts it if exactly that certificate is trusted.
         let mut common_name = None;
-        if self.trusted.iter().any(|trusted| trusted == own) {
-            common_name = check_trusted_certificate(own, now)?;
+        if self.trusted.iter().any(|trusted| trusted == certificate) {
+            common_name = check_trusted_certificate(certificate, now)?;
         } else {
             let algorithms = default_provider().signature_verification_algorithms.all;
             verify_server_cert_signed_by_trust_anchor(
-                &own.try_into()?,
+                &certificate.try_into()?,
                 &self.roots,
                 intermediates,
                 now,
@@ -282,10 +289,10 @@ impl ServerCertVerifier for BackendVerifier {
 
         let has_name = |name: &String| {
             if name.contains("://") {
-                has_uri(own, name)
+                has_uri(certificate, name)
             } else {
                 let is_common_name = |common: &String| common.eq_ignore_ascii_case(name);
-                has_dns_name(own, name) || common_name.as_ref().is_some_and(is_common_name)
+                has_dns_name(certificate, name) || common_name.as_ref().is_some_and(is_common_name)
             }
         };
         if !self.names.iter().any(has_name) {
@@ -297,21 +304,21 @@ impl ServerCertVerifier for BackendVerifier {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         self.signatures
-            .verify_tls12_signature(message, own, signature)
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         self.signatures
-            .verify_tls13_signature(message, own, signature)
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -330,36 +337,39 @@ impl ClientCertVerifier for ClientVerifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         if self.accepts_any_client {
             return Ok(ClientCertVerified::assertion());
         }
-        if self.trusted.iter().any(|trusted| trusted == own) {
-            check_trusted_certificate(own, now)?;
+        if self.trusted.iter().any(|trusted| trusted == certificate) {
+            check_trusted_certificate(certificate, now)?;
             return Ok(ClientCertVerified::assertion());
         }
-        self.chains.verify_client_cert(own, intermediates, now)
+        self.chains
+            .verify_client_cert(certificate, intermediates, now)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains.verify_tls12_signature(message, own, signature)
+        self.chains
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains.verify_tls13_signature(message, own, signature)
+        self.chains
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -419,7 +429,7 @@ mod tests {
                 };
                 let server = TlsAcceptor::from(server_config(&listener, &store).unwrap());
                 let own = certificate.map(str::to_owned);
-                let client = BackendTls::new(&policy, (own.as_ref(), false), &store).unwrap();
+                let client = BackendTls::new(&policy, own.as_ref(), false, &store).unwrap();
 
                 let (client_end, server_end) = pipe();
                 let (_, accepted) =

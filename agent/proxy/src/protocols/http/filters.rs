@@ -16,7 +16,7 @@ use hyper::{Method, Response, StatusCode, Uri, Version};
 use landbridge_agent_mesh::changed_path;
 use landbridge_kvstore_schema::{Cors, Filters, Header, HeaderChanges, PathChange, Redirect};
 
-/// Real requests pass a few proxies.
+/// A request that has passed this many proxies is considered to be in a routing loop.
 const MAX_HOPS: usize = 32;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -26,7 +26,7 @@ const DEFAULT_MAX_AGE: u32 = 5;
 pub(super) struct Arrival<'a> {
     pub(super) is_secure: bool,
     pub(super) port: u16,
-    /// The path of the match.
+    /// The path of the route match that selected the rule.
     pub(super) prefix: &'a str,
 }
 
@@ -52,7 +52,7 @@ pub(super) fn host(headers: &HeaderMap) -> Cow<'_, str> {
     }
 }
 
-/// Returns all values of a header as one.
+/// Returns all values of a header, joined with `separator`.
 pub(super) fn joined<'a>(
     headers: &'a HeaderMap,
     name: &str,
@@ -74,17 +74,15 @@ pub(super) fn is_in_loop(headers: &HeaderMap) -> bool {
     clients.count() >= MAX_HOPS
 }
 
-/// Appends the client, and replaces what it says about its protocol.
+/// Appends the client IP to `X-Forwarded-For`, and overwrites `X-Forwarded-Proto`.
 pub(super) fn add_forwarded(headers: &mut HeaderMap, client: IpAddr, is_secure: bool) {
-    let mut all = joined(headers, FORWARDED_FOR.as_str(), b",")
+    let mut clients = joined(headers, FORWARDED_FOR.as_str(), b",")
         .map(|earlier| [&earlier, &b","[..]].concat())
         .unwrap_or_default();
-    all.extend(client.to_string().bytes());
-    headers.extend(
-        HeaderValue::try_from(all)
-            .ok()
-            .map(|all| (Some(FORWARDED_FOR), all)),
-    );
+    clients.extend(client.to_string().bytes());
+    if let Ok(clients) = HeaderValue::try_from(clients) {
+        headers.insert(FORWARDED_FOR, clients);
+    }
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme(is_secure)));
 }
 
@@ -97,38 +95,40 @@ pub(super) fn own_response(
     let has = |name| request.headers.contains_key(name);
     let is_preflight =
         request.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD);
-    match (
-        filters.cors.as_ref().filter(|_| is_preflight),
-        &filters.redirect,
-    ) {
-        (Some(cors), _) => Some(preflight(cors, &request.headers)),
-        (None, redirect) => self::redirect(redirect.as_ref()?, request, arrival),
+
+    if is_preflight && let Some(cors) = &filters.cors {
+        return Some(preflight(cors, &request.headers));
     }
+    redirect(filters.redirect.as_ref()?, request, arrival)
 }
 
-fn redirect(to: &Redirect, request: &Parts, arrival: &Arrival<'_>) -> Option<Response<()>> {
-    let scheme = to.scheme.as_deref().unwrap_or(scheme(arrival.is_secure));
-    let usual = if scheme == "https" { 443 } else { 80 };
-    let port = to.port.unwrap_or(if to.scheme.is_some() {
-        usual
+fn redirect(filter: &Redirect, request: &Parts, arrival: &Arrival<'_>) -> Option<Response<()>> {
+    let scheme = filter
+        .scheme
+        .as_deref()
+        .unwrap_or(scheme(arrival.is_secure));
+    let default_port = if scheme == "https" { 443 } else { 80 };
+    let port = filter.port.unwrap_or(if filter.scheme.is_some() {
+        default_port
     } else {
         arrival.port
     });
-    let port = if port == usual {
+    let port = if port == default_port {
         String::new()
     } else {
         format!(":{port}")
     };
-    let host = to
+
+    let host = filter
         .hostname
         .as_deref()
         .map_or_else(|| host(&request.headers), Cow::from);
     let location = format!(
         "{scheme}://{host}{port}{}",
-        target(&request.uri, to.path.as_ref(), arrival.prefix)
+        target(&request.uri, filter.path.as_ref(), arrival.prefix)
     );
     Response::builder()
-        .status(to.status_code.unwrap_or(302))
+        .status(filter.status_code.unwrap_or(302))
         .header(LOCATION, location)
         .body(())
         .ok()
@@ -141,7 +141,7 @@ fn target(uri: &Uri, change: Option<&PathChange>, prefix: &str) -> String {
     target
 }
 
-/// Returns `None` if the result would be no valid request.
+/// Applies the rewrite and header filters to a request. Returns `None` if the result is invalid.
 pub(super) fn change_request(
     filters: &Filters,
     request: &mut Parts,
@@ -159,7 +159,7 @@ pub(super) fn change_request(
     Some(())
 }
 
-/// `origin` is that of the request.
+/// Applies the CORS and header filters to a response. `origin` is the request's `Origin` header.
 pub(super) fn change_response(
     filters: &Filters,
     origin: Option<&HeaderValue>,
@@ -167,21 +167,20 @@ pub(super) fn change_response(
 ) {
     if let Some(cors) = &filters.cors {
         headers.append(VARY, ORIGIN.into());
-        // The route decides, and not the backend.
+        // The route's CORS filter overrides what the backend allows.
         headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
         headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
         if let Some(origin) = origin.filter(|origin| allows(cors, origin)) {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-            headers.extend(cors.allow_credentials.then(|| {
-                (
+            if cors.allow_credentials {
+                headers.insert(
                     ACCESS_CONTROL_ALLOW_CREDENTIALS,
                     HeaderValue::from_static("true"),
-                )
-            }));
-            headers.extend(
-                list(&cors.expose_headers, None)
-                    .map(|all| (Some(ACCESS_CONTROL_EXPOSE_HEADERS), all)),
-            );
+                );
+            }
+            if let Some(exposed_headers) = list(&cors.expose_headers, None) {
+                headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, exposed_headers);
+            }
         }
     }
     change_headers(&filters.response_headers, headers);
@@ -193,10 +192,11 @@ fn change_headers(HeaderChanges { set, add, remove }: &HeaderChanges, headers: &
             .ok()
             .zip(HeaderValue::try_from(value).ok())
     };
+
     for name in remove {
         headers.remove(name);
     }
-    // They fail only beyond 32,768 headers.
+    // Inserting and appending fail only beyond 32,768 headers.
     for (name, value) in set.iter().filter_map(parsed) {
         let _ = headers.try_insert(name, value);
     }
@@ -205,7 +205,8 @@ fn change_headers(HeaderChanges { set, add, remove }: &HeaderChanges, headers: &
     }
 }
 
-/// [`change_response`] adds the headers that other responses have, too.
+/// Answers a CORS preflight request. [`change_response`] adds the CORS headers that are common to
+/// all responses.
 fn preflight(cors: &Cors, request: &HeaderMap) -> Response<()> {
     let mut response = Response::new(());
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -222,29 +223,30 @@ fn preflight(cors: &Cors, request: &HeaderMap) -> Response<()> {
             request.get(ACCESS_CONTROL_REQUEST_HEADERS),
         );
         let age = Some(cors.max_age.unwrap_or(DEFAULT_MAX_AGE).into());
-        let all = [
+
+        let cors_headers = [
             (ACCESS_CONTROL_ALLOW_METHODS, methods),
             (ACCESS_CONTROL_ALLOW_HEADERS, names),
             (ACCESS_CONTROL_MAX_AGE, age),
         ];
         response.headers_mut().extend(
-            all.into_iter()
+            cors_headers
+                .into_iter()
                 .filter_map(|(name, value)| Some((name, value?))),
         );
     }
     response
 }
 
-/// With credentials, browsers take `*` literally. So it becomes what the client has asked for.
-fn list(allowed: &[String], asked: Option<&HeaderValue>) -> Option<HeaderValue> {
-    let asked = asked
-        .filter(|_| allowed.iter().any(|one| one == "*"))
-        .cloned();
-    asked.or_else(|| {
-        HeaderValue::try_from(allowed.join(", "))
-            .ok()
-            .filter(|all| !all.is_empty())
-    })
+/// Formats a CORS allow list as a header value. A `*` is replaced with the requested value, because
+/// browsers take `*` literally in requests with credentials.
+fn list(allowed: &[String], requested: Option<&HeaderValue>) -> Option<HeaderValue> {
+    if requested.is_some() && allowed.iter().any(|entry| entry == "*") {
+        return requested.cloned();
+    }
+    HeaderValue::try_from(allowed.join(", "))
+        .ok()
+        .filter(|value| !value.is_empty())
 }
 
 fn allows(cors: &Cors, origin: &HeaderValue) -> bool {
@@ -252,13 +254,13 @@ fn allows(cors: &Cors, origin: &HeaderValue) -> bool {
         return false;
     };
     cors.allow_origins.iter().any(|allowed| {
-        // Browsers leave out the usual port.
-        let usual = if allowed.starts_with("https:") {
+        // Browsers omit the default port from the origin.
+        let default_port = if allowed.starts_with("https:") {
             ":443"
         } else {
             ":80"
         };
-        let allowed = allowed.strip_suffix(usual).unwrap_or(allowed);
+        let allowed = allowed.strip_suffix(default_port).unwrap_or(allowed);
         match allowed.split_once('*') {
             Some(("", "")) => true,
             Some((start, end)) => {
@@ -272,13 +274,11 @@ fn allows(cors: &Cors, origin: &HeaderValue) -> bool {
     })
 }
 
-/// Gives a request the form of a version of HTTP. Returns `None` if it has no valid host for that.
+/// Converts a request to an HTTP version. Returns `None` if it has no valid host for that version.
 pub(super) fn set_version(request: &mut Parts, version: Version, is_secure: bool) -> Option<()> {
     if version == Version::HTTP_2 {
-        let (host, target) = (
-            request.headers.remove(HOST)?,
-            request.uri.path_and_query()?.clone(),
-        );
+        let host = request.headers.remove(HOST)?;
+        let target = request.uri.path_and_query()?.clone();
         request.uri = Uri::builder()
             .scheme(scheme(is_secure))
             .authority(host.as_bytes())
@@ -288,7 +288,7 @@ pub(super) fn set_version(request: &mut Parts, version: Version, is_secure: bool
     } else if request.version == Version::HTTP_2
         && let Some(Cow::Owned(cookies)) = joined(&request.headers, COOKIE.as_str(), b"; ")
     {
-        // RFC 9113, section 8.2.3
+        // HTTP/1.1 needs all cookies in a single header (RFC 9113, section 8.2.3).
         request.headers.insert(COOKIE, cookies.try_into().ok()?);
     }
     request.version = version;
