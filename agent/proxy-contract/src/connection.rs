@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Intercepted {
     pub client: SocketAddr,
-    /// For a service, that is the backend.
+    /// The server address. For a connection to a service, this is the backend's address.
     pub server: SocketAddr,
     pub is_tcp: bool,
     /// Whether the server's ingress rules apply, rather than the client's egress rules.

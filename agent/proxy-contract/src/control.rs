@@ -1,6 +1,7 @@
 //! How agent and proxy talk: files and Unix sockets in a folder that only root can open.
 //!
-//! A request is one byte on a new connection, and maybe a body of JSON. Both sides may be of different versions.
+//! A request is one byte on a new connection, optionally followed by a JSON body. The agent and the
+//! proxy may run different versions.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut, Write as _};
@@ -37,7 +38,7 @@ pub struct Folder(pub PathBuf);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Request {
-    /// A [`Handover`]. The agent answers this one, too.
+    /// Asks for a [`Handover`]. Both the proxy and the agent answer this request.
     Handover = b'H',
     /// The [events](crate::events::Events) since the last such request.
     Events = b'E',
@@ -45,7 +46,7 @@ pub enum Request {
     Names = b'N',
     /// The [results](crate::results::ResultCounts) of balanced requests since the last such request.
     Results = b'R',
-    /// Its body has all [allowances](crate::results::Allowance). It has no reply.
+    /// Sends all [allowances](crate::results::Allowance) in the request body. There is no reply.
     Allowances = b'A',
 }
 
@@ -54,7 +55,8 @@ pub enum Request {
 #[serde(rename_all = "camelCase", default)]
 pub struct Settings {
     pub rules: Arc<ProxyRules>,
-    /// The maps enforce the same rules. Only then may the proxy leave a connection to them that has no rules here any more.
+    /// Whether the BPF maps enforce the same rules. Only then may the proxy rely on the datapath
+    /// for a connection whose proxy rules were removed.
     pub are_in_maps: bool,
     /// The addresses of all pods of this node, each with the index of the pod's interface. The index distinguishes a pod from earlier pods
     /// with the same address. The proxy cuts the connections of a pod that leaves this list. Older agents write no list.
@@ -78,7 +80,7 @@ pub struct Svid {
 #[serde(rename_all = "camelCase", default)]
 pub struct Options {
     pub dns_denial: DnsDenial,
-    /// Whether flows have the queries of URLs.
+    /// Whether flows include the query strings of URLs.
     pub shows_queries: bool,
     /// Flows show the values of these headers. The names are lower case.
     pub shown_headers: Vec<String>,
@@ -112,7 +114,7 @@ pub struct Handover {
 #[serde(rename_all = "camelCase", default)]
 pub struct Sender {
     pub version: String,
-    /// Whether Kubernetes or systemd has started it, and will upgrade it.
+    /// Whether Kubernetes or systemd started the process and is responsible for upgrading it.
     pub is_supervised: bool,
     /// Whether it answers the packets that the datapath holds. The agent replaces an older proxy
     /// at once, because that proxy would get no connections.
@@ -157,7 +159,7 @@ impl Folder {
         self.0.join("relabelled-pods.json")
     }
 
-    /// The names that a proxy leaves to its successor.
+    /// The learned DNS names that a proxy saves for its successor.
     pub fn names(&self) -> PathBuf {
         self.0.join("names.json")
     }
@@ -170,20 +172,20 @@ impl Folder {
         self.0.join("proxy.sock")
     }
 
-    /// Asks the proxy. The caller limits the time.
+    /// Sends a request to the proxy and returns the reply. The caller must apply a timeout.
     ///
     /// # Errors
-    /// If it does not run, or its reply is no `T`.
+    /// If the proxy is not running, or its reply cannot be parsed as `T`.
     pub async fn ask<T: DeserializeOwned>(&self, request: Request) -> io::Result<T> {
         let mut stream = tokio::net::UnixStream::connect(self.proxy_socket()).await?;
         stream.write_u8(request as u8).await?;
         read_body(&mut stream).await
     }
 
-    /// Sends the proxy a request with a body. The caller limits the time.
+    /// Sends the proxy a request with a body. The caller must apply a timeout.
     ///
     /// # Errors
-    /// If it does not run.
+    /// If the proxy is not running.
     pub async fn tell(&self, request: Request, body: &(impl Serialize + Sync)) -> io::Result<()> {
         let mut message = vec![request as u8];
         serde_json::to_writer(&mut message, body)?;
@@ -202,7 +204,7 @@ pub fn gateway_interface(endpoint: u16) -> String {
 /// Reads JSON up to the end of a connection.
 ///
 /// # Errors
-/// If the connection fails, or the body is no `T`.
+/// If the connection fails, or the body cannot be parsed as `T`.
 pub async fn read_body<T: DeserializeOwned>(stream: &mut tokio::net::UnixStream) -> io::Result<T> {
     let mut body = Vec::new();
     stream.take(MAX_BODY_BYTES).read_to_end(&mut body).await?;
@@ -210,7 +212,7 @@ pub async fn read_body<T: DeserializeOwned>(stream: &mut tokio::net::UnixStream)
 }
 
 impl Request {
-    /// Waits for the request on a new connection. `None` if there is no known one.
+    /// Reads the request from a new connection. Returns `None` if no known request arrives in time.
     pub async fn read(stream: &mut tokio::net::UnixStream) -> Option<Self> {
         let byte = tokio::time::timeout(TIMEOUT, stream.read_u8())
             .await
@@ -229,7 +231,7 @@ impl Request {
 }
 
 impl Handover {
-    /// Asks the process at a socket. It blocks for up to [`TIMEOUT`].
+    /// Requests a handover from the process that listens on `socket`. Blocks for up to [`TIMEOUT`].
     ///
     /// # Errors
     /// If nothing answers there.
@@ -237,7 +239,9 @@ impl Handover {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(&[Request::Handover as u8])?;
-        let (mut text, mut space) = ([0; 1024], [MaybeUninit::uninit(); FDS_SPACE]);
+
+        let mut text = [0; 1024];
+        let mut space = [MaybeUninit::uninit(); FDS_SPACE];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let len = recvmsg(
             &stream,
@@ -246,13 +250,16 @@ impl Handover {
             RecvFlags::CMSG_CLOEXEC,
         )?
         .bytes;
+
         let rights = control.drain().filter_map(|message| match message {
             RecvAncillaryMessage::ScmRights(fds) => Some(fds),
             _ => None,
         });
         let mut fds = rights.flatten();
-        let mut next = || fds.next().ok_or(io::ErrorKind::UnexpectedEof);
-        let (namespace, maps) = (next()?, [next()?, next()?]);
+        let mut next_fd = || fds.next().ok_or(io::ErrorKind::UnexpectedEof);
+        let namespace = next_fd()?;
+        let maps = [next_fd()?, next_fd()?];
+
         Ok(Self {
             sender: serde_json::from_slice(&text[..len])?,
             namespace,
@@ -261,7 +268,7 @@ impl Handover {
         })
     }
 
-    /// Answers a request. Beyond 250 listeners, the receiver has to open its own.
+    /// Answers a handover request. At most 250 listeners are passed; the receiver opens the rest.
     ///
     /// # Errors
     /// If the other side has left.
@@ -270,8 +277,9 @@ impl Handover {
             .into_iter()
             .chain(&self.maps)
             .chain(&self.listeners);
-        // That leaves room for both IP families of each UDP port.
+        // The limit leaves room for the sockets of both IP families of each UDP port.
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();
+
         let mut space = [MaybeUninit::uninit(); FDS_SPACE];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&fds));

@@ -28,18 +28,19 @@ pub struct DnsEvent {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsEvents {
     pub events: Vec<DnsEvent>,
-    /// Number of those that found no room.
+    /// The number of events that were dropped because the buffer was full.
     pub lost: u64,
 }
 
 /// The only question of a query.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Question {
-    /// In lower case, without the final dot. Unusual bytes are written as `\DDD`.
+    /// The queried name in lower case, without the final dot. Unusual bytes are written as `\DDD`.
     pub name: String,
-    /// The number of the wanted type of records.
+    /// The numeric record type that is queried (QTYPE).
     pub record_type: u16,
-    /// Whether the message only asks. Others, such as updates, need a rule for all names.
+    /// Whether this is a standard query. Other operations, such as updates, need a rule that allows
+    /// all names.
     pub is_lookup: bool,
 }
 
@@ -52,7 +53,7 @@ pub struct Answer {
     pub addresses: Vec<IpAddr>,
     /// The targets of the chain of CNAME records.
     pub aliases: Vec<String>,
-    /// The lowest one of these records, in seconds.
+    /// The lowest TTL of the address and CNAME records, in seconds.
     pub ttl: u32,
     /// The different types of all records.
     pub record_types: Vec<u16>,
@@ -64,9 +65,10 @@ pub struct LearnedAddress {
     /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag) of the pod.
     pub tag: u16,
     pub address: IpAddr,
-    /// The latest one first.
+    /// The names that resolved to this address, most recent first.
     pub names: Vec<String>,
-    /// As [`NameEntry::expires_at`](landbridge_bpf_maps::NameEntry::expires_at), without the extensions by packets.
+    /// The expiry time, like [`NameEntry::expires_at`](landbridge_bpf_maps::NameEntry::expires_at)
+    /// except that traffic does not extend it.
     pub expires_at: u32,
 }
 

@@ -22,7 +22,7 @@ pub struct Events {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamEvents {
     pub events: Vec<RequestEvent>,
-    /// Number of those that found no room.
+    /// The number of events that were dropped because the buffer was full.
     pub lost: u64,
     pub counts: Vec<RequestCount>,
 }
@@ -34,12 +34,12 @@ pub struct RequestEvent {
     pub connection: Intercepted,
     /// The verdict on the request, also in the event of its response.
     pub verdict: Verdict,
-    /// The record of the policy that allows it; otherwise those that have rules for the connection.
+    /// The policy that allows the request, or else the policies with rules for the connection.
     pub policies: Vec<NamespacedName>,
-    /// The rule that allows it.
+    /// The rule that allows the request.
     pub rule: Option<String>,
     pub details: Details,
-    /// The result, and the time since the request. `None` for the request.
+    /// The outcome and the latency in a response event. `None` in a request event.
     pub response: Option<(Outcome, Duration)>,
 }
 
@@ -67,7 +67,7 @@ pub enum Details {
     TlsFailed {
         reason: String,
     },
-    /// The connection was closed at once, because its client or its server has too many.
+    /// The connection was closed at once, because its client or server has too many connections.
     Overloaded,
 }
 
@@ -77,13 +77,13 @@ pub struct HttpDetails {
     pub host: String,
     /// The path, and the query unless it is redacted.
     pub target: String,
-    /// Such as `HTTP/1.1`.
+    /// The HTTP version, such as `HTTP/1.1`.
     pub protocol: Cow<'static, str>,
-    /// Names, and the values that are not redacted.
+    /// The header names, each with its value unless the value is redacted.
     pub headers: Vec<(String, Option<String>)>,
     /// The headers that a rule with `mismatch` has found different.
     pub mismatches: Vec<String>,
-    /// Why no rule could allow it, such as an ambiguous path.
+    /// Why no rule could allow the request, such as an ambiguous path.
     pub defect: Option<Cow<'static, str>>,
 }
 
@@ -112,10 +112,10 @@ pub enum Outcome {
     },
 }
 
-/// Requests that have ended alike.
+/// Counts the requests between a client and a server that had the same verdict and outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestCount {
-    /// Without the port of the client.
+    /// The ends of the connection, with the client port set to 0.
     pub connection: Intercepted,
     pub is_denied: bool,
     pub outcome: Outcome,
@@ -127,6 +127,7 @@ impl Outcome {
     /// Whether the server has failed. Errors of the client do not count, as in OpenTelemetry.
     pub const fn is_failure(&self) -> bool {
         match self {
+            // The gRPC codes are `UNKNOWN`, `DEADLINE_EXCEEDED`, and `UNIMPLEMENTED` to `DATA_LOSS`.
             Self::Http {
                 status,
                 grpc_status,

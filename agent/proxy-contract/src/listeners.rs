@@ -17,9 +17,10 @@ use nix::sys::socket::sockopt::{
 use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
-/// The port of [`listen_for_connections`]. A BPF program gives it the connections to all others.
+/// The port of [`listen_for_connections`]. A BPF program steers connections to all other ports to
+/// this listener.
 pub const LISTENER_PORT: u16 = 1;
-/// Room for the datagrams of several pods that send as many as they may, while the proxy restarts.
+/// Receive buffer size. It holds the datagrams that several pods may send during a proxy restart.
 const QUEUE_BYTES: usize = 8 << 20;
 const BACKLOG: i32 = 4096;
 /// A connection is probed after this much silence, and then at [`KEEPALIVE_INTERVAL`].
@@ -43,20 +44,22 @@ sockopt_impl!(
 /// # Errors
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
 pub fn listen_for_connections() -> io::Result<OwnedFd> {
-    let (socket, any) = match Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None) {
+    let (socket, wildcard_ip) = match Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None) {
         Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => (
             Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?,
             IpAddr::from(Ipv4Addr::UNSPECIFIED),
         ),
-        socket => (
-            socket.and_then(|socket| socket.set_only_v6(false).map(|()| socket))?,
-            Ipv6Addr::UNSPECIFIED.into(),
-        ),
+        created => {
+            let socket = created?;
+            socket.set_only_v6(false)?;
+            (socket, Ipv6Addr::UNSPECIFIED.into())
+        }
     };
-    // It applies to both families.
+
+    // The IPv4 option applies to both IP families.
     socket.set_ip_transparent_v4(true)?;
     tune(&socket)?;
-    socket.bind(&SocketAddr::new(any, LISTENER_PORT).into())?;
+    socket.bind(&SocketAddr::new(wildcard_ip, LISTENER_PORT).into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
@@ -67,11 +70,11 @@ pub fn listen_for_connections() -> io::Result<OwnedFd> {
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
 pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
-    for any in [
+    for wildcard_ip in [
         IpAddr::from(Ipv4Addr::UNSPECIFIED),
         Ipv6Addr::UNSPECIFIED.into(),
     ] {
-        let address = SocketAddr::new(any, port);
+        let address = SocketAddr::new(wildcard_ip, port);
         let udp = match transparent(address, Type::DGRAM) {
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => continue,
             created => created?,
@@ -82,12 +85,13 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
         udp.bind(&address.into())?;
 
         setsockopt(&udp, ReceiveMark, &true)?;
-        if any.is_ipv4() {
+        if wildcard_ip.is_ipv4() {
             setsockopt(&udp, Ipv4PacketInfo, &true)?;
         } else {
             setsockopt(&udp, Ipv6RecvPacketInfo, &true)?;
         }
-        // Only the agent may exceed the limit of the system.
+
+        // Only the agent is privileged enough to exceed the system's receive buffer limit.
         if setsockopt(&udp, RcvBufForce, &QUEUE_BYTES).is_err() {
             udp.set_recv_buffer_size(QUEUE_BYTES)?;
         }
@@ -109,7 +113,7 @@ pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
         Some(ether_type.into()),
     )?;
 
-    // Only the agent may exceed the limit of the system.
+    // Only the agent is privileged enough to exceed the system's receive buffer limit.
     if setsockopt(&socket, RcvBufForce, &QUEUE_BYTES).is_err() {
         socket.set_recv_buffer_size(QUEUE_BYTES)?;
     }
@@ -126,7 +130,7 @@ pub fn is_for_held_packets(socket: &OwnedFd) -> bool {
 /// Returns the port that a socket is bound to.
 ///
 /// # Errors
-/// If it is no socket of the internet protocols.
+/// If the socket is not an IPv4 or IPv6 socket.
 pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
     Ok(SockRef::from(socket)
         .local_addr()?
@@ -135,7 +139,7 @@ pub fn port_of(socket: &OwnedFd) -> io::Result<u16> {
         .port())
 }
 
-/// Returns a socket with an address that need not be one of this machine. It does not block.
+/// Returns a non-blocking socket that is bound to `address`, which does not have to be local.
 ///
 /// # Errors
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
@@ -157,6 +161,7 @@ pub fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
         socket.set_only_v6(true)?;
         socket.set_ip_transparent_v6(true)?;
     }
+
     // Connections to different servers can share a port.
     setsockopt(&socket, IpBindAddressNoPort, &(kind == Type::STREAM))?;
     Ok(socket)
@@ -168,7 +173,7 @@ pub fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
 /// to notice that a side is gone.
 ///
 /// # Errors
-/// If it is no TCP socket.
+/// If the socket is not a TCP socket.
 pub fn tune(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     // Otherwise the kernel queues megabytes for a side that does not read.
