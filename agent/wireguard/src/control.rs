@@ -1,6 +1,6 @@
 //! How the agent controls the process: one request as JSON on each connection to a Unix socket, which only root can open.
 //!
-//! A byte comes first, and carries the file descriptors. Both sides may be of different versions.
+//! A single leading byte carries the file descriptors. The two sides may run different versions.
 
 use std::io::{self, BufReader, IoSlice, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
@@ -20,15 +20,15 @@ use tokio::io::{AsyncReadExt as _, Interest};
 
 use crate::PrivateKey;
 
-/// Longest wait for the other side. The agent then replaces a hanging process, before the 5 s after which other nodes give up on
-/// this node's connections.
+/// Timeout for the control socket. It lets the agent replace a hung process before other nodes give
+/// up on this node's connections, which they do after 5 s.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(2));
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// Replaces the device. It comes with a TUN interface and a UDP socket, which do not block.
+    /// Replaces the device. The request carries a TUN interface and a UDP socket, both non-blocking.
     Start {
         /// Index of the interface.
         interface: u32,
@@ -37,7 +37,7 @@ pub enum Request {
     },
     SetKey(PrivateKey),
     Change(Vec<PeerChange>),
-    /// Only the reply to this one has the peers.
+    /// Reads the device's peers. Replies to other requests do not include the peers.
     Read,
 }
 
@@ -47,7 +47,7 @@ pub struct Reply {
     pub version: String,
     /// Whether Kubernetes or systemd has started the process, and will upgrade it.
     pub is_supervised: bool,
-    /// Index of its interface. `None` without a device.
+    /// The index of the device's interface, or `None` if the process has no device.
     pub interface: Option<u32>,
     pub peers: Vec<DevicePeer>,
     /// Why the request has failed.
@@ -68,6 +68,7 @@ impl Request {
         let mut stream = UnixStream::connect(socket(folder))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
+
         let mut space = [MaybeUninit::uninit(); FDS_SPACE];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(fds));
@@ -79,6 +80,7 @@ impl Request {
         )?;
         stream.write_all(&serde_json::to_vec(self)?)?;
         stream.shutdown(Shutdown::Write)?;
+
         let mut reply: Reply = serde_json::from_reader(BufReader::new(stream))?;
         reply
             .error
@@ -104,12 +106,12 @@ impl Request {
             });
             Ok(rights.flatten().collect())
         };
-        let (fds, mut text) = (
-            stream.async_io(Interest::READABLE, receive_fds).await?,
-            Vec::new(),
-        );
+        let fds = stream.async_io(Interest::READABLE, receive_fds).await?;
+
+        let mut text = Vec::new();
         stream.read_to_end(&mut text).await?;
-        // The error of the parser could quote a key.
+
+        // The parser's error is discarded, because it could quote a private key.
         let request = serde_json::from_slice(&text)
             .map_err(|_| io::Error::other("unknown request: use one version for all programs"))?;
         Ok((request, fds))

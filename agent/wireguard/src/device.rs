@@ -1,4 +1,4 @@
-//! A WireGuard device with the operations of the kernel's.
+//! A userspace WireGuard device that offers the same operations as a kernel device.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,14 +14,15 @@ use crate::PrivateKey;
 use crate::transport::{Tun, Udp};
 
 pub(crate) struct Device {
-    /// Its index.
+    /// The index of the TUN interface.
     pub(crate) interface: u32,
     inner: gotatun::device::Device<(Udp, Tun, Tun)>,
 }
 
 impl Device {
     pub(crate) async fn start(
-        [tun, udp]: [OwnedFd; 2],
+        tun: OwnedFd,
+        udp: OwnedFd,
         interface: u32,
         mtu: u16,
         key: &PrivateKey,
@@ -33,7 +34,9 @@ impl Device {
             interface,
             inner: builder.build().await.map_err(io::Error::other)?,
         };
-        // Not in the builder: a device that is built with a key and without peers opens no socket, also not for later ones.
+
+        // The key is set after the build, because a device that is built with a key but no peers
+        // never opens its socket, even when peers are added later.
         device.set_key(key).await?;
         Ok(device)
     }
@@ -56,7 +59,9 @@ impl Device {
                     } => {
                         let mut peer =
                             Peer::new(key.0.into()).with_allowed_ips(address.map(Into::into));
-                        (peer.endpoint, peer.keepalive) = (endpoint, Some(KEEPALIVE_SECONDS));
+                        peer.endpoint = endpoint;
+                        peer.keepalive = Some(KEEPALIVE_SECONDS);
+
                         if !device.add_peer(peer) {
                             let modified = device
                                 .modify_peer(&key.0.into(), |peer| {
@@ -76,9 +81,11 @@ impl Device {
             }
         });
         written.await.map_err(io::Error::other)?;
+
         for change in changes {
             if let PeerChange::Handshake(key) = change {
-                // It would wait for the response, too. If nothing was sent, the keepalive starts a handshake a moment later.
+                // `force_handshake` also waits for the response, which the zero timeout skips. If
+                // nothing was sent, the keepalive starts a handshake a moment later.
                 let key = x25519::PublicKey::from(key.0);
                 let started = tokio::task::unconstrained(self.inner.force_handshake(&key));
                 let _ = timeout(Duration::ZERO, started).await;
@@ -93,21 +100,21 @@ impl Device {
             .peers()
             .await
             .into_iter()
-            .map(|found| DevicePeer {
-                key: PublicKey(found.peer.public_key.to_bytes()),
-                address: found
+            .map(|entry| DevicePeer {
+                key: PublicKey(entry.peer.public_key.to_bytes()),
+                address: entry
                     .peer
                     .allowed_ips
                     .first()
                     .copied()
                     .map(|network| network.ip()),
-                endpoint: found.peer.endpoint,
-                handshake_age: found.stats.last_handshake,
+                endpoint: entry.peer.endpoint,
+                handshake_age: entry.stats.last_handshake,
             });
         peers.collect()
     }
 
-    /// Returns when its interface is gone.
+    /// Waits until the device's interface has been deleted.
     pub(crate) async fn ended(&mut self) {
         self.inner.wait().await;
     }

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::PublicKey;
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 
-/// A Curve25519 key. Its debug output has only the public one.
+/// A Curve25519 private key. Its `Debug` output shows only the public key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrivateKey([u8; 32]);
 
@@ -17,9 +17,12 @@ impl PrivateKey {
     pub fn generate() -> io::Result<Self> {
         let random = generate(&SystemRandom::new())
             .map_err(|_| io::Error::other("the kernel has no random numbers"))?;
-        // Clamped (RFC 7748, section 5), as the kernel keeps it. It would take the same key for a new one otherwise.
+
+        // Clamp the key (RFC 7748, section 5), as the kernel does when it stores a key. Otherwise
+        // the kernel would mistake the same key for a new key.
         let mut bytes: [u8; 32] = random.expose();
-        (bytes[0], bytes[31]) = (bytes[0] & 0xf8, bytes[31] & 0x7f | 0x40);
+        bytes[0] &= 0xf8;
+        bytes[31] = bytes[31] & 0x7f | 0x40;
         Ok(Self(bytes))
     }
 

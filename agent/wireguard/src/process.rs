@@ -20,7 +20,8 @@ use crate::device::Device;
 
 /// How long a process without a device waits for a request.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// It runs before other programs, as packets do in the kernel. Otherwise a busy node delays probes until it counts as dead.
+/// The process gets priority over other programs, as packet processing does in the kernel.
+/// Otherwise a busy node would delay health probes until it is considered dead.
 const NICE: i32 = -15;
 
 /// Run WireGuard in user space, for a node whose kernel has none
@@ -60,18 +61,20 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         return CrashLog::new(&args.dir).check_liveness();
     }
 
-    // Without `CAP_SYS_NICE` this fails, and the weight of its container decides.
+    // This fails without `CAP_SYS_NICE`, in which case the container's CPU weight applies.
     let _ = rustix::process::setpriority_process(None, NICE);
-    let none = CapabilitySet::empty();
+
+    let no_capabilities = CapabilitySet::empty();
     set_capabilities(
         None,
         CapabilitySets {
-            effective: none,
-            permitted: none,
-            inheritable: none,
+            effective: no_capabilities,
+            permitted: no_capabilities,
+            inheritable: no_capabilities,
         },
     )?;
     set_no_new_privs(true)?;
+
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?
@@ -83,23 +86,33 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
     let path = control::socket(&args.dir);
     let listen =
         || take_over_socket(&path).with_context(|| format!("cannot listen at {}", path.display()));
-    let (mut listener, mut device) = (listen()?, None::<Device>);
+    let mut listener = listen()?;
+
+    let mut device: Option<Device> = None;
     let crash_log = CrashLog::new(&args.dir);
     // Only a process with a device carries traffic, so the end of an idle process is not a crash.
     let mut run: Option<ActiveRun> = None;
+
     loop {
         let is_idle = device.is_none();
         tokio::select! {
             _ = &mut signal => break,
             Ok((mut stream, _)) = listener.accept() => {
-                let Ok(request) = timeout(TIMEOUT, Request::receive(&mut stream)).await else { continue };
-                let mut reply = handle(request, &mut device).await.unwrap_or_else(|error| Reply { error: Some(chain(&error)), ..Reply::default() });
+                let Ok(request) = timeout(TIMEOUT, Request::receive(&mut stream)).await else {
+                    continue;
+                };
+                let mut reply = handle(request, &mut device).await.unwrap_or_else(|error| Reply {
+                    error: Some(chain(&error)),
+                    ..Reply::default()
+                });
                 if device.is_some() {
                     run.get_or_insert_with(|| crash_log.start_run());
                 }
                 reply.interface = device.as_ref().map(|device| device.interface);
-                (reply.version, reply.is_supervised) = (env!("CARGO_PKG_VERSION").to_owned(), args.supervised);
-                // If the agent has left, it asks again.
+                env!("CARGO_PKG_VERSION").clone_into(&mut reply.version);
+                reply.is_supervised = args.supervised;
+
+                // Write errors are ignored: an agent that has disconnected repeats its request.
                 let _ = timeout(TIMEOUT, stream.write_all(&serde_json::to_vec(&reply)?)).await;
             }
             Some(()) = async { device.as_mut()?.ended().await; Some(()) } => {
@@ -114,7 +127,7 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
             }
             () = sleep(IDLE_TIME), if is_idle => match args.supervised {
                 false => break,
-                // Its successor has ended.
+                // The process that took over the control socket has exited, so listen again.
                 true if UnixStream::connect(&path).is_err() => listener = listen()?,
                 true => {}
             },
@@ -131,29 +144,28 @@ async fn handle(
     request: io::Result<(Request, Vec<OwnedFd>)>,
     device: &mut Option<Device>,
 ) -> io::Result<Reply> {
+    let (request, fds) = request?;
     let mut reply = Reply::default();
-    match (request?, device.as_mut()) {
+
+    match (request, device.as_mut()) {
         (
-            (
-                Request::Start {
-                    interface,
-                    mtu,
-                    key,
-                },
-                fds,
-            ),
+            Request::Start {
+                interface,
+                mtu,
+                key,
+            },
             _,
         ) => {
-            let fds = fds
+            let [tun, udp]: [OwnedFd; 2] = fds
                 .try_into()
                 .map_err(|_| io::Error::other("a device needs an interface and a socket"))?;
-            *device = Some(Device::start(fds, interface, mtu, &key).await?);
+            *device = Some(Device::start(tun, udp, interface, mtu, &key).await?);
             info!(interface, mtu, "WireGuard runs in user space");
         }
-        ((Request::SetKey(key), _), Some(device)) => device.set_key(&key).await?,
-        ((Request::Change(changes), _), Some(device)) => device.change(&changes).await?,
-        ((Request::Read, _), Some(device)) => reply.peers = device.peers().await,
-        // The reply says so.
+        (Request::SetKey(key), Some(device)) => device.set_key(&key).await?,
+        (Request::Change(changes), Some(device)) => device.change(&changes).await?,
+        (Request::Read, Some(device)) => reply.peers = device.peers().await,
+        // A reply without an interface tells the agent that there is no device.
         (_, None) => {}
     }
     Ok(reply)

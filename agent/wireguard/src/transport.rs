@@ -20,7 +20,7 @@ use tokio::net::UdpSocket;
 
 /// Packets that are read or sent together. Linux accepts 64 segments (`UDP_MAX_SEGMENTS`).
 const BATCH_LEN: usize = 64;
-/// Largest datagram, below the limit of IP by its headers.
+/// Maximum size of a batch of segments, which leaves room for headers within the IP size limit.
 const MAX_BYTES: usize = 65_400;
 
 #[derive(Clone)]
@@ -41,7 +41,7 @@ impl Tun {
 
 impl IpSend for Tun {
     async fn send(&mut self, packet: Packet<Ip>) -> io::Result<()> {
-        // It never blocks. While the interface is down, packets are lost.
+        // Writing to a TUN interface never blocks. While the interface is down, packets are lost.
         let _ = rustix::io::write(&*self.file, &packet.into_bytes());
         Ok(())
     }
@@ -57,6 +57,7 @@ impl IpRecv for Tun {
             .file
             .ready(Interest::READABLE | Interest::ERROR)
             .await?;
+
         while packets.len() < BATCH_LEN {
             let mut packet = pool.get();
             packet.buf_mut().resize(self.mtu.into(), 0);
@@ -66,6 +67,7 @@ impl IpRecv for Tun {
             packet.truncate(len?);
             packets.push(packet);
         }
+
         Ok(packets
             .into_iter()
             .filter_map(|packet| packet.try_into_ip().ok()))
@@ -76,7 +78,7 @@ impl IpRecv for Tun {
     }
 }
 
-/// The library asks for a socket again with each new key, and gets the same one.
+/// The device's UDP socket. `gotatun` binds again after each key change, and gets this same socket.
 #[derive(Clone)]
 pub(crate) struct Udp(Arc<UdpSocket>);
 
@@ -86,16 +88,15 @@ impl Udp {
         Ok(Self(Arc::new(UdpSocket::from_std(socket.into())?)))
     }
 
-    /// Sends packets as one. All but the last have the same size.
+    /// Sends packets as the segments of one datagram. All but the last must have the same size.
     async fn send_segments(&self, packets: &[(Packet, SocketAddr)]) -> io::Result<()> {
         let parts: Vec<_> = packets
             .iter()
             .map(|(packet, _)| IoSlice::new(packet))
             .collect();
-        let (size, to) = (
-            u16::try_from(parts[0].len()).map_err(io::Error::other)?,
-            SockaddrStorage::from(packets[0].1),
-        );
+        let size = u16::try_from(parts[0].len()).map_err(io::Error::other)?;
+        let destination = SockaddrStorage::from(packets[0].1);
+
         let send = || {
             let control = [ControlMessage::UdpGsoSegments(&size)];
             Ok(sendmsg(
@@ -103,7 +104,7 @@ impl Udp {
                 &parts,
                 &control,
                 MsgFlags::empty(),
-                Some(&to),
+                Some(&destination),
             )?)
         };
         self.0.async_io(Interest::WRITABLE, send).await.map(drop)
@@ -122,15 +123,15 @@ impl UdpTransportFactory for Udp {
 impl UdpSend for Udp {
     type SendManyBuf = ();
 
-    async fn send_to(&self, packet: Packet, to: SocketAddr) -> io::Result<()> {
-        self.0.send_to(&packet, to).await.map(drop)
+    async fn send_to(&self, packet: Packet, destination: SocketAddr) -> io::Result<()> {
+        self.0.send_to(&packet, destination).await.map(drop)
     }
 
     fn max_number_of_packets_to_send(&self) -> usize {
         BATCH_LEN
     }
 
-    /// A peer without a route does not stop the packets to others.
+    /// Ignores send errors, so that an unreachable peer does not block packets to other peers.
     async fn send_many_to(
         &self,
         (): &mut (),
@@ -139,12 +140,14 @@ impl UdpSend for Udp {
         let mut rest = &packets[..];
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(segments(
-                rest.iter().map(|(packet, to)| (packet.len(), *to)),
+                rest.iter()
+                    .map(|(packet, destination)| (packet.len(), *destination)),
             ));
+
             // Segments cannot be fragmented. So they fail if the path has a smaller MTU.
             if batch.len() == 1 || self.send_segments(batch).await.is_err() {
-                for (packet, to) in batch {
-                    let _ = self.0.send_to(packet, to).await;
+                for (packet, destination) in batch {
+                    let _ = self.0.send_to(packet, destination).await;
                 }
             }
             rest = later;
@@ -154,14 +157,18 @@ impl UdpSend for Udp {
     }
 }
 
-/// Returns how many of the first packets, with their size and destination, can be segments of one. At least 1.
+/// Returns how many leading packets can be sent as the segments of one datagram, which is at least
+/// one. Each item is the size and the destination of a packet.
 fn segments(mut packets: impl Iterator<Item = (usize, SocketAddr)>) -> usize {
-    let Some((size, first)) = packets.next() else {
+    let Some((size, first_destination)) = packets.next() else {
         return 1;
     };
-    let mut last = size;
-    let fits = |(len, to): &(usize, SocketAddr)| {
-        *to == first && *len <= size && std::mem::replace(&mut last, *len) == size
+
+    let mut previous_size = size;
+    let fits = |(len, destination): &(usize, SocketAddr)| {
+        *destination == first_destination
+            && *len <= size
+            && std::mem::replace(&mut previous_size, *len) == size
     };
     1 + packets
         .take((MAX_BYTES / size.max(1)).saturating_sub(1))
@@ -172,7 +179,7 @@ fn segments(mut packets: impl Iterator<Item = (usize, SocketAddr)>) -> usize {
 impl UdpRecv for Udp {
     type RecvManyBuf = Vec<u8>;
 
-    /// The library receives only with the other method.
+    /// Unsupported, because `gotatun` only calls `recv_many_from`.
     async fn recv_from(&mut self, _: &mut PacketBufPool) -> io::Result<(Packet, SocketAddr)> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -185,6 +192,7 @@ impl UdpRecv for Udp {
     ) -> io::Result<()> {
         buffer.resize(1 << 16, 0);
         let mut control = [0; 64];
+
         let receive = || {
             let mut parts = [IoSliceMut::new(buffer)];
             let message = recvmsg::<SockaddrStorage>(
@@ -203,14 +211,15 @@ impl UdpRecv for Udp {
                 message.address.and_then(address_of),
             ))
         };
-        let (len, size, Some(from)) = self.0.async_io(Interest::READABLE, receive).await? else {
+        let (len, size, Some(source)) = self.0.async_io(Interest::READABLE, receive).await? else {
             return Ok(());
         };
+
         packets.extend(buffer[..len].chunks(size).map(|segment| {
             let mut packet = pool.get();
             packet.buf_mut().clear();
             packet.buf_mut().extend_from_slice(segment);
-            (packet, from)
+            (packet, source)
         }));
         Ok(())
     }
@@ -220,13 +229,13 @@ fn address_of(address: SockaddrStorage) -> Option<SocketAddr> {
     let v4 = address
         .as_sockaddr_in()
         .map(|address| SocketAddr::from(*address));
-    let mut found = v4.or_else(|| {
+    let mut socket_address = v4.or_else(|| {
         address
             .as_sockaddr_in6()
             .map(|address| SocketAddr::from(*address))
     })?;
-    found.set_ip(found.ip().to_canonical());
-    Some(found)
+    socket_address.set_ip(socket_address.ip().to_canonical());
+    Some(socket_address)
 }
 
 #[cfg(test)]
