@@ -1,4 +1,4 @@
-//! The connection of a gRPC client, which ends if the client does not begin, or does not read.
+//! A gRPC client connection that is closed if the client sends no preface or stops reading.
 //!
 //! A server waits for the preface of HTTP/2 without a limit: its keepalive pings and its maximum age begin afterwards.
 //!
@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
-/// Longest time in which a client reads nothing that waits for it.
+/// How long a write may stay blocked because the client is not reading.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Size of the preface, with which each client begins (RFC 9113, section 3.4).
@@ -28,18 +28,27 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Connection<S, U = ()> {
     stream: S,
     user: U,
-    /// The missing bytes of the preface, and when the connection ends without them. `None` once it is complete.
-    preface: Option<(usize, Pin<Box<Sleep>>)>,
-    /// When the connection ends. `None` while the client reads.
+    /// The part of the HTTP/2 preface that is still expected. `None` once the preface is complete.
+    preface: Option<PendingPreface>,
+    /// The deadline for a blocked write. `None` while the client keeps reading.
     deadline: Option<Pin<Box<Sleep>>>,
     /// The connection ends when this completes.
     end: Option<MaybeDone<BoxFuture<'static, ()>>>,
     _permit: OwnedSemaphorePermit,
 }
 
+struct PendingPreface {
+    missing_bytes: usize,
+    /// The connection is closed if the preface is still incomplete at this time.
+    deadline: Pin<Box<Sleep>>,
+}
+
 impl<S: AsyncWrite + Unpin, U: Unpin> Connection<S, U> {
     pub(crate) fn new(stream: S, user: U, permit: OwnedSemaphorePermit) -> Self {
-        let preface = Some((PREFACE_BYTES, Box::pin(sleep(PREFACE_TIMEOUT))));
+        let preface = Some(PendingPreface {
+            missing_bytes: PREFACE_BYTES,
+            deadline: Box::pin(sleep(PREFACE_TIMEOUT)),
+        });
         Self {
             stream,
             user,
@@ -68,6 +77,7 @@ impl<S: AsyncWrite + Unpin, U: Unpin> Connection<S, U> {
             self.deadline = None;
             return written;
         }
+
         let deadline = self
             .deadline
             .get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
@@ -100,9 +110,14 @@ impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
         {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         let filled = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
-        let Some((missing, deadline)) = &mut this.preface else {
+        let Some(PendingPreface {
+            missing_bytes,
+            deadline,
+        }) = &mut this.preface
+        else {
             return read;
         };
         if read.is_pending() {
@@ -111,8 +126,9 @@ impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
                 .poll(context)
                 .map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
-        *missing = missing.saturating_sub(buffer.filled().len() - filled);
-        if *missing == 0 {
+
+        *missing_bytes = missing_bytes.saturating_sub(buffer.filled().len() - filled);
+        if *missing_bytes == 0 {
             this.preface = None;
         }
         read

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that a listener serves at the same time.
 pub const MAX_CONNECTIONS: usize = 64;
-/// At the limit, the server waits this long for a connection to end, and then closes all.
-/// A real client gets its response at once.
+/// At the connection limit, the server waits this long for a connection to end, and then closes all
+/// connections. Legitimate clients get their response immediately.
 const FULL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves one request per connection, until the future is dropped.
@@ -29,8 +29,10 @@ pub async fn serve(mut listener: TcpListener, router: Router) {
     let router = router.layer(map_response(async |response: Response| {
         ([(X_CONTENT_TYPE_OPTIONS, "nosniff")], response)
     }));
+
     let mut http = http1::Builder::new();
     http.keep_alive(false).half_close(true);
+
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = Listener::accept(&mut listener).await;
@@ -40,6 +42,7 @@ pub async fn serve(mut listener: TcpListener, router: Router) {
         );
         // Errors do not matter: a client that closes the connection early repeats its request.
         connections.spawn(timeout(REQUEST_TIMEOUT, connection));
+
         while connections.try_join_next().is_some() {}
         if connections.len() == MAX_CONNECTIONS
             && timeout(FULL_TIMEOUT, connections.join_next())

@@ -11,10 +11,11 @@ use tokio::sync::Semaphore;
 
 use crate::connection::Connection;
 
-/// Connections at the same time. Each needs about 30 KB. Further ones wait in the kernel.
+/// Maximum number of concurrent connections, each of which needs about 30 KB. Further connections
+/// wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 1000;
 
-/// The process that has connected, as the kernel names it. Requests have it as an extension.
+/// The credentials of the client process, from the kernel. Available as a request extension.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalClient(Option<UCred>);
 

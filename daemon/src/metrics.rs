@@ -34,6 +34,7 @@ pub fn encode_samples<const LABELS: usize>(
     let Some((_, first)) = samples.peek() else {
         return Ok(());
     };
+
     // The registry also ends the help of its own metrics with a full stop.
     let mut metric =
         encoder.encode_descriptor(name, &format!("{help}."), unit, first.metric_type())?;
@@ -46,7 +47,7 @@ pub fn encode_samples<const LABELS: usize>(
     Ok(())
 }
 
-/// Encodes from when and until when certificates are valid, in seconds since 1970, by name.
+/// Encodes the start and expiry times of each named certificate, in seconds since 1970.
 ///
 /// # Errors
 /// If the encoder fails.
@@ -67,14 +68,15 @@ pub fn encode_certificates(
             RangeInclusive::end,
         ),
     ];
-    for (name, what, bound) in bounds {
+
+    for (name, bound_name, bound) in bounds {
         let samples = certificates.iter().map(|(name, validity)| {
             (
                 [("certificate", name.clone())],
                 ConstGauge::new(*bound(validity)),
             )
         });
-        let help = format!("{what} of the validity of a certificate, in seconds since 1970");
+        let help = format!("{bound_name} of the validity of a certificate, in seconds since 1970");
         encode_samples(encoder, name, &help, Some(&Unit::Seconds), samples)?;
     }
     Ok(())

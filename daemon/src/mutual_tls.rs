@@ -31,27 +31,28 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::connection::Connection;
 
-/// Connections at the same time, with those in their handshake. Further ones wait in the kernel.
+/// Maximum number of concurrent connections, including handshakes. Further connections wait in the
+/// listen backlog.
 const MAX_CONNECTIONS: usize = 128;
-/// Connections of one address that have shown no certificate.
+/// Maximum number of connections per client IP that have not presented a certificate.
 const MAX_ANONYMOUS: usize = 8;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Limits for clients without a certificate.
 const MAX_CALLS: u32 = 8;
-/// Clients connect again, so that no one can block the others for long.
+/// Clients have to reconnect after this time, so that no client can block other clients for long.
 const MAX_CONNECTION_AGE: Duration = Duration::from_mins(1);
-/// A connection without an answer to a ping ends after the sum of both. Otherwise its age would have no limit: the server asks
-/// the client before it closes the connection.
+/// A connection that does not answer pings is closed after this interval plus [`PING_TIMEOUT`]. The
+/// age limit alone is not enough, because the server waits for the client before it closes.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a call with its request. A connection stays open while it has calls.
+/// Timeout for a call, including its request. A connection stays open while it has active calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// PEM files of a server.
 #[derive(Clone, Debug)]
 pub struct ServerFiles {
-    /// CA certificates for those of clients. `None` if clients have no certificates.
+    /// The CA certificates that verify client certificates. `None` if clients have no certificates.
     pub ca: Option<PathBuf>,
     pub certificate: PathBuf,
     pub key: PathBuf,
@@ -80,11 +81,13 @@ impl User {
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         let mut names = certificate.subject().iter_common_name();
-        let name = names
-            .next()?
-            .as_str()
-            .ok()
-            .filter(|_| names.next().is_none());
+        let first_name = names.next()?;
+        let name = if names.next().is_none() {
+            first_name.as_str().ok()
+        } else {
+            None
+        };
+
         Some(Self {
             name: name.map(Arc::from),
             address: None,
@@ -101,15 +104,15 @@ pub type TlsConnection = Connection<TlsStream<TcpStream>, User>;
 struct Anonymous(BTreeMap<IpAddr, VecDeque<CancellationToken>>);
 
 impl Anonymous {
-    /// Adds a connection. If its address has too many, the oldest one has to end: pods share the address of their node, and
-    /// must not keep its agent out with idle connections.
+    /// Adds a connection, and evicts the oldest connection from the same IP if there are too many.
+    /// Pods share their node IP, and must not lock the node's agent out with idle connections.
     fn add(&mut self, address: IpAddr) -> CancellationToken {
         self.0.retain(|_, tokens| {
             tokens.retain(|token| !token.is_cancelled());
             !tokens.is_empty()
         });
         let token = CancellationToken::new();
-        // All port-forwards of Kubernetes come from there.
+        // Loopback is exempt, because all Kubernetes port-forwards come from a loopback address.
         if !address.to_canonical().is_loopback() {
             let tokens = self.0.entry(address).or_default();
             tokens.push_back(token.clone());
@@ -123,8 +126,9 @@ impl Anonymous {
 
 /// Accepts connections until the future is dropped, and queues them.
 ///
-/// Users who are not `preferred` have at most `max_others` connections together, so that they cannot keep the others out.
-/// The server decides what they may do. An address has only a few connections in their handshake, or without a certificate.
+/// Users who are not `preferred` share at most `max_others` connections, so that they cannot lock
+/// preferred users out. Authorization is left to the server. Each client IP may have only a few
+/// connections that are in their handshake or have no certificate.
 ///
 /// # Panics
 /// Never: nothing closes the semaphore.
@@ -136,9 +140,11 @@ pub async fn accept(
     connections: mpsc::Sender<io::Result<TlsConnection>>,
 ) -> ! {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let others = Arc::new(Semaphore::new(max_others));
+    let other_permits = Arc::new(Semaphore::new(max_others));
     let preferred = Arc::new(preferred);
-    let (mut handshakes, mut anonymous) = (JoinSet::new(), Anonymous::default());
+    let mut handshakes = JoinSet::new();
+    let mut anonymous = Anonymous::default();
+
     loop {
         let permit = Arc::clone(&permits)
             .acquire_owned()
@@ -146,14 +152,18 @@ pub async fn accept(
             .expect("the semaphore is never closed");
         while handshakes.try_join_next().is_some() {}
         let (stream, address) = Listener::accept(&mut listener).await;
-        let (files, connections) = (files.clone(), connections.clone());
-        let (preferred, others) = (Arc::clone(&preferred), Arc::clone(&others));
-        let end = anonymous.add(address.ip());
+
+        let files = files.clone();
+        let connections = connections.clone();
+        let preferred = Arc::clone(&preferred);
+        let other_permits = Arc::clone(&other_permits);
+        let eviction = anonymous.add(address.ip());
         handshakes.spawn(async move {
-            let ends_with_connection = end.clone().drop_guard();
-            let handshake = end
+            let ends_with_connection = eviction.clone().drop_guard();
+            let handshake = eviction
                 .run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, handshake(stream, &files)))
                 .await;
+
             match handshake
                 .and_then(Result::ok)
                 .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
@@ -161,11 +171,12 @@ pub async fn accept(
                 Ok((stream, user)) => {
                     let permit = if preferred(user.name()) {
                         permit
-                    } else if let Ok(permit) = others.try_acquire_owned() {
+                    } else if let Ok(permit) = other_permits.try_acquire_owned() {
                         permit
                     } else {
                         return;
                     };
+
                     let mut connection = Connection::new(
                         stream,
                         User {
@@ -176,10 +187,11 @@ pub async fn accept(
                     );
                     if files.ca.is_none() {
                         connection = connection.until(async move {
-                            end.cancelled().await;
+                            eviction.cancelled().await;
                             drop(ends_with_connection);
                         });
                     }
+
                     // The receiver is gone when the program stops.
                     drop(connections.send(Ok(connection)).await);
                 }
@@ -214,16 +226,20 @@ pub async fn serve_anonymous(
     }
 }
 
-/// Returns the connections of [`accept`]. Each ends when its key is among the `revoked` ones, at once or later.
+/// Returns the connections from [`accept`] as a stream. A connection is closed as soon as its
+/// client's key is in `revoked`.
 ///
-/// `contains` gets them, the name of a user, and the SHA-256 of its `SubjectPublicKeyInfo`.
+/// `contains` receives the revocation list, the user name, and the SHA-256 hash of the user's
+/// `SubjectPublicKeyInfo`.
 pub fn until_revoked<T: Send + Sync + 'static>(
     mut connections: mpsc::Receiver<io::Result<TlsConnection>>,
     revoked: watch::Receiver<T>,
     contains: fn(&T, &str, [u8; 32]) -> bool,
 ) -> impl Stream<Item = io::Result<TlsConnection>> {
     stream::poll_fn(move |context| connections.poll_recv(context)).map_ok(move |connection| {
-        let (mut revoked, user) = (revoked.clone(), connection.connect_info());
+        let mut revoked = revoked.clone();
+        let user = connection.connect_info();
+
         connection.until(async move {
             if revoked
                 .wait_for(|revoked| contains(revoked, user.name(), user.key_fingerprint))
@@ -235,7 +251,7 @@ pub fn until_revoked<T: Send + Sync + 'static>(
                     "closing the connection of a client with a revoked certificate"
                 );
             } else {
-                // The program stops, and the server ends its calls in order.
+                // The program is shutting down. Let the server finish its calls gracefully.
                 std::future::pending::<()>().await;
             }
         })
@@ -249,6 +265,7 @@ async fn handshake(
     stream.set_nodelay(true)?;
     let config = config(files).await?;
     let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
+
     let certificate = stream
         .get_ref()
         .1
@@ -263,6 +280,7 @@ async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
     let certificate = tokio::fs::read(&files.certificate).await?;
     let key = PrivateKeyDer::from_pem_slice(&tokio::fs::read(&files.key).await?)
         .map_err(io::Error::other)?;
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let clients = match &files.ca {
         None => WebPkiClientVerifier::no_client_auth(),
@@ -279,6 +297,7 @@ async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
             clients.map_err(io::Error::other)?
         }
     };
+
     let chain = CertificateDer::pem_slice_iter(&certificate).collect::<Result<_, _>>();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -299,17 +318,16 @@ mod tests {
     #[test]
     fn a_new_connection_ends_the_oldest_one_of_its_address_only() {
         let mut anonymous = Anonymous::default();
-        let [pod, other, forwarded] =
-            [[192, 0, 2, 1], [192, 0, 2, 2], [127, 0, 0, 1]].map(IpAddr::from);
+        let pod = IpAddr::from([192, 0, 2, 1]);
+        let other = IpAddr::from([192, 0, 2, 2]);
+        let forwarded = IpAddr::from([127, 0, 0, 1]);
         let mut open = |address, count| {
             (0..count)
                 .map(|_| anonymous.add(address))
                 .collect::<Vec<_>>()
         };
-        let (kept, idle) = (
-            [open(other, 1), open(forwarded, 100)].concat(),
-            open(pod, 100),
-        );
+        let kept = [open(other, 1), open(forwarded, 100)].concat();
+        let idle = open(pod, 100);
         let ended = |tokens: &[CancellationToken]| {
             tokens.iter().filter(|token| token.is_cancelled()).count()
         };

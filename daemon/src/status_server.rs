@@ -128,7 +128,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn probes_and_metrics_tell_the_state_of_the_daemon() {
         let mut readiness = Readiness::default();
-        let (store, maps) = (readiness.add("store"), readiness.add("maps"));
+        let store = readiness.add("store");
+        let maps = readiness.add("maps");
         let addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); 2];
         let server = StatusServer::bind(&addresses, readiness, metrics::registry("agent", "1.2.3"));
         let server = server.await.unwrap();

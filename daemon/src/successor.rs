@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// Listens at a socket, in place of whoever did. There is no moment without one. Only the owner can open its folder.
+/// Listens on a Unix socket, atomically replacing any previous listener. Access to the socket's
+/// directory is restricted to its owner.
 ///
 /// # Errors
 /// If the folder is not writable.
@@ -14,11 +15,13 @@ pub fn take_over_socket(socket: &Path) -> io::Result<tokio::net::UnixListener> {
     let folder = socket.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
-    let unfinished = socket.with_extension("new");
-    // It exists only after a crash.
-    let _ = fs::remove_file(&unfinished);
-    let listener = UnixListener::bind(&unfinished)?;
+
+    let temporary_path = socket.with_extension("new");
+    // A crash may have left the temporary socket behind.
+    let _ = fs::remove_file(&temporary_path);
+    let listener = UnixListener::bind(&temporary_path)?;
     listener.set_nonblocking(true)?;
-    fs::rename(unfinished, socket)?;
+
+    fs::rename(temporary_path, socket)?;
     tokio::net::UnixListener::from_std(listener)
 }

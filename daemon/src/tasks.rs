@@ -50,8 +50,8 @@ impl Tasks {
         self.names.insert(id, name);
     }
 
-    /// Runs a task that can be dropped at any await point. Its result no longer counts once the tasks have to end, because
-    /// it may have seen another one end first.
+    /// Runs a task that can be dropped at any await point. Its result is ignored once shutdown has
+    /// begun, because the task may fail merely because another task stopped first.
     pub fn spawn_cancellable(
         &mut self,
         name: &'static str,
@@ -61,15 +61,17 @@ impl Tasks {
         self.spawn(name, until_stopped(stop, task));
     }
 
-    /// [`Tasks::spawn_cancellable`] on a thread of its own, for a task that may be busy for long.
+    /// Like [`Tasks::spawn_cancellable`], but on a dedicated thread, for a task that may be busy
+    /// for a long time.
     ///
-    /// What it keeps in memory is also in one heap, and not spread over those of all threads.
+    /// This also keeps the task's allocations in one heap, rather than in the heaps of all threads.
     pub fn spawn_on_own_thread(
         &mut self,
         name: &'static str,
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
-        let (stop, runtime) = (self.stop.clone(), Handle::current());
+        let stop = self.stop.clone();
+        let runtime = Handle::current();
         let run = move || runtime.block_on(until_stopped(stop, task));
         self.spawn(name, async move { spawn_blocking(run).await? });
     }
@@ -91,13 +93,17 @@ impl Tasks {
     /// The first error of a task, or the names of the tasks that did not end within 5 s.
     pub async fn shutdown(mut self) -> anyhow::Result<()> {
         self.stop.cancel();
-        let mut result = Ok(());
+
+        let mut result: anyhow::Result<()> = Ok(());
         let all_ended = async {
             while let Some(ended) = self.running.join_next_with_id().await {
                 let (_, outcome) = self.outcome(ended);
-                result = std::mem::replace(&mut result, Ok(())).and(outcome);
+                if result.is_ok() {
+                    result = outcome;
+                }
             }
         };
+
         if timeout(SHUTDOWN_TIMEOUT, all_ended).await.is_err() {
             let names: Vec<_> = self.names.into_values().collect();
             bail!(
@@ -142,10 +148,10 @@ async fn until_stopped(
     stop: CancellationToken,
     task: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    stop.run_until_cancelled(task)
-        .await
-        .filter(|_| !stop.is_cancelled())
-        .unwrap_or(Ok(()))
+    match stop.run_until_cancelled(task).await {
+        Some(result) if !stop.is_cancelled() => result,
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -155,7 +161,8 @@ mod tests {
     #[tokio::test]
     async fn a_channel_that_closes_at_the_end_is_no_error() {
         let mut tasks = Tasks::new();
-        let (stop, (started, has_started)) = (tasks.stop_token(), tokio::sync::oneshot::channel());
+        let stop = tasks.stop_token();
+        let (started, has_started) = tokio::sync::oneshot::channel();
         tasks.spawn_cancellable("reader", async move {
             started.send(()).unwrap();
             stop.cancelled().await;
