@@ -5,7 +5,7 @@
 //! packet ────► SERVICES ─► AFFINITY, MAGLEV ─► BACKENDS     the same for packets without a socket program
 //!                 ├─► SOURCES                               client ranges that may use the service
 //!                 └─► SERVICE_FLOWS                         backend of each connection
-//! SYN ───────► ALLOWANCES, HANDSHAKES ─► CONNECT_STATS      ejected backends, second tries, and their results
+//! SYN ───────► ALLOWANCES, HANDSHAKES ─► CONNECT_STATS      ejected backends, connection retries, and their results
 //!
 //! packet ─► KNOWN_FLOWS, GENERATION   flow cache: forwards at once while the maps stay the same
 //!    │ not cached

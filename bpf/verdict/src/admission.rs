@@ -60,6 +60,7 @@ pub fn admit<T: Rules + Ipcache + Connections + Fragments>(
     Ok(status)
 }
 
+/// Implements [`admit`] for a packet whose ports are known.
 #[inline(always)]
 fn check<T: Rules + Ipcache + Connections>(
     tables: &T,
@@ -74,6 +75,8 @@ fn check<T: Rules + Ipcache + Connections>(
     if is_from_pod && flow.is_error() && flow.origin != flow.source {
         return Err(Reason::INVALID_PACKET);
     }
+
+    // Replies on a tracked connection pass without a policy check.
     if !is_syn(flow) && !flow.is_request() {
         let replied = reloaded(flow).replied_connection(direction, endpoint.tag());
         if flow.is_error() {
@@ -84,6 +87,7 @@ fn check<T: Rules + Ipcache + Connections>(
             return Ok(ConntrackStatus::REPLY.union(status));
         }
     }
+
     if flow.is_error()
         && let Some(flags) =
             tables.connection_flags(&reloaded(flow).connection(direction, endpoint.tag()), now)
@@ -93,6 +97,7 @@ fn check<T: Rules + Ipcache + Connections>(
             flags & ConnectionEntry::PROXIED,
         ));
     }
+
     let (set, unused_forms) = match direction {
         Direction::Ingress => (endpoint.ingress, endpoint.ingress_unused_forms),
         Direction::Egress => (endpoint.egress, endpoint.egress_unused_forms),
@@ -123,29 +128,34 @@ fn check<T: Rules + Ipcache + Connections>(
             Decision::NoMatch => return Err(Reason::POLICY_DENIED),
         }
     }
+
     if flow.is_error() {
         return Ok(ConntrackStatus::default());
     }
-    // Built again here, so that it shares its place on the stack with the query.
+
+    // The key is built again here, so that it can share its stack space with the policy query.
     let connection = reloaded(flow).connection(direction, endpoint.tag());
     let flags =
         closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE) | translated_flag(flow, direction);
+
     // A SYN starts a new connection, even on the ports of an old one.
     if !is_syn(flow) {
         if let Some(status) = tables.update_connection(&connection, flags, now) {
-            let kept = ConntrackStatus::UPDATED.union(ConntrackStatus::PROXIED);
-            return Ok(ConntrackStatus(status.0 & kept.0).union(audited));
+            let kept_flags = ConntrackStatus::UPDATED.union(ConntrackStatus::PROXIED);
+            return Ok(ConntrackStatus(status.0 & kept_flags.0).union(audited));
         }
         if is_syn_ack(flow) {
             return Err(Reason::INVALID_CONNECTION);
         }
     }
+
     if may_need_alias(reloaded(flow), direction) && tables.needs_alias(&connection, now) {
         return Err(Reason::CONNECTION_CONFLICT);
     }
     if !is_syn(flow) && flow.tcp_flags & tcp::RST != 0 {
         return Ok(ConntrackStatus::default());
     }
+
     if tables.create_connection(&connection, peer, flags, now) {
         Ok(ConntrackStatus::NEW
             .union(ConntrackStatus::UPDATED)
@@ -167,9 +177,9 @@ fn audit_flags(direction: Direction, peer: u32) -> u32 {
 /// the replies.
 #[inline(always)]
 fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
-    let is_of_pod = matches!(direction, Direction::Egress)
+    let is_from_pod = matches!(direction, Direction::Egress)
         && matches!(flow.protocol, protocol::TCP | protocol::UDP);
-    flow.translated == Translated::NOT && (is_of_pod || is_syn(flow))
+    flow.translated == Translated::NOT && (is_from_pod || is_syn(flow))
 }
 
 /// [`ConnectionEntry::TRANSLATED`] if replies get the address of a service at this endpoint, otherwise 0.

@@ -22,7 +22,7 @@ use landbridge_bpf_maps::{Address, IpcacheEntry, IpcacheLine, NodeNumber};
 
 use crate::hash::MULTIPLIERS;
 
-/// Words of a line.
+/// The number of 8-byte words in a line.
 const LINE: usize = 8;
 /// Words of a slot. The first word has the last bytes of the address, the sequence counter and `overflow`;
 /// the second one is the entry. For IPv6 the first bytes of the address follow.
@@ -63,35 +63,41 @@ pub fn index_of(address: &Address, len: u32) -> u32 {
 
 /// Looks up an address in its line; `read` reads one word of the line.
 ///
-/// All slots are compared without a branch: the processor could only guess it, and a wrong guess costs more
-/// than the comparison.
+/// All slots are compared without a branch, because the branch would be unpredictable, and a
+/// misprediction costs more than the comparison.
 #[inline(always)]
 pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
-    let taken = taken_by(address);
+    let expected_state = taken_by(address);
     let [a, b] = first_bytes(address);
     let is_ipv6 = if_ipv6(address);
+
     let mut entry = 0;
-    let mut is_here = 0;
+    let mut found_mask = 0;
     let mut slot = 0;
     while slot < LINE {
         let state = read(slot);
-        let found = read(slot + ENTRY);
-        let mut differs = (state ^ taken) & (ADDRESS_SUFFIX | ONE_SEQUENCE);
-        // For IPv6, every second slot of IPv4 holds the first bytes of an address.
-        differs |= is_ipv6
+        let slot_entry = read(slot + ENTRY);
+        let mut differing_bits = (state ^ expected_state) & (ADDRESS_SUFFIX | ONE_SEQUENCE);
+        // An IPv6 slot spans two IPv4 slots. The second half holds the first bytes of the address,
+        // and must never match by itself.
+        differing_bits |= is_ipv6
             & if slot.is_multiple_of(IPV6_SLOT) {
                 folded((read(slot + FIRST_BYTES) ^ a) | (read(slot + FIRST_BYTES + 1) ^ b))
             } else {
                 1
             };
         // The slot may have been reused between the two reads; then the address is not there any more.
-        differs |= (read(slot) ^ state) & SEQUENCE;
-        let is_it = all_if_zero(differs) & !is_here;
-        entry |= found & is_it;
-        is_here |= is_it;
+        differing_bits |= (read(slot) ^ state) & SEQUENCE;
+
+        // Each mask has all bits set or none, so only the first matching slot contributes its
+        // entry.
+        let match_mask = all_if_zero(differing_bits) & !found_mask;
+        entry |= slot_entry & match_mask;
+        found_mask |= match_mask;
         slot += IPV4_SLOT;
     }
-    if is_here != 0 {
+
+    if found_mask != 0 {
         Lookup::Found(entry_of(entry))
     } else if read(0) & OVERFLOW == 0 {
         Lookup::NotFound
@@ -111,7 +117,8 @@ fn if_ipv6(address: &Address) -> u64 {
 /// All bits set if the number is 0, otherwise none. The highest bit must not be set.
 #[inline(always)]
 fn all_if_zero(number: u64) -> u64 {
-    // Only 0 becomes negative. The black box keeps the compiler from making a branch of it.
+    // Only 0 becomes negative when decremented, and the shift spreads the sign bit. `black_box`
+    // keeps the compiler from turning this into a branch.
     let one_less = black_box(number.wrapping_sub(1));
     (one_less.cast_signed() >> 63).cast_unsigned()
 }
@@ -148,7 +155,7 @@ pub trait Storage {
 /// Replaces the entry of an address; returns false if the address has none.
 ///
 /// # Errors
-/// The error of the hash map; then nothing has changed.
+/// Fails if an operation on the hash map fails. Nothing has changed in that case.
 pub fn replace<S: Storage>(
     storage: &mut S,
     address: &Address,
@@ -159,6 +166,7 @@ pub fn replace<S: Storage>(
         storage.write(slot + ENTRY, word_of(entry));
         return Ok(true);
     }
+
     let is_in_rest = words[0] & OVERFLOW != 0 && storage.is_in_rest(address)?;
     if is_in_rest {
         storage.put_into_rest(address, entry)?;
@@ -189,6 +197,7 @@ pub fn add<S: Storage>(
         );
         return Ok(());
     }
+
     // `overflow` is incremented first, and decremented last, so that lookups never miss the entry.
     if words[0] & OVERFLOW != OVERFLOW {
         storage.write(0, words[0] + ONE_OVERFLOW);
@@ -208,6 +217,7 @@ pub fn remove<S: Storage>(storage: &mut S, address: &Address) -> Result<bool, S:
         storage.write(slot, changed(words[slot]));
         return Ok(true);
     }
+
     let was_in_rest = words[0] & OVERFLOW != 0 && storage.remove_from_rest(address)?;
     if was_in_rest && words[0] & OVERFLOW != OVERFLOW {
         storage.write(0, words[0] - ONE_OVERFLOW);
@@ -223,10 +233,10 @@ pub fn entries(
 ) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<> {
     let words = line.words();
     let is_ipv4 = index < len / 2;
-    let taken = (0..LINE)
+    let occupied_slots = (0..LINE)
         .step_by(if is_ipv4 { IPV4_SLOT } else { IPV6_SLOT })
         .filter(move |slot| words[*slot] & ONE_SEQUENCE != 0);
-    taken.map(move |slot| {
+    occupied_slots.map(move |slot| {
         let [a, b, c] = if is_ipv4 {
             Address::IPV4_PREFIX
         } else {

@@ -61,8 +61,9 @@ pub struct PortSearch {
     pub choice: u32,
 }
 
-/// How many ports are tried before a connection is refused. In the second half, a new connection may also take
-/// the port of a replaceable one. The far side lets a new connection replace a closed one (RFC 6191).
+/// How many ports are tried before a connection is refused. In the second half of the attempts, a
+/// new connection may also take the port of a replaceable connection. The remote host lets a new
+/// connection replace a closed connection (RFC 6191).
 const TRIES: u32 = 32;
 /// The golden ratio as a fraction of 2^32: its multiples are evenly spread, however many there are.
 const STRIDE: u32 = 0x9e37_79b9;
@@ -96,8 +97,8 @@ const fn port_holder(flow: &Flow, endpoint_tag: u16) -> MasqueradeEntry {
     }
 }
 
-/// Returns the node's address and port for a packet of the pod with this endpoint tag, if the connection has
-/// one. `node` is the address of the node.
+/// Returns the masquerade address and port for a packet of the pod with this endpoint tag, if the
+/// connection already has a mapping. `node` is the node IP.
 #[inline(always)]
 pub fn existing_mapping<T: MasqueradeMappings>(
     tables: &T,
@@ -151,13 +152,14 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
         // Replies could not be mapped back: that needs a port or an identifier that can be replaced.
         return Err(Reason::MASQUERADE_UNSUPPORTED);
     }
+
     let [first, last] = search.ports.map(u64::from);
     let mut number = search.choice;
     let mut tries = 0;
     while tries < TRIES {
-        // A multiplication instead of a division: a number below the number of ports.
-        let place = (u64::from(number) * (last + 1 - first)) >> 32;
-        let [.., a, b] = (first + place).to_be_bytes();
+        // Multiplying and shifting scales the number to the port range without a division.
+        let port_offset = (u64::from(number) * (last + 1 - first)) >> 32;
+        let [.., a, b] = (first + port_offset).to_be_bytes();
         source.port = [a, b];
         if tables.take_port(flow, source, now, tries >= TRIES / 2) {
             return tables
@@ -165,6 +167,7 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
                 .then_some(())
                 .ok_or(Reason::CONNECTION_NOT_TRACKED);
         }
+
         number = number.wrapping_add(STRIDE);
         tries += 1;
     }
@@ -183,39 +186,40 @@ pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     now: u64,
     replaces: bool,
 ) -> bool {
-    let back = MasqueradeKey {
+    let reply_key = MasqueradeKey {
         local: source.address,
         local_port: source.port,
         ..key_of(flow)
     };
-    let back = reloaded(&back);
-    let Some(holder) = tables.mapping(back) else {
-        return tables.claim_mapping(back, &port_holder(flow, source.endpoint_tag));
+    let reply_key = reloaded(&reply_key);
+    let Some(holder) = tables.mapping(reply_key) else {
+        return tables.claim_mapping(reply_key, &port_holder(flow, source.endpoint_tag));
     };
+
     if holder != port_holder(flow, source.endpoint_tag)
-        && let Some(flags) = tables.connection_flags(&connection_of(&holder, back), now)
+        && let Some(flags) = tables.connection_flags(&connection_of(&holder, reply_key), now)
     {
         let is_new = is_syn(flow) || flow.policy_protocol != protocol::TCP;
         if !(replaces && is_new && flags & REPLACEABLE != 0) {
             return false;
         }
     }
-    tables.replace_mapping(back, &port_holder(reloaded(flow), source.endpoint_tag))
+    tables.replace_mapping(reply_key, &port_holder(reloaded(flow), source.endpoint_tag))
 }
 
-/// The connection that has a port of the node. `back` is the key for its replies.
+/// The connection that has a port of the node. `reply_key` is the key for its replies.
 #[inline(always)]
-const fn connection_of(holder: &MasqueradeEntry, back: &MasqueradeKey) -> ConnectionKey {
+const fn connection_of(holder: &MasqueradeEntry, reply_key: &MasqueradeKey) -> ConnectionKey {
     ConnectionKey {
         source: holder.address,
-        destination: back.remote,
+        destination: reply_key.remote,
         source_port: holder.port,
-        destination_port: if has_ports(back.protocol) {
-            back.remote_port
+        destination_port: if has_ports(reply_key.protocol) {
+            reply_key.remote_port
         } else {
             holder.port
         },
-        protocol: back.protocol,
+        protocol: reply_key.protocol,
         direction: Direction::Egress as u8,
         endpoint_tag: holder.endpoint_tag,
     }
@@ -242,6 +246,7 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
         protocol: connection.protocol,
         reserved: [0; 3],
     };
+
     let Some(entry) = tables
         .mapping(&key)
         .filter(|entry| entry.endpoint_tag == connection.endpoint_tag)
@@ -249,6 +254,7 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
         return;
     };
     tables.remove_mapping(&key);
+
     key.local = entry.address;
     key.local_port = entry.port;
     let ConnectionKey {
@@ -279,7 +285,8 @@ pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
     if flow.is_request() {
         return None;
     }
-    let back = MasqueradeKey {
+
+    let reply_key = MasqueradeKey {
         local: flow.destination,
         remote: flow.origin,
         local_port: flow.destination_port,
@@ -287,12 +294,12 @@ pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
         protocol: flow.protocol,
         reserved: [0; 3],
     };
-    let back = reloaded(&back);
-    let holder = tables.mapping(back)?;
-    if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, back), now) {
+    let reply_key = reloaded(&reply_key);
+    let holder = tables.mapping(reply_key)?;
+    if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, reply_key), now) {
         // The network stack opened this connection. With kube-proxy, the stack may masquerade to
         // any port.
-        tables.remove_mapping(back);
+        tables.remove_mapping(reply_key);
         return None;
     }
     Some(holder)

@@ -108,16 +108,17 @@ pub fn select<S: Services>(
             is_new: true,
         });
     }
-    if let Some(had) = maps.affinity(client)
-        && request.now.saturating_sub(had.last_used) < nanoseconds(service.affinity_seconds)
-        && had.position < service.backend_count
+
+    if let Some(affinity) = maps.affinity(client)
+        && request.now.saturating_sub(affinity.last_used) < nanoseconds(service.affinity_seconds)
+        && affinity.position < service.backend_count
     {
-        let index = service.first_backend.wrapping_add(had.position);
+        let index = service.first_backend.wrapping_add(affinity.position);
         let backend = maps.backend(index)?;
-        if backend.address == had.address && backend.port == had.port {
+        if backend.address == affinity.address && backend.port == affinity.port {
             let entry = AffinityEntry {
                 last_used: request.now,
-                ..*had
+                ..*affinity
             };
             maps.store_affinity(client, &entry);
             return Some(Selected {
@@ -126,13 +127,14 @@ pub fn select<S: Services>(
             });
         }
     }
+
     let index = choose_for(maps, service, request)?;
-    let chosen = maps.backend(index)?;
+    let backend = maps.backend(index)?;
     let entry = AffinityEntry {
         last_used: request.now,
-        address: chosen.address,
+        address: backend.address,
         position: index.wrapping_sub(service.first_backend),
-        port: chosen.port,
+        port: backend.port,
         reserved: [0; 2],
     };
     maps.store_affinity(client, &entry);
@@ -163,24 +165,25 @@ pub fn choose<S: Services>(
     number: u32,
     turn: u32,
 ) -> Option<u32> {
-    let among = if service.maglev_len > 0 {
+    let choice_count = if service.maglev_len > 0 {
         service.maglev_len
     } else {
         service.backend_count
     };
     let takes_turns = service.algorithm == Algorithm::RoundRobin as u8;
-    let at = if takes_turns {
-        turn.checked_rem(among)?
+    let choice = if takes_turns {
+        turn.checked_rem(choice_count)?
     } else {
-        scaled(number, among)
+        scaled(number, choice_count)
     };
-    let place = if service.maglev_len > 0 {
-        let group = service.maglev_group.wrapping_add(at / SLOTS_PER_GROUP);
-        u32::from(maps.slot(group, at % SLOTS_PER_GROUP)?)
+
+    let position = if service.maglev_len > 0 {
+        let group = service.maglev_group.wrapping_add(choice / SLOTS_PER_GROUP);
+        u32::from(maps.slot(group, choice % SLOTS_PER_GROUP)?)
     } else {
-        at
+        choice
     };
-    (place < service.backend_count).then_some(service.first_backend.wrapping_add(place))
+    (position < service.backend_count).then_some(service.first_backend.wrapping_add(position))
 }
 
 /// The search for a substitute first draws `DRAWN` backends by weight, then examines `IN_A_ROW`
@@ -209,21 +212,22 @@ pub fn substitute<S: Services>(
             .end() as u32;
         return choose(maps, service, number, number);
     }
+
     let (first, count) = if step < DRAWN + IN_A_ROW {
         (0, service.backend_count)
     } else {
         (service.backend_count, service.standby_count.into())
     };
-    let place = ((seed >> 8) + step).checked_rem(count)?;
+    let position = ((seed >> 8) + step).checked_rem(count)?;
     Some(
         service
             .first_backend
             .wrapping_add(first)
-            .wrapping_add(place),
+            .wrapping_add(position),
     )
 }
 
-/// Scales a number to one below `bound`, without a division.
+/// Scales a 32-bit number to the range `0..bound`, without a division.
 #[inline(always)]
 fn scaled(number: u32, bound: u32) -> u32 {
     ((u64::from(number) * u64::from(bound)) >> 32) as u32

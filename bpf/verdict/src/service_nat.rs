@@ -155,10 +155,12 @@ const ATTEMPTS: u32 = 4;
 /// The first alias port and the number of alias ports. The range is below the ephemeral ports of
 /// Linux and Windows.
 const ALIASES: (u16, u64) = (10_000, 20_000);
-/// A backend with a larger index is only found if its index has not changed. A power of two.
+/// The range of the binary search, a power of two. A backend at a larger position is found only if
+/// its position has not changed.
 const MOST_BACKENDS: u32 = 1 << 16;
 
-/// A linear search has two loops of this length, because the verifier follows each round.
+/// The length of each of the two nested loops of a linear search. The search is split because the
+/// verifier follows every iteration of a loop.
 const ROW: u32 = 32;
 
 /// The address that a pod sees as the client if it is its own backend: the same as in Cilium.
@@ -309,6 +311,7 @@ pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &Servic
                     backend.address == entry.address && backend.port == entry.port
                 });
     }
+
     is_at(
         maps,
         service,
@@ -326,14 +329,15 @@ pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &Servic
 pub fn has_backend_anywhere<S: Services>(
     maps: &S,
     service: &ServiceEntry,
-    wanted: &ServiceFlow,
+    target: &ServiceFlow,
 ) -> bool {
     if service.affinity_seconds == 0 {
-        return is_at(maps, service, wanted, index_in_order(maps, service, wanted));
+        return is_at(maps, service, target, index_in_order(maps, service, target));
     }
+
     let mut first = 0;
     while first < ROW * ROW && first < service.backend_count {
-        if maps.is_in_row(service, wanted, first) {
+        if maps.is_in_row(service, target, first) {
             return true;
         }
         first += ROW;
@@ -346,23 +350,23 @@ pub fn has_backend_anywhere<S: Services>(
 pub fn is_in_row<S: Services + ?Sized>(
     maps: &S,
     service: &ServiceEntry,
-    wanted: &ServiceFlow,
+    target: &ServiceFlow,
     first: u32,
 ) -> bool {
-    let mut place = 0;
-    while place < ROW {
+    let mut offset = 0;
+    while offset < ROW {
         if is_at(
             maps,
             service,
-            reloaded(wanted),
+            reloaded(target),
             service
                 .first_backend
                 .wrapping_add(first)
-                .wrapping_add(place),
+                .wrapping_add(offset),
         ) {
             return true;
         }
-        place += 1;
+        offset += 1;
     }
     false
 }
@@ -380,24 +384,25 @@ fn is_at<S: Services + ?Sized>(
             .is_some_and(|backend| backend.address == entry.address && backend.port == entry.port)
 }
 
-/// Returns the index of the last backend that is not greater than this one, by address and port.
+/// Returns the index of the last backend that does not sort after `target`, by address and port.
 #[inline(always)]
-fn index_in_order<S: Services>(maps: &S, service: &ServiceEntry, wanted: &ServiceFlow) -> u32 {
+fn index_in_order<S: Services>(maps: &S, service: &ServiceEntry, target: &ServiceFlow) -> u32 {
     let mut index = service.first_backend;
     let mut step = MOST_BACKENDS;
     while step > 1 {
         step >>= 1;
-        index = maps.search_step(service, wanted, index, step);
+        index = maps.search_step(service, target, index, step);
     }
     index
 }
 
-/// One step of a binary search: moves `step` forward unless the backend there is greater than the wanted one.
+/// Runs one step of a binary search: advances `index` by `step`, unless the backend there sorts
+/// after `target`.
 #[inline(always)]
 pub fn search_step<S: Services + ?Sized>(
     maps: &S,
     service: &ServiceEntry,
-    wanted: &ServiceFlow,
+    target: &ServiceFlow,
     index: u32,
     step: u32,
 ) -> u32 {
@@ -408,16 +413,18 @@ pub fn search_step<S: Services + ?Sized>(
     let Some(backend) = maps.backend(next) else {
         return index;
     };
-    let [high, low] = wanted.address.halves();
+
+    let [high, low] = target.address.halves();
     let [found_high, found_low] = backend.address.halves();
-    let port = u16::from_be_bytes(wanted.port);
+    let port = u16::from_be_bytes(target.port);
     let found_port = u16::from_be_bytes(backend.port);
     let is_not_greater = found_high < high
         || found_high == high && (found_low < low || found_low == low && found_port <= port);
     if is_not_greater { next } else { index }
 }
 
-/// Writes the backend of an existing connection to `known`; false if the connection has to be assigned one.
+/// Writes the backend of an existing connection to `known`. Returns false if the connection needs a
+/// new backend.
 #[inline(always)]
 pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     tables: &T,
@@ -435,6 +442,7 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     else {
         return false;
     };
+
     let is_new_syn = is_syn(flow);
     // SCTP clients often use a fixed port, so a new association finds the previous association's
     // entry.
@@ -445,6 +453,7 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     {
         return false;
     }
+
     tables.has_reply_entry(flow_key, known)
 }
 
@@ -462,7 +471,9 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
 ) -> Result<bool, Reason> {
     let mut attempt = 0;
     while attempt < ATTEMPTS {
-        // A number instead of a branch, because the verifier would follow both ways.
+        // SCTP ports cannot be rewritten, so SCTP tries another backend where other protocols try
+        // another port. Multiplying by 0 or 1 avoids a branch that the verifier would have to
+        // follow.
         let is_sctp = black_box(u32::from(reloaded(flow_key).protocol == protocol::SCTP));
         let candidate = candidates
             .candidate(attempt * is_sctp)
@@ -471,8 +482,10 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
         if entry.address.is_ipv4() != flow_key.server.is_ipv4() {
             return Err(Reason::NO_SERVICE_BACKEND);
         }
+
         entry.client_port = tables.alias(flow_key, attempt);
         attempt += 1;
+
         // An association with the same ports restarts the old one anyway (RFC 9260, 5.2.2).
         let is_last = attempt == ATTEMPTS && flow_key.protocol == protocol::SCTP;
         if is_last || tables.is_backend_free(flow_key, entry, now) {
@@ -496,6 +509,7 @@ pub fn assign_client_port<T: ServiceFlows + Connections>(
     if entry.address.is_ipv4() != flow_key.server.is_ipv4() {
         return Err(Reason::NO_SERVICE_BACKEND);
     }
+
     for attempt in 0..ATTEMPTS {
         entry.client_port = tables.alias(flow_key, attempt);
         if tables.is_backend_free(flow_key, entry, now) {
@@ -511,7 +525,8 @@ pub fn assign_client_port<T: ServiceFlows + Connections>(
     }
 }
 
-/// Returns [`ServiceFlow::client_port`] for an attempt to assign a backend. The first one keeps the client's port.
+/// Returns [`ServiceFlow::client_port`] for an attempt to assign a backend. The first attempt keeps
+/// the client's port.
 #[inline(always)]
 #[must_use]
 #[expect(
@@ -522,14 +537,17 @@ pub const fn alias(flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
     if attempt == 0 || flow_key.protocol == protocol::SCTP {
         return ServiceFlow::SAME_PORT;
     }
+
     let hash = Hash::new()
         .address(&flow_key.server)
         .ports(flow_key.client_port, flow_key.server_port);
+    // Multiplying and shifting scales the 32-bit hash to the alias range without a division.
     let (first, count) = ALIASES;
     (first + (((hash.word(attempt as u64).end() >> 32) * count) >> 32) as u16).to_be_bytes()
 }
 
-/// Whether a connection that goes to no service would look like one that does, or has an alias for that reason.
+/// Whether a direct connection would collide with a translated service connection, or already has a
+/// port alias for that reason.
 #[inline(always)]
 pub fn needs_alias<T: ServiceFlows + Connections + ?Sized>(
     tables: &T,
@@ -588,6 +606,7 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     if flow.is_error() {
         return Ok(None);
     }
+
     let is_new = assign_backend(tables, candidates, flow_key, now, &mut entry)?;
     forget_service_flow(tables, &connection_key(flow_key, &entry));
     let is_stored = store_service_flow(tables, flow_key, &entry);
@@ -616,12 +635,15 @@ pub fn track_request<T: Connections>(
     if flow.is_error() {
         return Ok(ConntrackStatus::default());
     }
+
     let connection = flow.connection(Direction::Egress, 0);
-    // Numbers instead of branches, because the verifier would follow both ways.
+    // Multiply by 0 or 1 instead of branching, because the verifier would follow both branches.
+    // `black_box` keeps the compiler from reintroducing the branch.
     let dsr = black_box(u32::from(has_dsr));
     let closing =
         ConnectionEntry::CLOSED_BY_SOURCE | (dsr * ConnectionEntry::CLOSED_BY_DESTINATION);
     let flags = black_box(closed_flags(flow, closing)) | ConnectionEntry::TRANSLATED;
+
     if !is_syn(flow) {
         let lifetimes = if dsr != 0 && flow.protocol == protocol::TCP {
             ONE_WAY_TCP
@@ -639,6 +661,7 @@ pub fn track_request<T: Connections>(
             return Ok(ConntrackStatus::default());
         }
     }
+
     if tables.create_connection(&connection, backend, flags, now) {
         Ok(ConntrackStatus::NEW.union(ConntrackStatus::UPDATED))
     } else {
@@ -675,7 +698,7 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
     }
 
     // The direction in which the pod of this node sees a connection that the backend has opened.
-    let mut opposite = Direction::Ingress;
+    let mut opposite_direction = Direction::Ingress;
     if reloaded(flow_key).endpoint_tag == 0 {
         // A direct connection of an external client is known at the backend only.
         let Some(backend) = tables.endpoint_tag(&connection.destination) else {
@@ -688,7 +711,7 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         {
             return is_translated(flags);
         }
-        opposite = Direction::Egress;
+        opposite_direction = Direction::Egress;
     }
 
     // Peers that listen and send at one port may have a connection in the opposite direction. The packets of the new connection
@@ -699,7 +722,7 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         &mut connection.source_port,
         &mut connection.destination_port,
     );
-    connection.direction = opposite as u8;
+    connection.direction = opposite_direction as u8;
     !tables
         .connection_flags(&connection, now)
         .is_some_and(is_open)
@@ -712,8 +735,9 @@ pub fn is_reply_entry_free<T: ServiceFlows + ?Sized>(
     flow_key: &ServiceFlowKey,
     entry: &ServiceFlow,
 ) -> bool {
-    let found = tables.service_flow(&reply_key_of(flow_key, entry));
-    found.is_none_or(|found| found == reply_entry(reloaded(flow_key), reloaded(entry)))
+    let stored_entry = tables.service_flow(&reply_key_of(flow_key, entry));
+    stored_entry
+        .is_none_or(|stored_entry| stored_entry == reply_entry(reloaded(flow_key), reloaded(entry)))
 }
 
 /// See [`ServiceFlows::has_reply_entry`].
@@ -725,7 +749,7 @@ pub fn has_reply_entry<T: ServiceFlows + ?Sized>(
 ) -> bool {
     let reply_key = reply_key_of(flow_key, known);
     match tables.service_flow(&reply_key) {
-        Some(found) => found == reply_entry(flow_key, known),
+        Some(stored_entry) => stored_entry == reply_entry(flow_key, known),
         None => tables.insert_service_flow(&reply_key, &reply_entry(flow_key, known)),
     }
 }
@@ -737,12 +761,14 @@ pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     flow_key: &ServiceFlowKey,
     entry: &ServiceFlow,
 ) -> bool {
-    // Copies, because Linux 6.1 does not accept arguments of a global function as key or value.
+    // Copy both values, because Linux 6.1 does not accept the arguments of a global function as a
+    // map key or value.
     let mut key = *flow_key;
     let mut value = *entry;
     if !tables.insert_service_flow(&key, &value) {
         return false;
     }
+
     key = reply_key_of(flow_key, entry);
     value = reply_entry(flow_key, entry);
     tables.insert_service_flow(&key, &value)
@@ -756,19 +782,21 @@ pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionK
         return false;
     };
     tables.remove_service_flow(&key);
+
     key.server = service.address;
     key.server_port = service.port;
     key.direction = ServiceFlowKey::TO_SERVICE;
     key.client_port = service.client_port_or(key.client_port);
+
     // The client may have another backend or alias by now.
-    let is_same = |entry: ServiceFlow| {
+    let belongs_to_connection = |entry: ServiceFlow| {
         let connection = reloaded(connection);
-        let own_port = reloaded(&key).client_port;
+        let original_port = reloaded(&key).client_port;
         entry.address == connection.destination
             && entry.port == connection.destination_port
-            && entry.client_port_or(own_port) == connection.source_port
+            && entry.client_port_or(original_port) == connection.source_port
     };
-    if tables.service_flow(&key).is_some_and(is_same) {
+    if tables.service_flow(&key).is_some_and(belongs_to_connection) {
         tables.remove_service_flow(&key);
     }
     true

@@ -138,7 +138,8 @@ fn add_to_checksum<P: PacketMut>(packet: &mut P, offset: usize, change: u64) -> 
 #[inline(always)]
 fn checked(before: [u8; 2], sum: u64) -> u32 {
     let [a, b, c, d] = with_checksum(before, sum);
-    // Without a branch, because the verifier would follow both ways.
+    // `if_zero` is 0xff only for a checksum of 0. This avoids a branch that the verifier would have
+    // to follow.
     let [.., if_zero] = u32::from(c | d).wrapping_sub(1).to_le_bytes();
     u32::from_ne_bytes([a, b, c | if_zero, d | if_zero])
 }
@@ -180,15 +181,17 @@ impl Tunnel {
     /// Writes all outer headers except for the MAC addresses. The plain frame begins after [`Tunnel::overhead`] bytes.
     #[inline(always)]
     pub fn write<P: PacketMut>(&self, packet: &mut P, is_geneve: bool) -> Option<()> {
-        let from = self.source.words();
-        let to = self.destination.words();
+        let source = self.source.words();
+        let destination = self.destination.words();
         let udp_len = self
             .inner_len
             .wrapping_add(const { (UDP_LEN + TUNNEL_LEN + ETHERNET_LEN) as u16 });
         let [len_high, len_low] = udp_len.to_be_bytes();
         let [a, b] = (SOURCE_PORTS.0 | self.hash & SOURCE_PORTS.1).to_be_bytes();
         let [c, d] = self.port.to_be_bytes();
-        let mut rest = [
+
+        // These words are the UDP header, the Geneve or VXLAN header, and the inner MAC addresses.
+        let mut tunnel_headers = [
             u32::from_ne_bytes([a, b, c, d]),
             u32::from_ne_bytes([len_high, len_low, 0, 0]),
             u32::from_ne_bytes(if is_geneve {
@@ -201,6 +204,7 @@ impl Tunnel {
             self.inner_macs[1],
             self.inner_macs[2],
         ];
+
         if self.destination.is_ipv4() {
             let inner = Inner::read(packet, ETHERNET_LEN + IPV4_LEN + UDP_LEN + TUNNEL_LEN)?;
             let [a, b] = udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes();
@@ -209,28 +213,33 @@ impl Tunnel {
                 u32::from_ne_bytes([0x45, inner.ecn, a, b]),
                 u32::from_ne_bytes([c, d, 0, 0]),
                 u32::from_ne_bytes([TUNNEL_TTL, protocol::UDP, 0, 0]),
-                from[3],
-                to[3],
+                source[3],
+                destination[3],
             ];
             ip[2] = checked(first(ip[2]), sum(&ip));
             set_type(packet, TYPE_IPV4)?;
             packet.set_words(ETHERNET_LEN, ip)?;
-            return packet.set_words(ETHERNET_LEN + IPV4_LEN, rest);
+            return packet.set_words(ETHERNET_LEN + IPV4_LEN, tunnel_headers);
         }
+
         let inner = Inner::read(packet, ETHERNET_LEN + IPV6_LEN + UDP_LEN + TUNNEL_LEN)?;
-        let pseudo = sum(&from)
-            + sum(&to)
+        let pseudo_header_sum = sum(&source)
+            + sum(&destination)
             + u64::from(u32::from_ne_bytes([len_high, len_low, 0, protocol::UDP]));
-        rest[1] = checked(first(rest[1]), pseudo + sum(&rest) + inner.sum);
+        tunnel_headers[1] = checked(
+            first(tunnel_headers[1]),
+            pseudo_header_sum + sum(&tunnel_headers) + inner.sum,
+        );
         let start = [
             u32::from_ne_bytes([0x60, inner.ecn << 4, 0, 0]),
             u32::from_ne_bytes([len_high, len_low, protocol::UDP, TUNNEL_TTL]),
         ];
+
         set_type(packet, TYPE_IPV6)?;
         packet.set_words(ETHERNET_LEN, start)?;
-        packet.set_words(ETHERNET_LEN + 8, from)?;
-        packet.set_words(ETHERNET_LEN + 24, to)?;
-        packet.set_words(ETHERNET_LEN + IPV6_LEN, rest)
+        packet.set_words(ETHERNET_LEN + 8, source)?;
+        packet.set_words(ETHERNET_LEN + 24, destination)?;
+        packet.set_words(ETHERNET_LEN + IPV6_LEN, tunnel_headers)
     }
 }
 
@@ -257,8 +266,9 @@ impl Inner {
         let [link, start, next, third, source, destination] =
             packet.words(frame + ETHERNET_LEN - 4)?;
         let [_, class] = first(start);
-        let kind = second(link);
-        let (ecn, header, pseudo) = if kind == TYPE_IPV4 {
+        let ether_type = second(link);
+
+        let (ecn, header, pseudo_header_sum) = if ether_type == TYPE_IPV4 {
             // A correct header adds up to 0.
             let [high, low] = u16::from_be_bytes(second(start))
                 .wrapping_sub(IPV4_LEN as u16)
@@ -273,7 +283,7 @@ impl Inner {
                 ]),
             )
         } else {
-            // The addresses are in both.
+            // The addresses are in both the IPv6 header and the pseudo-header, so they cancel out.
             let [high, low, next_header, _] = next.to_ne_bytes();
             (
                 class >> 4 & 3,
@@ -281,7 +291,8 @@ impl Inner {
                 u32::from_ne_bytes([high, low, 0, next_header]).into(),
             )
         };
-        let sum = u64::from(u16::from_ne_bytes(kind)) + header + negated(pseudo);
+
+        let sum = u64::from(u16::from_ne_bytes(ether_type)) + header + negated(pseudo_header_sum);
         Some(Self {
             ecn: ecn - u8::from(ecn == CONGESTED),
             sum,
