@@ -134,7 +134,7 @@ pub extern "C" fn rank_row_global(
     first: u32,
     best: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = (unsafe { service.as_ref() }) else {
         return best;
     };
@@ -150,7 +150,7 @@ pub extern "C" fn rank_backend_global(
     position: u32,
     best: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = (unsafe { service.as_ref() }) else {
         return best;
     };
@@ -165,7 +165,7 @@ pub extern "C" fn is_in_row_global(
     wanted: *const ServiceFlow,
     first: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() })
     else {
         return 0;
@@ -180,7 +180,7 @@ pub extern "C" fn has_backend_of(
     service: *const ServiceEntry,
     socket: *const SocketTranslation,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() })
     else {
         return 0;
@@ -202,7 +202,7 @@ pub extern "C" fn search_step_global(
     index: u32,
     step: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() })
     else {
         return u64::from(index);
@@ -238,7 +238,8 @@ pub fn find_service(key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(key) = (unsafe { key.as_mut() }) else {
         return 0;
     };
@@ -252,7 +253,8 @@ pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(key) = (unsafe { key.as_mut() }) else {
         return 0;
     };
@@ -278,7 +280,7 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_allowed_source(service: u32, client: *const Address) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(client) = (unsafe { client.as_ref() }) else {
         return 0;
     };

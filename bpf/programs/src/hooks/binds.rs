@@ -36,7 +36,7 @@ fn check_bind(ctx: &SockAddrContext, family: Family) -> i32 {
         protocol,
         scope: ServiceKey::INTERNAL,
     };
-    // SAFETY: the helper takes the context.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     if !is_in_node_port_range(key.port)
         || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace()
     {
@@ -52,7 +52,7 @@ fn check_bind(ctx: &SockAddrContext, family: Family) -> i32 {
         return PROCEED;
     }
     if has_socket_errors() {
-        // SAFETY: the helper takes a number.
+        // SAFETY: the helper takes only an integer argument.
         unsafe { bpf_set_retval(-EADDRINUSE) };
     }
     REFUSE

@@ -5,7 +5,8 @@
 //!  node of the backend  from_overlay ┈► dsr_arrival ┈► external_policy ─► pod ┈► external_reply ─► client
 //! ```
 //!
-//! The second node keeps the same entries as if the client had called it. So a router may move a connection to that node, too.
+//! The backend's node keeps the same entries as if the client had connected to it directly, so a
+//! router may also move a connection to that node.
 
 use aya_ebpf::{
     bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext,
@@ -49,7 +50,7 @@ pub fn dsr_arrival(ctx: TcContext) -> i32 {
 pub fn forward(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -> Outcome {
     to_result(forward_dsr_global(ctx.skb.skb, flow, backend, peer)).or_drop(OUT)?;
     ctx.set_mark(TUNNEL_KEY_SET);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
@@ -62,7 +63,8 @@ pub extern "C" fn forward_dsr_global(
     backend: *const ServiceFlow,
     peer: u32,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the flow.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the flow exclusively.
     let (Some(flow), Some(backend)) = (unsafe { (flow.as_mut(), backend.as_ref()) }) else {
         return Reason::INVALID_PACKET.0.into();
     };
@@ -81,8 +83,10 @@ fn prepare(
     let receiver = ipcache_entry(&backend.address);
     let status = track_request(flow, receiver.identity, true)?;
     observe_external(ctx, flow, status, true);
+
     set_tunnel_key(ctx, &node_underlay(receiver.node)?, identity::DSR)?;
     apply_hop(ctx, flow.version, &dsr::encode(backend))?;
+
     count(Reason::FORWARDED, OUT, ctx.len());
     trace(
         ctx,
@@ -103,6 +107,7 @@ fn arrive(ctx: &TcContext) -> Outcome {
             direction: IN,
         })
     };
+
     {
         let mut tunnel = TunnelKey::default();
         read_tunnel_key(ctx, &mut tunnel).or_drop(IN)?;
@@ -110,10 +115,12 @@ fn arrive(ctx: &TcContext) -> Outcome {
             return dropped(Reason::UNKNOWN_SENDER);
         }
     }
+
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return dropped(Reason::UNSUPPORTED_PROTOCOL);
     }
+
     let client = sender_entry(&flow.origin);
     // A node must not be able to impersonate a pod or a node through direct server return.
     if !is_outsider(client) {
@@ -126,6 +133,7 @@ fn arrive(ctx: &TcContext) -> Outcome {
         IN,
         (client.identity, identity::HOST),
     );
+
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
     let Ok(macs) = ctx.load(0) else {
         return dropped(Reason::INVALID_PACKET);
@@ -156,7 +164,8 @@ fn arrive(ctx: &TcContext) -> Outcome {
     tail_call(ctx, Step::ExternalPolicy, IN)
 }
 
-/// Returns 1 if the node that has forwarded a packet may mean an earlier pod than the one at `interface`.
+/// Returns 1 if the forwarding node may have meant an earlier pod that had the same address as the
+/// pod at `interface`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_fenced_from_sender(skb: *mut __sk_buff, interface: u32) -> u64 {
@@ -177,10 +186,11 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
     /// The extra overhead of an IPv6 tunnel compared with an IPv4 tunnel, in bytes.
     const LONGER_HEADER: u32 = 20;
 
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| flow.tcp_flags & tcp::SYN != 0) else {
         return 0;
     };
+
     let request = ServiceFlowKey {
         direction: ServiceFlowKey::TO_SERVICE,
         ..reply_key(flow, flow.destination, 0)
@@ -195,17 +205,19 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
     // Linux and gVisor put the MSS option first.
     let ctx = TcContext::new(skb);
     let header = usize::from(flow.transport);
-    let Ok([offset, _, old]) = ctx.load::<[u32; 3]>(header + 12) else {
+    let Ok([offset, _, old_option]) = ctx.load::<[u32; 3]>(header + 12) else {
         return 0;
     };
+
     let mtu = overlay_mtu().saturating_sub(LONGER_HEADER);
+    // Only a TCP header of more than five words has options.
     if offset.to_ne_bytes()[0] >> 4 > 5
-        && let Some(new) = dsr::clamp_segment_size(old, mtu, flow.version)
+        && let Some(new_option) = dsr::clamp_segment_size(old_option, mtu, flow.version)
         && ctx
-            .l4_csum_replace(header + 16, old.into(), new.into(), 4)
+            .l4_csum_replace(header + 16, old_option.into(), new_option.into(), 4)
             .is_ok()
     {
-        let _ = ctx.store(header + 20, &new, 0);
+        let _ = ctx.store(header + 20, &new_option, 0);
     }
     0
 }

@@ -120,7 +120,8 @@ pub const DESTINATION: u32 = 1;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn address_global(skb: *mut __sk_buff, which: u32, result: *mut Address) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased. The kernel passes a valid context.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them. The kernel passes a valid context.
     let (Some(result), kind) = (unsafe { (result.as_mut(), (*skb).protocol) }) else {
         return 0;
     };

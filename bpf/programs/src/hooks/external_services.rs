@@ -8,8 +8,9 @@
 //!  client ◄─ external_reply ◄┈ from_pod, from_overlay, uplink_to_node
 //! ```
 //!
-//! A backend on this node sees the client's address, one on another node sees the address of this node, unless it has
-//! [direct server return](super::dsr). [XDP](super::xdp) may take the packets for other nodes before they get here.
+//! A backend on this node sees the client IP. A backend on another node sees this node's address,
+//! unless the backend uses [direct server return](super::dsr). [XDP](super::xdp) may forward the
+//! packets for other nodes before they reach these programs.
 //!
 //! Dotted arrows are [tail calls](crate::packet::tail_calls). Replies of the node itself are translated by
 //! `to_uplink` and `to_overlay`.
@@ -113,6 +114,7 @@ fn identity_of_client(source: &Address) -> Result<u32, Reason> {
             Ok(sender.identity)
         };
     }
+
     match sender.identity {
         // An address of another node that it does not use outside of tunnels, so its identity cannot be
         // checked.
@@ -121,12 +123,15 @@ fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     }
 }
 
+/// Selects the backend for an external packet and translates its destination. A packet that needs
+/// an ICMP error continues in [`service_error`].
 #[inline(always)]
 fn dnat(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return Ok(PASS);
     }
+
     // Packets from a tunnel have a checked identity.
     let TailCallArgs {
         peer: known_peer, ..
@@ -146,9 +151,11 @@ fn dnat(ctx: &TcContext) -> Outcome {
             (peer, identity::HOST),
         );
     }
+
     let mut backend = ServiceFlow::default();
     let (reason, mtu) = match find_external_backend(ctx, &mut flow, &mut backend) {
-        // If other nodes have backends, a load balancer may send the client's next attempt there. kube-proxy is silent, too.
+        // Send no ICMP error if other nodes have backends, because a load balancer may send the
+        // client's next attempt there. kube-proxy also drops such packets silently.
         Err(reason)
             if reason == Reason::CONNECTION_LIMIT
                 || reason == Reason::NO_SERVICE_BACKEND && !has_backends_elsewhere(&flow) =>
@@ -156,7 +163,8 @@ fn dnat(ctx: &TcContext) -> Outcome {
             (reason, 0)
         }
         Err(reason) => return Err(reason).or_drop(IN),
-        // Not a service: the packet is for this node. The stack has no room to keep `is_tunnelled`.
+        // The packet is for this node and not for a service. The arguments are read again because
+        // the BPF stack has no room to keep `is_tunnelled`.
         Ok(false) if TailCallArgs::read(ctx).peer == identity::UNKNOWN => return Ok(PASS),
         Ok(false) => return pass_to_node(ctx, &flow, peer),
         Ok(true) if is_ttl_expired(&flow) => (Reason::TTL_EXCEEDED, 0),
@@ -173,6 +181,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
             (Reason::FRAGMENTATION_NEEDED, mtu)
         }
     };
+
     Refusal {
         reason,
         mtu,
@@ -192,6 +201,7 @@ fn send_to_backend(
     if backend.has_dsr() {
         return dsr::forward(ctx, flow, backend, peer);
     }
+
     dnat_to(ctx, flow, backend).or_drop(IN)?;
     TailCallArgs {
         peer,
@@ -201,8 +211,8 @@ fn send_to_backend(
     tail_call(ctx, Step::ExternalPolicy, IN)
 }
 
-/// Drops a packet and sends its client an ICMP error. The source is the address that the client called, since
-/// it may not know others of this node.
+/// Drops a packet and sends an ICMP error to the client. The error comes from the address that the
+/// client called, because the client may not know this node's other addresses.
 #[inline(always)]
 fn drop_with_error(ctx: &TcContext) -> Outcome {
     let refusal = Refusal::read(ctx);
@@ -218,6 +228,7 @@ fn drop_with_error(ctx: &TcContext) -> Outcome {
     ) {
         return Ok(DROP);
     }
+
     let client = entry_for_reply(&flow.source, &flow.destination);
     send_towards(ctx, client.node, identity::REMOTE_NODE, || interface(ctx))
 }
@@ -253,9 +264,10 @@ fn send_towards(
     if !has_tunnel(node) {
         return Ok(to_underlay(uplink()));
     }
+
     set_tunnel_key(ctx, &node_underlay(node).or_drop(OUT)?, identity).or_drop(OUT)?;
     ctx.set_mark(TUNNEL_KEY_SET);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
@@ -282,32 +294,45 @@ fn check_policy(ctx: &TcContext) -> Outcome {
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return Ok(PASS);
     }
+
     let len = ctx.len();
     flow.translated = Translated::FOR_EXTERNAL;
     let receiver = endpoint(&flow.destination);
-    let backend = match receiver {
+    let backend_identity = match receiver {
         Some(receiver) => receiver.identity,
         None => ipcache_entry(&flow.destination).identity,
     };
+
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
-    let status = track_request(&flow, backend, false).or_drop(IN)?;
+    let status = track_request(&flow, backend_identity, false).or_drop(IN)?;
     observe_external(ctx, &flow, status, false);
     Maps.remember_ports(&flow);
+
     let Some(receiver) = receiver else {
-        if backend != identity::HOST {
+        if backend_identity != identity::HOST {
             TailCallArgs { peer, status }.write(ctx);
             return tail_call(ctx, Step::ExternalSnat, OUT);
         }
+
         set_host_packet(ctx).or_drop(IN)?;
         count(Reason::FORWARDED, IN, len);
-        trace(ctx, &flow, TracePoint::ToHost, IN, (peer, backend), status);
+        trace(
+            ctx,
+            &flow,
+            TracePoint::ToHost,
+            IN,
+            (peer, backend_identity),
+            status,
+        );
         return Ok(PASS);
     };
+
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
     if status.contains(ConntrackStatus::PROXIED) {
         TailCallArgs { peer, status }.write(ctx);
         return tail_call(ctx, Step::ToProxy, IN);
     }
+
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
     count(Reason::FORWARDED, IN, len);
     trace(
@@ -315,7 +340,7 @@ fn check_policy(ctx: &TcContext) -> Outcome {
         &flow,
         TracePoint::ToEndpoint,
         IN,
-        (peer, backend),
+        (peer, backend_identity),
         status,
     );
     Ok(action)
@@ -328,6 +353,7 @@ fn snat(ctx: &TcContext) -> Outcome {
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
         return Ok(PASS);
     }
+
     let backend = ipcache_entry(&flow.destination);
     let is_underlay = backend.node == NodeNumber::NONE;
     let client = if is_underlay {
@@ -341,17 +367,22 @@ fn snat(ctx: &TcContext) -> Outcome {
             direction: OUT,
         });
     };
+
     rewrite_sender(ctx, &mut flow, &source.address, source.port).or_drop(OUT)?;
     decrement_ttl(ctx, &flow)?;
-    // Identities of address ranges are local to a node. Everything else comes from the mesh, but with this
-    // node's address.
+
+    // CIDR identities are local to a node, so they are sent as `WORLD`. Any other client is in the
+    // mesh, but its packet now has this node's address.
     let is_world = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
-    let claimed = if is_world {
+    let claimed_identity = if is_world {
         identity::WORLD
     } else {
         identity::REMOTE_NODE
     };
-    let action = send_towards(ctx, backend.node, claimed, || uplink_towards(ctx, &flow))?;
+    let action = send_towards(ctx, backend.node, claimed_identity, || {
+        uplink_towards(ctx, &flow)
+    })?;
+
     count(Reason::FORWARDED, OUT, ctx.len());
     trace(
         ctx,
@@ -372,12 +403,14 @@ fn reply(ctx: &TcContext) -> Outcome {
             direction: OUT,
         })
     };
+
     let TailCallArgs { peer, status } = TailCallArgs::read(ctx);
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
         return Ok(PASS);
     }
-    // A reply of a backend elsewhere, which saw this node as the client.
+
+    // Undo the SNAT if the reply comes from a remote backend, which saw this node as the client.
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
         rewrite(
             ctx,
@@ -391,6 +424,7 @@ fn reply(ctx: &TcContext) -> Outcome {
         // The packet came from a tunnel and is not a reply, so it may be a request to a service.
         return tail_call(ctx, Step::ExternalDnat, IN);
     }
+
     if is_ttl_expired(&flow) {
         return dropped(Reason::TTL_EXCEEDED);
     }
@@ -400,11 +434,13 @@ fn reply(ctx: &TcContext) -> Outcome {
     if is_direct() {
         dsr::clamp_segment_size(ctx.skb.skb, &flow);
     }
+
     decrement_ttl(ctx, &flow)?;
     let client = entry_for_reply(&flow.destination, &flow.source);
     let action = send_towards(ctx, client.node, identity::REMOTE_NODE, || {
         uplink_towards(ctx, &flow)
     })?;
+
     count(Reason::FORWARDED, OUT, ctx.len());
     trace(
         ctx,

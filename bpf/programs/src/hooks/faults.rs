@@ -93,33 +93,36 @@ pub fn fault_release(ctx: TcContext) -> i32 {
 /// Returns the effect of the faults on a packet.
 #[inline(always)]
 fn effect_on(flow: &Flow, direction: Direction) -> Effect {
-    let number = effect_global(flow, u32::from(matches!(direction, Direction::Ingress)));
-    match number >> KIND_SHIFT {
+    let packed_effect = effect_global(flow, u32::from(matches!(direction, Direction::Ingress)));
+    match packed_effect >> KIND_SHIFT {
         0 => Effect::None,
         LOST => Effect::Lost,
         REFUSED => Effect::Refused,
         _ => Effect::Delayed {
-            millis: (number >> 32) as u32 & MAX_MILLIS,
-            through: number as u32,
+            millis: (packed_effect >> 32) as u32 & MAX_MILLIS,
+            through: packed_effect as u32,
         },
     }
 }
 
-// An effect as a number: its kind, the delay and the interface.
+// An effect is packed into one word. From the highest bits: the kind (2 bits), the delay in
+// milliseconds (30), and the interface index (32).
 const KIND_SHIFT: u32 = 62;
 const MAX_MILLIS: u32 = (1 << (KIND_SHIFT - 32)) - 1;
 const LOST: u64 = 1;
 const REFUSED: u64 = 2;
 const DELAYED: u64 = 3;
 
-/// See [`effect_on`]. Its keys would need too much of the program's own stack.
+/// See [`effect_on`]. This is a separate function because the map keys would take too much of the
+/// caller's stack.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let direction = if ingress != 0 { IN } else { OUT };
     let node = Maps
         .node(ipcache_entry(flow.peer_address(direction)).node)
@@ -146,6 +149,7 @@ fn receive(ctx: &TcContext) -> Outcome {
     let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
         return Ok(PASS);
     };
+
     match effect_on(&flow, IN) {
         Effect::Lost => Err(Dropped {
             reason: Reason::INJECTED_BY_DRILL,
@@ -167,10 +171,12 @@ fn send(ctx: &TcContext) -> Outcome {
         // `to_uplink` would miss that the packet came from its pod.
         return Ok(TC_ACT_OK as i32);
     }
+
     let mut flow = Flow::default();
     let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
         return Ok(PASS);
     };
+
     match effect_on(&flow, OUT) {
         Effect::None => Ok(PASS),
         Effect::Lost => Err(Dropped {
@@ -193,6 +199,7 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
             direction: OUT,
         });
     }
+
     let error = IcmpError::PortUnreachable;
     if !reply_with_error_from(
         ctx,
@@ -204,15 +211,18 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
     ) {
         return Ok(DROP);
     }
+
     let Some(sender) = endpoint(&flow.source) else {
         count_refusal(ctx.skb.skb, flow);
-        // The node itself. Its loopback interface accepts frames to this address.
+        // The sender is the node itself. The loopback interface accepts frames with all-zero MAC
+        // addresses.
         ctx.store(0, &[0u32; 3], 0)
             .map_err(|_| Reason::WRITE_FAILED)
             .or_drop(IN)?;
-        // SAFETY: the helper takes two numbers.
+        // SAFETY: the helper takes only integer arguments.
         return Ok(unsafe { bpf_redirect(LOOPBACK, BPF_F_INGRESS) as i32 });
     };
+
     apply_hop(ctx, flow.version, mac_addresses_of(sender)).or_drop(IN)?;
     // From this hook, the kernel cannot redirect to the pod's side directly.
     Ok(redirect_to_endpoint(ctx.skb.skb, sender.interface, Endpoint::RATE_LIMITED) as i32)
@@ -225,14 +235,14 @@ const BPF_F_INGRESS: u64 = 1;
 
 /// Sends a packet to the agent, which returns it after a time.
 #[inline(always)]
-fn hold(ctx: &TcContext, flow: &Flow, millis: u32, through: u32) -> Outcome {
+fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outcome {
     let held = if interface(ctx) != overlay_interface() {
         if !is_direct() {
             return Ok(PASS);
         }
         HeldPacket::new(identity::UNKNOWN, interface(ctx), millis)
     } else {
-        // As in `to_overlay`, which has not seen the packet yet.
+        // Determine the identity here, because `to_overlay` has not seen the packet yet.
         let identity = if mark(ctx) == TUNNEL_KEY_SET {
             tunnel_identity(ctx).or_drop(OUT)?
         } else if arrival_interface(ctx) != 0 {
@@ -242,12 +252,13 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, through: u32) -> Outcome {
         };
         HeldPacket::new(identity, ipcache_entry(&flow.destination).node.0, millis)
     };
+
     ctx.store(0, &held, 0)
         .map_err(|_| Reason::WRITE_FAILED)
         .or_drop(OUT)?;
     ctx.set_mark(0);
-    // SAFETY: the helper takes two numbers.
-    Ok(unsafe { bpf_redirect(through, 0) as i32 })
+    // SAFETY: the helper takes only integer arguments.
+    Ok(unsafe { bpf_redirect(delay_interface, 0) as i32 })
 }
 
 #[inline(always)]
@@ -258,10 +269,12 @@ fn release(ctx: &TcContext) -> Outcome {
     if !held.is_valid() {
         return Ok(DROP);
     }
+
     if is_direct() && held.identity() == identity::UNKNOWN {
         ctx.set_mark(RELEASED);
         return Ok(to_underlay(held.way));
     }
+
     set_tunnel_key(
         ctx,
         &node_underlay(NodeNumber(held.way)).or_drop(OUT)?,
@@ -269,6 +282,6 @@ fn release(ctx: &TcContext) -> Outcome {
     )
     .or_drop(OUT)?;
     ctx.set_mark(RELEASED);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) as i32 })
 }

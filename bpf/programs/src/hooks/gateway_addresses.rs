@@ -27,7 +27,7 @@ static GATEWAY_ADDRESSES: HashMap<
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn asks_for_dead_gateway(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };

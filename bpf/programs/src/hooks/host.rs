@@ -155,7 +155,7 @@ fn is_ip(ctx: &TcContext) -> bool {
 #[inline(never)]
 pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     let ctx = &TcContext::new(skb);
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -199,7 +199,7 @@ const UNRESTRICTED: u64 = 1 << 32;
 #[inline(never)]
 pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     let ctx = &TcContext::new(skb);
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -227,7 +227,7 @@ const ALWAYS: u64 = 2;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -263,7 +263,7 @@ fn is_older_reply(ctx: &TcContext, flow: &Flow, is_ingress: u32) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -287,7 +287,7 @@ pub extern "C" fn has_socket_global(
 ) -> u64 {
     const CURRENT_NAMESPACE: u64 = u64::MAX;
 
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -346,7 +346,7 @@ pub extern "C" fn protected_node_global(
     sender: *const Endpoint,
     status: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(sender)) = (unsafe { flow.as_ref() }, unsafe { sender.as_ref() }) else {
         return 0;
     };

@@ -54,6 +54,8 @@ pub fn to_overlay(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
+/// Handles a packet from the tunnel on the slow path: verifies the identity that the sender claims,
+/// and delivers the packet to a local pod or to the node.
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
@@ -63,27 +65,32 @@ fn ingress(ctx: &TcContext) -> Outcome {
             direction: IN,
         })
     };
+
     if is_copy(ctx, Hook::FromOverlay) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
+
     let mut tunnel = TunnelKey::default();
     read_arrival_key(ctx, &mut tunnel).or_drop(IN)?;
     if tunnel.identity == identity::DSR {
         return tail_call(ctx, Step::DsrArrival, IN);
     }
+
     let tunnel_source = &tunnel.source;
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
         return dropped(Reason::UNSUPPORTED_PROTOCOL);
     }
+
     let len = ctx.len();
     let generation = generation();
-    let claimed = if is_reserved_by_cilium(tunnel.identity) {
+    let claimed_identity = if is_reserved_by_cilium(tunnel.identity) {
         ipcache_entry(&flow.source).identity
     } else {
         tunnel.identity
     };
-    check_sender(&flow.source, tunnel_source, claimed).or_drop(IN)?;
+    check_sender(&flow.source, tunnel_source, claimed_identity).or_drop(IN)?;
+
     // A node may only send ICMP errors about addresses behind itself.
     if flow.is_error() && ipcache_entry(&flow.origin).node != ipcache_entry(&flow.source).node {
         return dropped(Reason::UNKNOWN_SENDER);
@@ -91,20 +98,23 @@ fn ingress(ctx: &TcContext) -> Outcome {
     if is_held(ctx, &flow, Hook::FromOverlay, Some(&tunnel)) {
         return Ok(DROP);
     }
+
     if let Some(receiver) = endpoint(&flow.destination) {
         if !is_masquerading() && ipcache_entry(&flow.source).node == NodeNumber::NONE {
-            // From the underlay address of a node. The stack forwards the other direction, see `routing`.
+            // The packet comes from the underlay address of a node. The network stack forwards the
+            // opposite direction, see `routing`.
             set_host_packet(ctx).or_drop(IN)?;
             return Ok(PASS);
         }
+
         trace_arrival(
             ctx,
             &flow,
             TracePoint::FromOverlay,
             IN,
-            (claimed, receiver.identity),
+            (claimed_identity, receiver.identity),
         );
-        let status = check_endpoint(ctx, receiver, IN, &mut flow, claimed).or_drop(IN)?;
+        let status = check_endpoint(ctx, receiver, IN, &mut flow, claimed_identity).or_drop(IN)?;
         if is_ttl_expired(&flow) {
             if !reply_with_error(
                 ctx,
@@ -117,14 +127,16 @@ fn ingress(ctx: &TcContext) -> Outcome {
             }
             return send_back(ctx, tunnel_source);
         }
+
         if status.needs_reply_step() {
             TailCallArgs {
-                peer: claimed,
+                peer: claimed_identity,
                 status,
             }
             .write(ctx);
             return tail_call(ctx, Step::PodReply, IN);
         }
+
         let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
         count(Reason::FORWARDED, IN, len);
         cache_flow(
@@ -137,7 +149,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
                 ForwardTo::Pod,
                 Some(receiver),
                 Some((tunnel_source, 0)),
-                claimed,
+                claimed_identity,
             ),
         );
         trace(
@@ -145,11 +157,12 @@ fn ingress(ctx: &TcContext) -> Outcome {
             &flow,
             TracePoint::ToEndpoint,
             IN,
-            (claimed, receiver.identity),
+            (claimed_identity, receiver.identity),
             status,
         );
         return Ok(action);
     }
+
     let is_for_node = is_of_this_node(&flow.destination)
         || ipcache_entry(&flow.destination).identity == identity::HOST;
     if !is_for_node {
@@ -159,31 +172,33 @@ fn ingress(ctx: &TcContext) -> Outcome {
         set_host_packet(ctx).or_drop(IN)?;
         return Ok(PASS);
     }
+
     trace_arrival(
         ctx,
         &flow,
         TracePoint::FromOverlay,
         IN,
-        (claimed, identity::HOST),
+        (claimed_identity, identity::HOST),
     );
-    if claimed == identity::REMOTE_NODE && is_probe(&flow) {
+    if claimed_identity == identity::REMOTE_NODE && is_probe(&flow) {
         count(Reason::FORWARDED, IN, len);
         reply_to_probe(ctx, &flow)
             .and_then(|()| set_host_packet(ctx))
             .or_drop(IN)?;
         return send_back(ctx, tunnel_source);
     }
+
     datagrams::observe_reply(ctx, &flow, Client::Node, ConntrackStatus::default());
     // Host ports are at the underlay addresses.
     if may_be_external(&flow) || !is_of_this_node(&flow.destination) {
         TailCallArgs {
-            peer: claimed,
+            peer: claimed_identity,
             status: ConntrackStatus::default(),
         }
         .write(ctx);
         return tail_call(ctx, Step::ExternalReply, IN);
     }
-    pass_to_node(ctx, &flow, claimed)
+    pass_to_node(ctx, &flow, claimed_identity)
 }
 
 /// Sends a reply of this node through the tunnel that a packet came from.
@@ -191,7 +206,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
 fn send_back(ctx: &TcContext, tunnel_source: &Address) -> Outcome {
     set_tunnel_key(ctx, tunnel_source, identity::REMOTE_NODE).or_drop(Direction::Ingress)?;
     ctx.set_mark(TUNNEL_KEY_SET);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
@@ -211,6 +226,7 @@ pub fn pass_to_node(ctx: &TcContext, flow: &Flow, peer: u32) -> Outcome {
     Ok(PASS)
 }
 
+/// Sets the tunnel key of a packet that the network stack has routed into the tunnel.
 #[inline(always)]
 fn egress(ctx: &TcContext) -> Outcome {
     const OUT: Direction = Direction::Egress;
@@ -220,16 +236,19 @@ fn egress(ctx: &TcContext) -> Outcome {
             direction: OUT,
         })
     };
+
     if mark(ctx) == TUNNEL_KEY_SET {
         // The mark is for this program only.
         ctx.set_mark(0);
         return Ok(PASS);
     }
+
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
-        // Neighbour discovery of the node's kernel: there are no neighbours.
+        // This is neighbour discovery by the node's kernel, and a tunnel has no neighbours.
         return Ok(DROP);
     }
+
     let sender = if let Some(sender) = endpoint(&flow.source) {
         // A packet of a pod that went through the stack, because its destination was unknown before. From any
         // other interface than the pod's, the source is spoofed.
@@ -254,10 +273,12 @@ fn egress(ctx: &TcContext) -> Outcome {
         datagrams::observe_request(&flow, Client::Node, ConntrackStatus::default());
         identity::REMOTE_NODE
     };
+
     let receiver = ipcache_entry(&flow.destination);
     if receiver.node == NodeNumber::NONE {
         return dropped(Reason::NO_TUNNEL_ENDPOINT);
     }
+
     // Health probes measure the path MTU, so they must not be fragmented.
     let may_fragment = !(flow.may_be_probe() && receiver.identity == identity::REMOTE_NODE);
     set_tunnel_key_with(
@@ -267,6 +288,7 @@ fn egress(ctx: &TcContext) -> Outcome {
         may_fragment,
     )
     .or_drop(OUT)?;
+
     count(Reason::FORWARDED, OUT, ctx.len());
     trace_untracked(
         ctx,

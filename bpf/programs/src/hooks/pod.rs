@@ -332,7 +332,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     trace(ctx, &flow, trace_point, OUT, identities, status);
 
     Ok(match forward_to {
-        // SAFETY: the helper takes two numbers.
+        // SAFETY: the helper takes only integer arguments.
         ForwardTo::Tunnel => unsafe { bpf_redirect(overlay_interface(), 0) as i32 },
         ForwardTo::Uplink => to_underlay(target),
         _ => PASS,
@@ -426,7 +426,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
     if status.contains(ConntrackStatus::PROXIED) {
         // A program at an egress hook cannot redirect to the other end of a veth pair. `from_proxy` does that.
         ctx.set_mark(mark_towards_pod(peer, status));
-        // SAFETY: the helper takes two numbers.
+        // SAFETY: the helper takes only integer arguments.
         return Ok(unsafe { bpf_redirect(proxy_interface(), BPF_F_INGRESS.into()) } as i32);
     }
 

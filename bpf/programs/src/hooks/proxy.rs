@@ -11,13 +11,18 @@
 //! service   client ─► from_pod ┈► to_proxy ─► proxy ─► as for egress, to the backend of each request
 //! ```
 //!
-//! - The proxy opens a second connection, with the address of the client and a port of its own. Both are tracked at the pod, and
-//!   are [marked](landbridge_bpf_maps::ConnectionEntry::PROXIED), so that their packets find the proxy.
-//! - It sends from the pod's interface. So it gets no further than the pod's rules for layers 3 and 4, and the server's policy sees
-//!   the client. It can connect to a pod only if that has layer 7 ingress rules, or allows the source address.
-//! - A SYN, and a packet whose identity the proxy has not confirmed for its connection, is *held*: it goes to a packet socket of
-//!   the proxy, which releases it once the server has accepted, or the connection has the new identity.
-//! - Between two pods of a node, a connection can pass it twice. The destination MAC address of its packets says for which side.
+//! - The proxy opens an upstream connection, with the client IP and a port of its own. Both
+//!   connections are tracked at the pod and
+//!   [marked](landbridge_bpf_maps::ConnectionEntry::PROXIED), so that their packets are redirected
+//!   to the proxy.
+//! - The proxy sends from the pod's interface, so the pod's L3 and L4 rules apply, and the server's
+//!   policy sees the client. The proxy can connect to a pod only if that pod has L7 ingress rules,
+//!   or allows the source address.
+//! - A SYN, and a packet whose identity the proxy has not confirmed for its connection, is *held*:
+//!   it goes to a packet socket of the proxy, which releases it once the server has accepted, or
+//!   the connection has the new identity.
+//! - A connection between two pods of a node can pass through the proxy twice. The destination MAC
+//!   address of the proxy's packets tells the egress side from the ingress side.
 
 use core::hint::black_box;
 
@@ -63,7 +68,8 @@ const IN: Direction = Direction::Ingress;
 const FROM_PROXY: u32 = 0x4c42_0005;
 /// See [`route_from_pod`].
 pub const NEEDS_PROXY: u64 = 1 << 8;
-/// A SYN has come here only because an earlier connection to the proxy had the same ports.
+/// Result code for a SYN that was sent towards the proxy only because an earlier proxied connection
+/// had the same ports.
 const NOT_BALANCED: u64 = 1 << 8;
 /// The packet goes to the packet socket of the proxy.
 const HELD: u64 = 1 << 9;
@@ -117,8 +123,8 @@ pub fn mark_towards_pod(peer: u32, status: ConntrackStatus) -> u32 {
     }
 }
 
-/// Returns the status of an allowed packet at a pod's interface, with [`NEEDS_PROXY`] if it has to go there now. Clears the mark of
-/// one that comes from there.
+/// Returns the connection status of an allowed packet at a pod's interface, with [`NEEDS_PROXY`]
+/// set if the packet has to go to the proxy. Clears the mark of a packet that comes from the proxy.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn route_from_pod(
@@ -130,12 +136,14 @@ pub extern "C" fn route_from_pod(
 ) -> u64 {
     const PROXIED: u64 = ConntrackStatus::PROXIED.0 as u64;
     const REPLY: u64 = ConntrackStatus::REPLY.0 as u64;
+
     let ctx = TcContext::new(skb);
     let mut status = u64::from(status);
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else {
         return status;
     };
+
     if mark(&ctx) == FROM_PROXY {
         ctx.set_mark(0);
         if status & (REPLY | PROXIED) == 0 {
@@ -143,31 +151,36 @@ pub extern "C" fn route_from_pod(
         }
         return status | PROXIED;
     }
+
     if flow.protocol != protocol::TCP {
         // The proxy may have used the same port before.
         status &= !PROXIED;
     }
     let status = apply_proxy_rules(sender, flow, peer, OUT as u32, status << 8) >> 8;
+    // The multiplication copies the `PROXIED` bit to the `NEEDS_PROXY` bit without a branch.
     status | (status & PROXIED) * (NEEDS_PROXY / PROXIED)
 }
 
-/// Returns 1 if a packet of the pod with this tag goes to the proxy, which selects the backends of its requests. Without a proxy,
-/// new connections get a backend like those of other services.
+/// Returns 1 if a packet of the pod with this tag goes to the proxy for L7 load balancing. If the
+/// proxy is not running, new connections get a backend as they do for any other service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return 0;
     };
-    let is_of_pod = mark(&TcContext::new(skb)) != FROM_PROXY;
-    if !is_of_pod
+
+    let is_from_pod = mark(&TcContext::new(skb)) != FROM_PROXY;
+    if !is_from_pod
         || flow.protocol != protocol::TCP
         || flow.is_error()
         || Maps.fill_in_ports(flow).is_err()
     {
         return 0;
     }
+
     u64::from(
         is_with_proxy_global(flow, tag) != 0
             || is_syn(flow) && is_per_request_global(flow, tag) != 0,
@@ -178,7 +191,7 @@ pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     unsafe { flow.as_ref() }
         .is_some_and(|flow| balancing::is_with_proxy(&Maps, flow, tag as u16))
         .into()
@@ -188,20 +201,22 @@ pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_per_request_global(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    let found = service(&ServiceKey {
+
+    let service_entry = service(&ServiceKey {
         address: flow.destination,
         port: flow.destination_port,
         protocol: protocol::TCP,
         scope: ServiceKey::INTERNAL,
     });
     // SAFETY: the kernel keeps the entry while the program runs.
-    let found = found.map(|service| unsafe { &*service });
+    let service_entry = service_entry.map(|service| unsafe { &*service });
     u64::from(
-        found.is_some_and(|service| is_per_request(service, flow.destination_port, tag as u16))
+        service_entry
+            .is_some_and(|service| is_per_request(service, flow.destination_port, tag as u16))
             && is_proxy_alive(flow),
     )
 }
@@ -210,7 +225,7 @@ pub extern "C" fn is_per_request_global(flow: *const Flow, tag: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn track_balanced_global(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     unsafe { flow.as_ref() }
         .is_some_and(|flow| balancing::track(&Maps, flow, tag as u16))
         .into()
@@ -252,7 +267,7 @@ fn forward(ctx: &TcContext, prepared: u64, direction: Direction) -> Outcome {
     match prepared {
         0 => Ok(redirect_to_pod(proxy_interface())),
         // The kernel reads the new EtherType only if the packet really passes the interface.
-        // SAFETY: the helper takes two numbers.
+        // SAFETY: the helper takes only integer arguments.
         HELD => Ok(unsafe { bpf_redirect(proxy_interface(), 0) } as i32),
         NOT_BALANCED => tail_call(ctx, Step::PodDnat, OUT),
         reason => Err(Dropped {
@@ -271,6 +286,7 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
     if let Err(reason) = read_packet(&ctx, &mut flow) {
         return reason.0.into();
     }
+
     if mark & Proxy::BALANCED != 0
         && is_syn(&flow)
         && is_per_request_global(&raw const flow, u32::from(mark as u16)) == 0
@@ -278,13 +294,16 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
         clear_proxied(&raw const flow, u32::from(mark as u16));
         return NOT_BALANCED;
     }
+
     if !is_proxy_alive(&flow) {
         return Reason::NO_PROXY.0.into();
     }
+
     let is_query = direction == OUT as u32 && flow.protocol == protocol::UDP;
     if is_query && endpoint(&flow.source).is_some_and(|sender| !take_from_budget(sender, &flow)) {
         return Reason::RATE_LIMITED.0.into();
     }
+
     if mark & Proxy::BALANCED != 0 {
         let tag = u32::from(mark as u16);
         if Maps.fill_in_ports(&mut flow).is_err()
@@ -296,6 +315,7 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
             set_proxied(&raw const flow, tag, OUT as u32);
         }
     }
+
     if let Err(reason) = set_destination(&ctx, Proxy::MAC) {
         return reason.0.into();
     }
@@ -315,11 +335,12 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some((direction, peer))) = (unsafe { flow.as_ref() }, Proxy::read_mark(mark))
     else {
         return 0;
     };
+
     // The mark of a reply has no identity. A later fragment is useless without the first one.
     let is_from_client = peer != identity::UNKNOWN && !flow.is_error();
     if flow.protocol != protocol::TCP || !is_from_client || flow.fragment == Fragment::LATER {
@@ -382,16 +403,20 @@ fn hold(ctx: &TcContext, mark: u32) -> Result<(), Reason> {
     Ok(())
 }
 
+/// Forwards a packet that the proxy has sent. Requests to a local server and replies to a local
+/// client are delivered directly. Other packets are injected at the interface of their source pod.
 #[inline(always)]
 fn leave(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(OUT)? == Scope::Link {
         return Ok(DROP);
     }
+
     // Only replies are known by now. A later fragment of a request overtakes its first one here.
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
     let sender = endpoint(&flow.source);
     let receiver = endpoint(&flow.destination);
+
     if ctx.load::<u8>(5) == Ok(Proxy::INGRESS_MAC[5]) {
         if !sender.is_some_and(|server| {
             is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0
@@ -415,15 +440,17 @@ fn leave(ctx: &TcContext) -> Outcome {
         count(Reason::FORWARDED, IN, ctx.len());
         return deliver(ctx, &flow, client).or_drop(IN);
     }
+
     let Some(sender) = sender else {
         return Err(Dropped {
             reason: Reason::INVALID_SOURCE,
             direction: OUT,
         });
     };
+
     set_destination(ctx, sender.host_mac).or_drop(OUT)?;
     ctx.set_mark(FROM_PROXY);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     Ok(unsafe { bpf_redirect(sender.interface, BPF_F_INGRESS.into()) } as i32)
 }
 
@@ -431,7 +458,7 @@ fn leave(ctx: &TcContext) -> Outcome {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_reply_at(flow: *const Flow, tag: u32, direction: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -453,19 +480,22 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
             direction: IN,
         });
     };
+
     let client = identity_of(&flow.source);
     // The client identity that the policies allowed was only in the tunnel header. The node is
     // always allowed, and so is the pod itself.
-    let is_own = flow.source == hairpin_address(&flow.source);
-    let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_own {
+    let is_hairpin = flow.source == hairpin_address(&flow.source);
+    let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_hairpin {
         identity::HOST
     } else {
         client
     };
+
     let status = to_status(check_endpoint_global(server, 1, flow, peer)).or_drop(IN)?;
     if !status.contains(ConntrackStatus::PROXIED) {
         set_proxied(flow, server.tag().into(), IN as u32);
     }
+
     let action = deliver(ctx, flow, server).or_drop(IN)?;
     count(Reason::FORWARDED, IN, ctx.len());
     trace(

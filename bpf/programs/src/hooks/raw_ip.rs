@@ -52,7 +52,7 @@ pub fn raw_ip_send(ctx: TcContext) -> i32 {
     }
 
     ctx.set_mark(RELEASED);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     unsafe { bpf_redirect(interface(&ctx), 0) as i32 }
 }
 

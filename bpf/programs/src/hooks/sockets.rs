@@ -101,7 +101,7 @@ pub fn getpeername6(ctx: SockAddrContext) -> i32 {
 
 #[cgroup_sock(sock_release)]
 pub fn sock_release(ctx: SockContext) -> i32 {
-    // SAFETY: the helper takes the context.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let socket = unsafe { bpf_get_socket_cookie(ctx.sock.cast()) };
     // SAFETY: the kernel passes a valid context.
     let kind = unsafe { (*ctx.sock).type_ };
@@ -125,20 +125,23 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         protocol,
         scope: ServiceKey::INTERNAL,
     };
-    // SAFETY: the helper takes the context.
-    let is_of_pod = || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace();
-    let found = if is_for_host_sockets_only() && is_of_pod() {
+
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
+    let is_pod_socket = || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace();
+    let service_entry = if is_for_host_sockets_only() && is_pod_socket() {
         None
     } else {
         find_service(&mut key)
     };
-    let found = found.filter(|service| is_left_to_packets(ctx.sock_addr, *service) == 0);
-    let Some(service) = found else {
+    let service_entry =
+        service_entry.filter(|service| is_left_to_packets(ctx.sock_addr, *service) == 0);
+    let Some(service) = service_entry else {
         forget_old_service(ctx, &called, protocol, connects);
         return PROCEED;
     };
+
     // A host port at the loopback address is for the node itself: pods have a loopback interface of their own.
-    if called.is_loopback() && is_of_pod() {
+    if called.is_loopback() && is_pod_socket() {
         return PROCEED;
     }
 
@@ -155,6 +158,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             0
         }
     };
+
     let mut translation = SocketTranslation {
         service: called.address,
         service_port: called.port,
@@ -166,32 +170,35 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     } else {
         0
     };
-    // Session affinity has its own rules. Each message has to renew it.
+
+    // With session affinity, every message goes through backend selection to renew the affinity.
     // SAFETY: the kernel keeps the service's entry while the program runs.
-    let may_stay =
+    let may_keep_backend =
         is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
-    let stays = may_stay
+    let keeps_backend = may_keep_backend
         && has_backend_of(service, &translation) != 0
-        && (is_of_pod() || is_ejected_for_node(service, &translation) == 0);
-    if !stays {
+        && (is_pod_socket() || is_ejected_for_node(service, &translation) == 0);
+    if !keeps_backend {
         // Messages without a session go to the same backend while the backends stay the same.
         let number = if connects {
             random
         } else {
             (cookie.wrapping_mul(SPREAD) >> 32) as u32
         };
-        let mut chosen = select_backend(&key, service, namespace, number, !connects);
+        let mut backend = select_backend(&key, service, namespace, number, !connects);
         // Pods avoid ejected backends at the packet level instead; see `tries` and `ejections`.
-        if (connects || is_message) && !is_of_pod() {
+        if (connects || is_message) && !is_pod_socket() {
             let search = Search::for_node(number, protocol == protocol::UDP);
-            chosen = chosen.and_then(|first| for_node(service, first, search));
+            backend = backend.and_then(|first| for_node(service, first, search));
         }
+
         // An IPv4 socket cannot connect to an IPv6 address.
-        let Some(chosen) =
-            chosen.filter(|chosen| family == Family::V6 || chosen.address.ipv4().is_some())
+        let Some(backend) =
+            backend.filter(|backend| family == Family::V6 || backend.address.ipv4().is_some())
         else {
-            if connects && protocol == protocol::UDP && is_of_pod() {
-                // Senders connect once. Its packets are refused until the service has a backend.
+            if connects && protocol == protocol::UDP && is_pod_socket() {
+                // A UDP sender connects only once, so the call succeeds. The socket's packets are
+                // refused until the service has a backend.
                 forget_connect(cookie);
                 return PROCEED;
             }
@@ -199,22 +206,26 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             count_failure(service);
             return refuse(ctx, cookie, protocol, &translation);
         };
-        translation.backend = chosen.address;
-        translation.backend_port = chosen.port;
-        // Packets of a pod to itself pass no program, which could move them to another backend later.
+
+        translation.backend = backend.address;
+        translation.backend_port = backend.port;
+        // Packets from a pod to itself pass no BPF program that could move them to another backend
+        // later, so the socket keeps the service address.
         if connects
             && protocol == protocol::UDP
             && may_be_own(ctx.sock_addr, &translation)
-            && is_of_pod()
+            && is_pod_socket()
         {
             forget_connect(cookie);
             return PROCEED;
         }
     }
+
     #[cfg(feature = "trial")]
     if crate::trial::has_fault(landbridge_bpf_maps::InjectedFault::WrongReverseEntry) {
         translation.service_port = translation.backend_port;
     }
+
     let mut is_changed = true;
     if connects {
         store_connect(cookie, &translation);
@@ -225,6 +236,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             store_udp_peer(&UdpPeerKey::session(cookie, session), &translation);
         }
     }
+
     if is_changed {
         trace_socket(
             ctx.sock_addr,
@@ -234,6 +246,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             &translation,
         );
     }
+
     SocketAddress {
         address: translation.backend,
         port: translation.backend_port,
@@ -249,11 +262,11 @@ pub extern "C" fn is_left_to_packets(
     socket: *mut bpf_sock_addr,
     service: *const ServiceEntry,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = (unsafe { service.as_ref() }) else {
         return 0;
     };
-    // SAFETY: the helper takes the context.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let cookie = unsafe { bpf_get_netns_cookie(socket.cast()) };
     if cookie == namespace() {
         return 0;
@@ -265,7 +278,7 @@ pub extern "C" fn is_left_to_packets(
     u64::from(needs_packets || SOCKET_BYPASS.get_ptr(cookie).is_some())
 }
 
-/// Lets the call of a service without backends fail.
+/// Fails a socket call to a service that has no backends.
 #[inline(always)]
 fn refuse(ctx: &SockAddrContext, cookie: u64, protocol: u8, called: &SocketTranslation) -> i32 {
     count(Reason::NO_SERVICE_BACKEND, Direction::Egress, 0);
@@ -277,7 +290,7 @@ fn refuse(ctx: &SockAddrContext, cookie: u64, protocol: u8, called: &SocketTrans
         called,
     );
     if has_socket_errors() {
-        // SAFETY: the helper takes a number.
+        // SAFETY: the helper takes only an integer argument.
         unsafe { bpf_set_retval(-ECONNREFUSED) };
     }
     REFUSE
@@ -286,7 +299,7 @@ fn refuse(ctx: &SockAddrContext, cookie: u64, protocol: u8, called: &SocketTrans
 /// Removes old translations when a socket connects or sends to an address that is no service.
 #[inline(always)]
 fn forget_old_service(ctx: &SockAddrContext, called: &SocketAddress, protocol: u8, connects: bool) {
-    // SAFETY: the helper takes the context.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let socket = unsafe { bpf_get_socket_cookie(ctx.sock_addr.cast()) };
     if connects {
         forget_connect(socket);
@@ -299,21 +312,22 @@ fn forget_old_service(ctx: &SockAddrContext, called: &SocketAddress, protocol: u
 /// a message, which may come from anywhere.
 #[inline(always)]
 fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) -> i32 {
-    let shown = SocketAddress::read(ctx.sock_addr, family);
-    // SAFETY: the helper takes the context.
+    let peer = SocketAddress::read(ctx.sock_addr, family);
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let socket = unsafe { bpf_get_socket_cookie(ctx.sock_addr.cast()) };
     if is_message {
         if let Some(translation) =
-            udp_peer(&UdpPeerKey::backend(socket, shown.address, shown.port)).copied()
+            udp_peer(&UdpPeerKey::backend(socket, peer.address, peer.port)).copied()
         {
             show_service(ctx, family, socket, &translation, is_message);
             return PROCEED;
         }
     }
+
     let Some(translation) = connect_translation(socket) else {
         return PROCEED;
     };
-    if translation.backend == shown.address && translation.backend_port == shown.port {
+    if translation.backend == peer.address && translation.backend_port == peer.port {
         show_service(ctx, family, socket, &translation, is_message);
     }
     PROCEED
@@ -340,6 +354,7 @@ fn show_service(
             translation,
         );
     }
+
     SocketAddress {
         address: translation.service,
         port: translation.service_port,

@@ -1,7 +1,7 @@
 //! Events of TCP sockets that have called a service.
 //!
 //! ```text
-//!  connect:  a pod repeats its SYN sooner, so that a second try comes in time; it gives up no sooner
+//!  connect:  a pod repeats its SYN sooner, so that a retry comes in time; it gives up no sooner
 //!  end:      has the backend responded?
 //! ```
 //!
@@ -91,7 +91,8 @@ pub fn tcp_events(ctx: SockOpsContext) -> u32 {
 
 #[inline(always)]
 fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
-    // SAFETY: the helper takes the context. If two sockets share an entry at once, one of them is not counted.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument. If two
+    // sockets share an entry at once, one of them is not counted.
     unsafe {
         let cookie = bpf_get_socket_cookie(ctx.ops.cast());
         Some((
@@ -103,23 +104,27 @@ fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
 
 #[inline(always)]
 fn is_of_pod(ctx: &SockOpsContext) -> bool {
-    // SAFETY: the helper takes the context.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     unsafe { bpf_get_netns_cookie(ctx.ops.cast()) != namespace() }
 }
 
+/// Records that a socket connects to a service, and shortens a pod's SYN timeout if the connection
+/// can be retried on another backend.
 #[inline(always)]
 fn on_connect(ctx: &SockOpsContext) {
     let Some((cookie, call)) = cookie_and_call(ctx) else {
         return;
     };
-    // A socket may connect again after a failure, and has its options then.
-    let is_again = call.socket_cookie == cookie;
+
+    // A socket may connect again after a failure. Its retransmission count is then already raised.
+    let is_reconnect = call.socket_cookie == cookie;
     let Some(service) = called(ctx, cookie).filter(|service| service.tries > 0) else {
-        if is_again {
+        if is_reconnect {
             call.socket_cookie = 0;
         }
         return;
     };
+
     *call = Call {
         socket_cookie: cookie,
         service: service.service,
@@ -127,11 +132,12 @@ fn on_connect(ctx: &SockOpsContext) {
     };
     // Without the flag, the end of the connection is not counted.
     let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
+
     let shift = service
         .timeout_shift
         .min(ServiceSettings::MAX_TIMEOUT_SHIFT);
-    let has_second_try = service.tries > 1 && service.all_backends() > 1 && is_of_pod(ctx);
-    if has_second_try && shift > 0 && (is_again || add_retransmissions(ctx, shift)) {
+    let can_retry = service.tries > 1 && service.all_backends() > 1 && is_of_pod(ctx);
+    if can_retry && shift > 0 && (is_reconnect || add_retransmissions(ctx, shift)) {
         // SAFETY: the kernel passes a valid context.
         unsafe { (*ctx.ops).__bindgen_anon_1.reply = ticks_per_second() >> shift };
     }
@@ -179,6 +185,7 @@ fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
         {
             return false;
         }
+
         count += i32::from(more);
         bpf_setsockopt(
             ctx.ops.cast(),
@@ -190,24 +197,29 @@ fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
     }
 }
 
+/// Counts the result of a service connection when its socket is established or closed.
 #[inline(always)]
 fn on_state(ctx: &SockOpsContext) {
-    let old = field!(ctx.ops, __bindgen_anon_1.args[0]);
-    let new = field!(ctx.ops, __bindgen_anon_1.args[1]);
-    if new != BPF_TCP_CLOSE && new != BPF_TCP_ESTABLISHED {
+    let old_state = field!(ctx.ops, __bindgen_anon_1.args[0]);
+    let new_state = field!(ctx.ops, __bindgen_anon_1.args[1]);
+    if new_state != BPF_TCP_CLOSE && new_state != BPF_TCP_ESTABLISHED {
         return;
     }
+
     let Some((cookie, call)) =
         cookie_and_call(ctx).filter(|(cookie, call)| call.socket_cookie == *cookie)
     else {
         return;
     };
+
     let is_of_pod = is_of_pod(ctx);
     let ends = Ends::of(ctx.ops);
-    // The packets of a pod to itself pass no program.
-    if old == BPF_TCP_SYN_SENT && is_of_pod && ends.local != ends.remote {
+    // A pod's handshakes are counted from its packets, except for connections to the pod itself,
+    // whose packets pass no BPF program.
+    if old_state == BPF_TCP_SYN_SENT && is_of_pod && ends.local != ends.remote {
         return;
     }
+
     let has_waited = now().wrapping_sub(call.started_at) >= MIN_PATIENCE;
     let client = if is_of_pod {
         ends.local
@@ -215,9 +227,10 @@ fn on_state(ctx: &SockOpsContext) {
         BackendKey::NODE
     };
     let mut key = BackendKey::new(client, call.service, ends.remote, ends.remote_port);
-    if new == BPF_TCP_ESTABLISHED {
+
+    if new_state == BPF_TCP_ESTABLISHED {
         count_result(&key, ConnectResult::Accepted);
-    } else if old == BPF_TCP_SYN_SENT {
+    } else if old_state == BPF_TCP_SYN_SENT {
         if has_waited {
             count_result(&key, ConnectResult::Unanswered);
         } else if connect_translation(cookie).is_some() {
@@ -245,13 +258,14 @@ fn on_state(ctx: &SockOpsContext) {
 pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let cookie = unsafe { bpf_get_socket_cookie(skb.cast()) };
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let flow = unsafe { flow.as_ref() };
     // SAFETY: the pointer refers to an element of an array map, which the kernel keeps while the
     // program runs.
     let call = CALLS
         .get_ptr_mut(cookie as u32 & (CALLS_LEN - 1))
         .map(|call| unsafe { &mut *call });
+
     if let (Some(flow), Some(call)) = (
         flow,
         call.filter(|call| cookie != 0 && call.socket_cookie == cookie),
@@ -275,6 +289,7 @@ fn follow_translation(ends: &Ends, key: &mut BackendKey) {
     let Some(pod) = endpoint(&ends.local) else {
         return;
     };
+
     let flow_key = ServiceFlowKey {
         client: ends.local,
         server: ends.remote,

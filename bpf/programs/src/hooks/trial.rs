@@ -36,7 +36,7 @@ pub fn encapsulate(ctx: TcContext) -> i32 {
     ) {
         return DROP;
     }
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     unsafe { bpf_redirect(overlay_interface(), 0) as i32 }
 }
 

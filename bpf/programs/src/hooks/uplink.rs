@@ -58,8 +58,8 @@ pub fn uplink_in_slow(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Packets from the underlay whose destination is no pod: masqueraded replies, calls of services from
-/// outside, and traffic of the node itself.
+/// Handles packets from the underlay that are not addressed to a pod: replies to masqueraded
+/// connections, external traffic to services, and traffic of the node itself.
 #[classifier]
 pub fn uplink_to_node(ctx: TcContext) -> i32 {
     let outcome = to_node(&ctx);
@@ -98,6 +98,8 @@ fn is_behind_tunnel(flow: &Flow, node: NodeNumber) -> bool {
     has_tunnel(node) || flow.is_error() && has_tunnel(ipcache_entry(&flow.origin).node)
 }
 
+/// Handles a packet from the underlay on the slow path: rejects spoofed sources, enforces the
+/// ingress policy of the destination pod, and delivers the packet.
 #[inline(always)]
 fn ingress(ctx: &TcContext) -> Outcome {
     let dropped = |reason| {
@@ -106,9 +108,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
             direction: IN,
         })
     };
+
     if is_copy(ctx, Hook::FromUplink) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
+
     let mut flow = Flow::default();
     let parsed = read_packet(ctx, &mut flow);
     // The prefilter is also checked here, because an uplink may have no XDP program.
@@ -121,6 +125,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
     let Ok(Scope::Network) = parsed else {
         return Ok(PASS);
     };
+
     let generation = generation();
     if endpoint(&flow.source).is_some() {
         // A packet from the underlay cannot come from a pod on this node.
@@ -129,11 +134,13 @@ fn ingress(ctx: &TcContext) -> Outcome {
     let Some(receiver) = endpoint(&flow.destination) else {
         return tail_call(ctx, Step::UplinkToNode, IN);
     };
+
     let sender = sender_entry(&flow.source);
-    // Nodes behind tunnels must use them, and this node's own packets do not come from outside.
+    // Nodes behind a tunnel must use the tunnel, and this node's own packets never arrive here.
     if sender.identity == identity::HOST || is_behind_tunnel(&flow, sender.node) {
         return dropped(Reason::INVALID_SOURCE);
     }
+
     if is_held(ctx, &flow, Hook::FromUplink, None) {
         return Ok(DROP);
     }
@@ -141,6 +148,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         // `to_pod` checks the policy.
         return Ok(PASS);
     }
+
     trace_arrival(
         ctx,
         &flow,
@@ -149,6 +157,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         (sender.identity, receiver.identity),
     );
     let status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
+
     if is_ttl_expired(&flow) {
         let is_sent = reply_with_error(
             ctx,
@@ -163,6 +172,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             Ok(DROP)
         };
     }
+
     let len = ctx.len();
     if status.needs_reply_step() {
         TailCallArgs {
@@ -172,10 +182,12 @@ fn ingress(ctx: &TcContext) -> Outcome {
         .write(ctx);
         return tail_call(ctx, Step::PodReply, IN);
     }
+
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
     count(Reason::FORWARDED, IN, len);
-    // Replies to masqueraded connections arrive with the node's address, so the next packet has other
-    // addresses.
+
+    // An odd generation prevents caching. Replies to masqueraded connections arrive addressed to
+    // the node, so the next packet would not match the translated addresses.
     let generation = generation | u32::from(is_masquerading() && !is_allocated(sender.identity));
     cache_flow(
         ctx,
@@ -220,6 +232,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
     let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
         return Ok(PASS);
     };
+
     let generation = generation();
     let spoofed = Err(Dropped {
         reason: Reason::INVALID_SOURCE,
@@ -230,6 +243,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
     if sender.identity == identity::HOST {
         return spoofed;
     }
+
     let is_tunnelled = has_tunnel(sender.node);
     if is_direct() && !is_tunnelled && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
         reply_to_probe(ctx, &flow).or_drop(IN)?;
@@ -238,12 +252,14 @@ fn to_node(ctx: &TcContext) -> Outcome {
     if !is_tunnelled && is_held(ctx, &flow, Hook::FromUplink, None) {
         return Ok(DROP);
     }
+
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {
             // As for pods: backends behind a tunnel reply through the tunnel.
             if is_behind_tunnel(&flow, sender.node) {
                 return spoofed;
             }
+
             trace_arrival(
                 ctx,
                 &flow,
@@ -258,6 +274,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
             .write(ctx);
             return tail_call(ctx, Step::ExternalReply, IN);
         }
+
         rewrite(
             ctx,
             &mut flow,
@@ -268,6 +285,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
         .or_drop(IN)?;
         return tail_call(ctx, Step::UplinkInSlow, IN);
     }
+
     if is_for_service(&mut flow, Client::EXTERNAL) {
         TailCallArgs {
             peer: identity::UNKNOWN,
@@ -276,6 +294,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
         .write(ctx);
         return tail_call(ctx, Step::ExternalDnat, IN);
     }
+
     if is_unused(&flow.destination) || would_loop(ctx, &flow) {
         // The node would send the packet back to the gateway.
         return Ok(if refuse(ctx, &flow, IN) {
@@ -284,6 +303,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
             DROP
         });
     }
+
     forget_external_flow(&flow);
     datagrams::observe_reply(
         ctx,
@@ -291,42 +311,50 @@ fn to_node(ctx: &TcContext) -> Outcome {
         datagrams::Client::Node,
         ConntrackStatus::default(),
     );
-    // A port in the masquerading range may belong to a pod in a moment.
+
+    // Do not cache a port in the masquerading range, which may be assigned to a pod at any time.
     if !may_be_masquerade_reply(&flow) {
         cache_node_flow(ctx, &flow, generation, Hook::FromUplink);
     }
     Ok(PASS)
 }
 
+/// Handles a packet to the underlay on the slow path: masquerades pod traffic, and restores the
+/// service address in the node's replies to external clients.
 #[inline(always)]
 fn egress(ctx: &TcContext) -> Outcome {
     const OUT: Direction = Direction::Egress;
+
     let mut flow = Flow::default();
     let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
         return Ok(PASS);
     };
+
     let generation = generation();
     let Some(sender) = endpoint(&flow.source) else {
-        // From the node itself, which may be the backend of an external client.
+        // The packet comes from the node itself, which may be the backend of an external client.
         if reverse_dnat_external(ctx, &mut flow)
             .or_drop(OUT)?
             .is_none()
         {
             // TCP replies pass, because the network of a client may overlap with a service CIDR.
             if may_open_connection(&flow) && is_unused(&flow.destination) {
-                // SAFETY: the helper takes two numbers.
-                let back = || unsafe { bpf_redirect(interface(ctx), BPF_F_INGRESS.into()) } as i32;
+                // SAFETY: the helper takes only integer arguments.
+                let redirect_to_stack =
+                    || unsafe { bpf_redirect(interface(ctx), BPF_F_INGRESS.into()) } as i32;
                 return Ok(if refuse(ctx, &flow, OUT) {
-                    back()
+                    redirect_to_stack()
                 } else {
                     DROP
                 });
             }
+
             datagrams::observe_request(&flow, datagrams::Client::Node, ConntrackStatus::default());
             cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         }
         return Ok(PASS);
     };
+
     // From any other interface than the pod's, the source is spoofed.
     if sender.interface != arrival_interface(ctx) {
         return Err(Dropped {
@@ -334,6 +362,7 @@ fn egress(ctx: &TcContext) -> Outcome {
             direction: OUT,
         });
     }
+
     let receiver = ipcache_entry(&flow.destination).identity;
     // Without direct routing, the network does not know pod addresses. Clouds drop packets from such sources.
     let is_node = receiver == identity::REMOTE_NODE && is_direct();
@@ -341,6 +370,7 @@ fn egress(ctx: &TcContext) -> Outcome {
         cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         return Ok(PASS);
     }
+
     if let Translation::To(source) = masquerade_source(
         &mut flow,
         MasqueradeClient::pod(sender.tag(), interface(ctx)),
@@ -349,6 +379,7 @@ fn egress(ctx: &TcContext) -> Outcome {
     {
         rewrite(ctx, &mut flow, End::Source, &source.address, source.port).or_drop(OUT)?;
     }
+
     trace_untracked(
         ctx,
         &flow,

@@ -6,10 +6,12 @@
 //!              drop              └────────────────┴─────────────┴─► unchanged, on to tc
 //! ```
 //!
-//! - It decides with the same functions and maps as [tc](super::external_services). So either may forward any packet of a
-//!   connection.
-//! - It changes a packet only when it is sure to send it. tc handles all the rest, and reports the errors.
-//! - If it has selected a backend, tc finds that in the maps. A second selection would prefer some backends.
+//! - The XDP program uses the same functions and maps as [tc](super::external_services), so either
+//!   program may forward any packet of a connection.
+//! - XDP changes a packet only when it is sure to send the packet. tc handles all other packets,
+//!   and reports the errors.
+//! - If XDP has selected a backend, tc finds that backend in the maps. Selecting a second time
+//!   would skew the load distribution.
 
 use aya_ebpf::{
     bindings::{
@@ -53,7 +55,7 @@ use crate::state::tables::{Maps, encrypted, has_tunnel, ipcache_entry, sender_en
 pub struct Passage {
     flow: Flow,
     backend: ServiceFlow,
-    /// Without a destination, the packet needs none.
+    /// The tunnel to the backend. Its destination is unset if the packet needs no tunnel.
     tunnel: Tunnel,
     /// The first 12 bytes of the frame to the next hop.
     macs: [u32; 3],
@@ -71,19 +73,22 @@ pub fn xdp_uplink(ctx: XdpContext) -> u32 {
     let Some(passage) = PASSAGE.get_ptr_mut(0) else {
         return XDP_PASS;
     };
-    // SAFETY: this CPU's own value, see `metrics`.
+    // SAFETY: the value belongs to this CPU, and packet programs do not interrupt each other.
     let passage = unsafe { &mut *passage };
+
     passage.flow.version = 0;
     let parsed = read_xdp_packet(ctx.ctx, &mut passage.flow);
     if parsed != LINK_LOCAL && is_prefiltered(&passage.flow) != 0 {
         return drop_packet(&ctx, &passage.flow, Reason::PREFILTERED);
     }
+
     if parsed != 0 || is_for_xdp(ctx.ctx, passage) == 0 {
         return XDP_PASS;
     }
     if find_external_backend(&ctx, &mut passage.flow, &mut passage.backend) != Ok(true) {
         return XDP_PASS;
     }
+
     if find_way(ctx.ctx, passage) == 0 {
         leave_to_tc(passage);
         return XDP_PASS;
@@ -110,13 +115,14 @@ fn frame_len(ctx: *mut xdp_md) -> u32 {
     unsafe { bpf_xdp_get_buff_len(ctx) as u32 }
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// Returns 1 for a plain packet of a client outside of the mesh, unless it may be a reply.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(Passage {
         flow,
         tunnel,
@@ -126,6 +132,7 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     else {
         return 0;
     };
+
     let client = sender_entry(&flow.source);
     if !is_outsider(client) || may_be_masquerade_reply(flow) || wants_arrivals() {
         return 0;
@@ -133,6 +140,7 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     let Some(len) = plain_len(&Linear::of_xdp(&XdpContext::new(ctx)), flow) else {
         return 0;
     };
+
     tunnel.inner_len = len;
     identities[0] = client.identity;
     let is_for_xdp = u32::from(len) + ETHERNET_LEN as u32 <= frame_len(ctx)
@@ -145,7 +153,8 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(Passage {
         flow,
         backend,
@@ -157,13 +166,15 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     else {
         return 0;
     };
+
     set_backend(flow, backend);
     let receiver = ipcache_entry(&backend.address);
     identities[1] = receiver.identity;
     *node = receiver.node;
     tunnel.destination = Address::default();
+
     let mut len = u32::from(tunnel.inner_len);
-    let mut to = backend.address;
+    let mut route_destination = backend.address;
     if receiver.node != NodeNumber::NONE
         && (!is_direct() || backend.has_dsr() || has_tunnel(receiver.node))
     {
@@ -175,9 +186,10 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         else {
             return 0;
         };
+
         tunnel.source = source;
         tunnel.destination = underlay;
-        to = underlay;
+        route_destination = underlay;
         len += tunnel.overhead() as u32;
     } else if backend.has_dsr()
         || receiver.node == NodeNumber::NONE && receiver.identity != identity::REMOTE_NODE
@@ -185,17 +197,18 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         // The backend is on this node or outside the mesh. XDP would let the neighbour entry of an outside server expire.
         return 0;
     } else {
-        tunnel.source = masquerading(ctx, receiver.node).address(flow.version);
+        tunnel.source = masquerade_client(ctx, receiver.node).address(flow.version);
     }
-    if encrypted(&to).is_some() {
+
+    if encrypted(&route_destination).is_some() {
         0
     } else {
-        route_back(ctx, &tunnel.source, &to, len, macs)
+        route_back(ctx, &tunnel.source, &route_destination, len, macs)
     }
 }
 
 #[inline(always)]
-fn masquerading(ctx: *mut xdp_md, node_of_backend: NodeNumber) -> MasqueradeClient {
+fn masquerade_client(ctx: *mut xdp_md, node_of_backend: NodeNumber) -> MasqueradeClient {
     match node_of_backend {
         // SAFETY: the kernel passes a valid context.
         NodeNumber::NONE => MasqueradeClient::external(unsafe { (*ctx).ingress_ifindex }),
@@ -203,11 +216,11 @@ fn masquerading(ctx: *mut xdp_md, node_of_backend: NodeNumber) -> MasqueradeClie
     }
 }
 
-/// Makes the entry that the selected backend needs to stay valid.
+/// Tracks the connection of a packet that is left to tc, so that the backend selection stays valid.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(Passage {
         flow,
         backend,
@@ -217,6 +230,7 @@ pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
     else {
         return 0;
     };
+
     if is_syn(flow)
         || !Maps.has_connection(
             &flow.connection(Direction::Egress, 0),
@@ -233,28 +247,33 @@ pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(passage) = (unsafe { passage.as_mut() }) else {
         return XDP_PASS.into();
     };
+
     let [client, backend] = passage.identities;
     let Ok(status) = track_request(&passage.flow, backend, passage.backend.has_dsr()) else {
         return XDP_PASS.into();
     };
+
     // XDP takes no further samples of UDP, because each datagram would need a lookup.
     if status.contains(ConntrackStatus::UPDATED) {
         let has_dsr = passage.backend.has_dsr();
         observe_external(&XdpContext::new(ctx), &passage.flow, status, has_dsr);
     }
+
     if !passage.backend.has_dsr() {
         let Ok(Translation::To(source)) =
-            masquerade_source(&mut passage.flow, masquerading(ctx, passage.node))
+            masquerade_source(&mut passage.flow, masquerade_client(ctx, passage.node))
         else {
             return XDP_PASS.into();
         };
         passage.flow.source = source.address;
         passage.flow.source_port = source.port;
     }
+
     let len = frame_len(ctx);
     let point = if passage.tunnel.destination.is_none() {
         TracePoint::ToNetwork
@@ -262,9 +281,11 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         TracePoint::ToOverlay
     };
     trace_xdp(ctx, &passage.flow, point, (client, backend), status);
+
     if rewrite_packet(ctx, passage) == 0 || add_headers(ctx, passage) == 0 {
         return drop_packet(&XdpContext::new(ctx), &passage.flow, Reason::WRITE_FAILED).into();
     }
+
     count(Reason::FORWARDED, Direction::Egress, len);
     count(Reason::ACCELERATED, Direction::Egress, len);
     XDP_TX.into()
@@ -274,7 +295,7 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rewrite_packet(ctx: *mut xdp_md, passage: *const Passage) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(Passage { flow, backend, .. }) = (unsafe { passage.as_ref() }) else {
         return 0;
     };
@@ -291,7 +312,8 @@ pub extern "C" fn rewrite_packet(ctx: *mut xdp_md, passage: *const Passage) -> u
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(Passage {
         flow,
         backend,
@@ -302,6 +324,7 @@ pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     else {
         return 0;
     };
+
     let packet = || Linear::of_xdp(&XdpContext::new(ctx));
     if !tunnel.destination.is_none() {
         (tunnel.vni, tunnel.inner_macs) = if backend.has_dsr() {
@@ -314,6 +337,7 @@ pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
             .ports(flow.source_port, flow.destination_port);
         tunnel.hash = (hash.end() >> 32) as u16;
         tunnel.port = overlay_port() as u16;
+
         // SAFETY: the helpers take nothing, or the context and a number.
         let is_longer = unsafe {
             tunnel.identification = bpf_get_prandom_u32() as u16;
@@ -323,5 +347,6 @@ pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
             return 0;
         }
     }
+
     packet().set_words(0, *macs).is_some().into()
 }

@@ -1,4 +1,5 @@
-//! What the answers of backends mean for [handshakes](landbridge_bpf_verdict::handshake) and for limits of connections.
+//! Applies the replies of backends to [handshakes](landbridge_bpf_verdict::handshake) and to
+//! connection limits.
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
@@ -26,18 +27,18 @@ fn sequence(skb: *mut __sk_buff, flow: &Flow) -> Option<u32> {
     u32::try_from(syn_sequence_global(skb, flow)).ok()
 }
 
-/// See [`sequence`]. Returns a larger number if there is none.
+/// See [`sequence`]. Returns `u64::MAX` if the packet has no SYN sequence number.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let flow = unsafe { flow.as_ref() };
     flow.and_then(|flow| syn_sequence(&Frame(&TcContext::new(skb)), flow))
         .map_or(u64::MAX, u64::from)
 }
 
-/// What a handshake needs of its SYN: the sequence number, and above it whether there is data. One number, so that global
-/// functions can take it in place of a context of tc or of XDP.
+/// A summary of a SYN: the sequence number in the lower half, and a flag for payload in bit 32. It
+/// is a single word so that global functions can take it instead of a tc or XDP context.
 #[derive(Clone, Copy)]
 pub struct Syn(pub u64);
 
@@ -47,7 +48,7 @@ impl Syn {
 
     #[inline(always)]
     fn read(packet: &impl Packet, flow: *const Flow) -> Self {
-        // SAFETY: null or valid, see `tables`.
+        // SAFETY: the verifier guarantees that pointer arguments are null or valid.
         let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| is_whole_syn(flow)) else {
             return Self::NONE;
         };
@@ -72,7 +73,7 @@ impl Syn {
     }
 }
 
-/// A context of tc or of XDP.
+/// Reads TCP sequence numbers from either a tc or an XDP context.
 pub trait ReadSyn {
     fn syn(&self, flow: &Flow) -> Syn;
 
@@ -107,7 +108,7 @@ impl ReadSyn for XdpContext {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn sequence_numbers_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let flow = unsafe { flow.as_ref() };
     flow.map_or(0, |flow| {
         SequenceNumbers::read(&Frame(&TcContext::new(skb)), flow).0
@@ -117,7 +118,7 @@ pub extern "C" fn sequence_numbers_global(skb: *mut __sk_buff, flow: *const Flow
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn xdp_sequence_numbers_global(ctx: *mut xdp_md, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let flow = unsafe { flow.as_ref() };
     flow.map_or(0, |flow| {
         SequenceNumbers::read(&XdpFrame(&XdpContext::new(ctx)), flow).0
@@ -136,8 +137,9 @@ pub extern "C" fn xdp_syn_global(ctx: *mut xdp_md, flow: *const Flow) -> u64 {
     Syn::read(&XdpFrame(&XdpContext::new(ctx)), flow).0
 }
 
-/// Looks at a packet after the check at an endpoint. `checked` is the result of that: a drop reason, or a [`ConntrackStatus`] in
-/// the second byte. Returns it, or the reason to drop an answer.
+/// Updates handshakes and connection limits after the policy check at an endpoint. `checked` is the
+/// result of the check: a drop reason, or a [`ConntrackStatus`] in the second byte. Returns
+/// `checked`, or a drop reason if the client must not get a backend's reply.
 #[inline(always)]
 pub fn after_check(ctx: &TcContext, flow: &Flow, tag: u16, is_ingress: bool, checked: u64) -> u64 {
     if is_control_packet(flow) {
@@ -161,6 +163,7 @@ pub fn check_external_reply(
         datagrams::observe_reply(ctx, flow, Client::External, status);
         return Ok(());
     }
+
     let status = status
         .union(ConntrackStatus::REPLY)
         .union(ConntrackStatus::TRANSLATED);
@@ -177,10 +180,11 @@ pub extern "C" fn after_check_global(
     ingress: u32,
     checked: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return checked;
     };
+
     let reason = Reason(checked as u8);
     let status = ConntrackStatus((checked >> 8) as u8);
     if reason != Reason::FORWARDED {
@@ -193,12 +197,14 @@ pub extern "C" fn after_check_global(
         }
         return checked;
     }
+
     // Only the client's side of a connection matters.
     if status.contains(ConntrackStatus::REPLY) != (ingress != 0) {
         return checked;
     }
+
     // After the client's FIN, the backend may still send.
-    let closing = if ingress != 0 {
+    let closing_flags = if ingress != 0 {
         tcp::FIN | tcp::RST
     } else {
         tcp::RST
@@ -209,10 +215,15 @@ pub extern "C" fn after_check_global(
     } else {
         flow.source_port
     });
-    let is_of_proxy = status.contains(ConntrackStatus::PROXIED) && client_port >= Proxy::FIRST_PORT;
-    if flow.tcp_flags & closing != 0 && status.contains(ConntrackStatus::UPDATED) && !is_of_proxy {
+    let is_proxy_connection =
+        status.contains(ConntrackStatus::PROXIED) && client_port >= Proxy::FIRST_PORT;
+    if flow.tcp_flags & closing_flags != 0
+        && status.contains(ConntrackStatus::UPDATED)
+        && !is_proxy_connection
+    {
         give_back_global(flow, ingress);
     }
+
     if ingress != 0 && is_withheld(skb, flow, tag, status) {
         Reason::TRIED_ELSEWHERE.0.into()
     } else {
@@ -240,7 +251,8 @@ pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
     })
 }
 
-/// Applies the reply of a backend to its handshake, if it has one. Returns whether the client must not get it.
+/// Applies a backend's reply to the matching handshake, if any. Returns true if the reply must be
+/// withheld from the client.
 #[inline(always)]
 fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStatus) -> bool {
     let Some(sequence) = sequence(skb, flow) else {
@@ -249,18 +261,19 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
     let Some(handshake) = handshake(&flow.destination, sequence) else {
         return false;
     };
-    let number = try_of_global(handshake, flow) as u32;
-    if number >= MAX_TRIES.into() {
+    let attempt = try_of_global(handshake, flow) as u32;
+    if attempt >= MAX_TRIES.into() {
         return false;
     }
+
     let answer = if flow.tcp_flags & tcp::SYN != 0 {
-        Event::Accepted(number)
+        Event::Accepted(attempt)
     } else {
-        Event::Refused(number)
+        Event::Refused(attempt)
     };
-    let before = state_of(handshake);
+    let previous_state = state_of(handshake);
     let state = apply(handshake, answer);
-    if state.present() < before.present() {
+    if state.present() < previous_state.present() {
         return_to_backend_global(
             handshake,
             flow,
@@ -268,6 +281,7 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
             status.contains(ConntrackStatus::TRANSLATED).into(),
         );
     }
+
     let passes = state.passes(answer);
     // Keep the handshake after several attempts, because other backends may still answer.
     if passes && !state.is_redirected() {
@@ -280,12 +294,13 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(handshake), Some(flow)) = (unsafe { (handshake.as_mut(), flow.as_ref()) }) else {
         return MAX_TRIES.into();
     };
-    let is_sender = |number: &u32| {
-        tried(handshake, *number).is_some_and(|backend| {
+
+    let is_sender = |attempt: &u32| {
+        tried(handshake, *attempt).is_some_and(|backend| {
             backend.address == flow.origin && backend.port == flow.source_port
         })
     };
@@ -304,10 +319,11 @@ pub extern "C" fn return_to_backend_global(
     tag: u32,
     is_translated: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(handshake), Some(answer)) = (unsafe { (handshake.as_ref(), answer.as_ref()) }) else {
         return 0;
     };
+
     let key = ServiceFlowKey {
         client: answer.destination,
         server: handshake.called,
@@ -321,6 +337,7 @@ pub extern "C" fn return_to_backend_global(
         Maps.remove_service_flow(&key);
         return 0;
     }
+
     let has_alias = answer.destination_port != handshake.client_port;
     let client_port = if has_alias {
         answer.destination_port
@@ -342,11 +359,11 @@ pub extern "C" fn return_to_backend_global(
     .into()
 }
 
-/// Returns the place of a closed connection to the limit of its backend.
+/// Credits a closed connection back to the connection limit of its backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn give_back_global(flow: *const Flow, is_reply: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };

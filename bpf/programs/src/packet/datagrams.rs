@@ -95,11 +95,11 @@ fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts
 
 #[inline(always)]
 fn is_udp(flow: *const Flow) -> bool {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     unsafe { flow.as_ref() }.is_some_and(|flow| flow.protocol == protocol::UDP)
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// Looks at a packet that a pod sends and that its policy allows. `peer` is the identity of the destination. The lowest byte of
 /// `status` is a [`ConntrackStatus`], and any higher bit says that the packet goes to the proxy.
@@ -157,7 +157,7 @@ pub extern "C" fn observe_to_pod(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_request_global(flow: *const Flow, kind: u32, status: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -188,7 +188,7 @@ pub extern "C" fn observe_reply_global(
     kind: u32,
     status: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -216,7 +216,7 @@ pub extern "C" fn observe_reply_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_refusal_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -230,7 +230,7 @@ pub extern "C" fn is_refusal_global(skb: *mut __sk_buff, flow: *const Flow) -> u
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_ejected_backend_global(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -262,7 +262,7 @@ pub extern "C" fn has_ejected_backend_global(flow: *const Flow, tag: u32) -> u64
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forget_backend_global(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };

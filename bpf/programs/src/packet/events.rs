@@ -90,8 +90,8 @@ fn event_cost(kind: u8, now: u64) -> Option<u32> {
 fn reserve<T>(kind: u8, time: u64) -> Option<RingBufEntry<T>> {
     let cost = event_cost(kind, time)?;
     let budget = EVENT_BUDGET.get_ptr_mut(0)?;
-    // SAFETY: this CPU's own value, see `metrics`. A packet may interrupt a socket program here; at worst,
-    // one event too many is emitted.
+    // SAFETY: the value belongs to this CPU, and packet programs do not interrupt each other. A
+    // packet may interrupt a socket program here; at worst, one event too many is emitted.
     let budget = unsafe { &mut *budget };
     if !budget::spend(budget, time, cost) {
         return None;
@@ -155,7 +155,7 @@ fn write_packet_event(
     identities: u64,
     about: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -221,7 +221,7 @@ pub extern "C" fn emit_socket_event(
     cookie: u64,
     about: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(translation) = (unsafe { translation.as_ref() }) else {
         return 0;
     };
@@ -263,7 +263,7 @@ pub fn trace_translation(flow: &Flow, backend: &ServiceFlow) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn emit_translation_event(flow: *const Flow, backend: *const ServiceFlow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(backend)) = (unsafe { flow.as_ref() }, unsafe { backend.as_ref() })
     else {
         return 0;
@@ -438,7 +438,7 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
     let Some(slot) = DROPPED.get_ptr_mut(0) else {
         return 0;
     };
-    // SAFETY: this CPU's own value, see `metrics`.
+    // SAFETY: the value belongs to this CPU, and packet programs do not interrupt each other.
     let flow = unsafe { &mut *slot };
     *flow = Flow::default();
     read_packet_global(skb, flow);

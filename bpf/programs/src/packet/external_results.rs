@@ -44,7 +44,7 @@ pub extern "C" fn observe_segment_global(
     numbers: u64,
     has_dsr: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(state)) = (unsafe { flow.as_ref() }, progress_at(index)) else {
         return 0;
     };
@@ -77,7 +77,7 @@ const SENT_SYN: u32 = u32::MAX;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_dsr: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -99,7 +99,7 @@ pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_ds
 pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding: u32) -> u64 {
     use ConnectResult::{Accepted, Failed, Late, Responded, Stalled, Unanswered};
 
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };

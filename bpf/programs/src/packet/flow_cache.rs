@@ -1,9 +1,9 @@
 //! The fast path: forwards packets of cached flows. See [`flow_cache`](landbridge_bpf_verdict::flow_cache)
 //! for the rules.
 //!
-//! Most programs at interfaces consist of it, and continue with their slow path for all other packets. It
-//! makes as few function calls as possible, since on many machines a return costs as much as ten other
-//! instructions.
+//! Most programs at interfaces contain only the fast path, and tail-call their slow path for all
+//! other packets. The fast path makes as few function calls as possible, since on many machines a
+//! return costs as much as ten other instructions.
 
 use aya_ebpf::{
     btf_maps::Array,
@@ -50,7 +50,8 @@ fn cache_slot(key: &FlowKey) -> Option<*mut CachedFlow> {
     KNOWN_FLOWS.get_ptr_mut(cpu * KNOWN_FLOWS_LEN + slot_index(key))
 }
 
-/// Returns the generation of the maps. Read it before any of them, so that a change in between is noticed.
+/// Returns the generation of the maps. Read the generation before any other map, so that a
+/// concurrent change is noticed.
 #[inline(always)]
 pub fn generation() -> u32 {
     // An odd generation is never valid.
@@ -63,11 +64,14 @@ pub fn fast_path(ctx: &TcContext, hook: Hook, step: Step, direction: Direction) 
     if is_uplink(hook as u8) && belongs_to_vlan(ctx) {
         return PASS;
     }
-    // A tag would stay on the packet, so that a pod could send to any VLAN of the uplink, without masquerading.
+
+    // Drop VLAN-tagged pod packets. The tag would stay on the packet, and let a pod send to any
+    // VLAN of the uplink without masquerading.
     // SAFETY: the kernel passes a valid context.
     if hook as u8 == Hook::FromPod as u8 && unsafe { (*ctx.skb.skb).vlan_present } != 0 {
         return finish(ctx, Err(Reason::UNSUPPORTED_PROTOCOL).or_drop(direction));
     }
+
     let outcome = match forward_cached(ctx, hook) {
         Some(outcome) => outcome,
         None => tail_call(ctx, step, direction),
@@ -87,7 +91,8 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     if is_uplink(hook as u8) {
         merge_tunnel_flows(&mut key, overlay_port() as u16);
     }
-    // SAFETY: this CPU's own slot, see `metrics`.
+
+    // SAFETY: the slot belongs to this CPU, and packet programs do not interrupt each other.
     let cached = unsafe { &*cache_slot(&key)? };
     let generation = generation();
     #[cfg(feature = "trial")]
@@ -100,6 +105,7 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     if !is_valid(cached, &key, generation, unsafe { bpf_jiffies64() }) {
         return None;
     }
+
     if hook as u8 == Hook::FromOverlay as u8 {
         let TunnelKey { identity, source } = read_key(ctx.skb.skb)?;
         if identity != cached.identity || source != cached.tunnel_remote {
@@ -112,6 +118,7 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     {
         return None;
     }
+
     Some(forward(ctx, hook, cached, &headers))
 }
 
@@ -139,6 +146,7 @@ fn exceeds_mtu(ctx: &TcContext, cached: &CachedFlow, headers: &Headers) -> bool 
     if mtu == 0 || ctx.len() <= mtu + ETHERNET_LEN as u32 {
         return false;
     }
+
     // SAFETY: the kernel passes a valid context.
     let segment = unsafe { (*ctx.skb.skb).gso_size };
     segment == 0 || u32::from(headers.len) + segment > mtu + ETHERNET_LEN as u32
@@ -153,6 +161,7 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
     if cached.forward_to == PASS_THROUGH || hook as u8 == Hook::ToUplink as u8 {
         return Ok(PASS);
     }
+
     if hook as u8 == Hook::FromPod as u8 {
         count(Reason::FORWARDED, Direction::Egress, len);
     }
@@ -163,6 +172,7 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
         count(Reason::FORWARDED, Direction::Ingress, len);
         return Ok(redirect_to_pod(cached.interface));
     }
+
     // Only packets of pods have other actions.
     if hook as u8 != Hook::FromPod as u8 {
         return Ok(PASS);
@@ -173,7 +183,7 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
                 return Err(Reason::WRITE_FAILED).or_drop(Direction::Egress);
             }
             ctx.set_mark(TUNNEL_KEY_SET);
-            // SAFETY: the helper takes two numbers.
+            // SAFETY: the helper takes only integer arguments.
             Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
         }
         UPLINK => {
@@ -211,6 +221,7 @@ pub fn cache_flow(
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
         return;
     }
+
     let interface = u64::from(arrival_of(ctx, hook));
     let packed = interface
         | (action as u64) << 32
@@ -239,15 +250,17 @@ pub extern "C" fn cache_flow_global(
     pod: *const Endpoint,
     tunnel: *const Address,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), pod, tunnel) = (unsafe { (flow.as_ref(), pod.as_ref(), tunnel.as_ref()) })
     else {
         return 0;
     };
+
     let generation = generation_and_target as u32;
     if !is_cacheable(flow, ConntrackStatus((packed >> 40) as u8), generation) {
         return 0;
     }
+
     let hook = (packed >> 36) as u8 & 0xf;
     let action = (packed >> 32) as u16 & 0xf;
     let mut key = flow_key(flow, packed as u32, hook);
@@ -259,11 +272,12 @@ pub extern "C" fn cache_flow_global(
     {
         return 0;
     }
+
     // Without a slot, the next packet takes the slow path.
     let Some(cached) = cache_slot(&key) else {
         return 0;
     };
-    // SAFETY: this CPU's own slot, see `metrics`.
+    // SAFETY: the slot belongs to this CPU, and packet programs do not interrupt each other.
     let cached = unsafe { &mut *cached };
     cached.key = key;
     cached.generation = generation;
@@ -274,10 +288,12 @@ pub extern "C" fn cache_flow_global(
     let target = (generation_and_target >> 32) as u32;
     cached.identity = target;
     cached.interface = target;
+
     if let Some(pod) = pod {
         cached.interface = pod.interface;
         cached.mac_addresses = *mac_addresses_of(pod);
-        // The fast path bypasses queueing disciplines. An odd generation is never valid.
+        // The fast path bypasses queueing disciplines, so a rate-limited pod must not use it.
+        // Subtracting the flag bit makes the generation odd, and thus invalid, without a branch.
         const _: () = assert!(Endpoint::RATE_LIMITED == 2);
         cached.generation = generation.wrapping_sub(pod.flags >> 1 & 1);
     }

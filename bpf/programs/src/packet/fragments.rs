@@ -1,4 +1,4 @@
-//! Holds fragments that overtake the first one of their datagram, which has the ports.
+//! Holds fragments that arrive before the first fragment of their datagram, which has the ports.
 //!
 //! ```text
 //!  later fragment ─► HELD_FRAGMENTS ─────────────────────┐
@@ -54,8 +54,9 @@ pub fn is_copy(ctx: &TcContext, hook: Hook) -> bool {
     mark(ctx) == COPY + hook as u32
 }
 
-/// Returns whether a packet is held, so that the program has to drop it without a count. Lets held ones follow a first
-/// fragment. The caller has checked the source.
+/// Returns whether a fragment was stored for later, in which case the program drops the packet
+/// without counting a drop. A first fragment triggers the release of held fragments. The caller
+/// must have validated the source address.
 #[inline(always)]
 pub fn is_held(ctx: &TcContext, flow: &Flow, hook: Hook, tunnel: Option<&TunnelKey>) -> bool {
     let tunnel = tunnel.map_or(core::ptr::null(), core::ptr::from_ref);
@@ -71,6 +72,7 @@ pub fn read_arrival_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), R
     if mark(ctx) != HAS_TUNNEL_KEY {
         return read_tunnel_key(ctx, tunnel);
     }
+
     ctx.set_mark(0);
     // SAFETY: the kernel passes a valid context.
     let word = |index: usize| unsafe { (&raw const (*ctx.skb.skb).cb[index]).read_volatile() };
@@ -100,14 +102,14 @@ pub extern "C" fn is_held_global(
 ) -> u64 {
     let ctx = TcContext::new(skb);
     let queue = hook.wrapping_sub(1);
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue))
     else {
         return 0;
     };
 
     if !must_wait(&Maps, flow) {
-        // SAFETY: a value of a map. The time is a single word.
+        // SAFETY: `slots` points to a map value, and the timestamp is a single word.
         if flow.fragment == Fragment::FIRST && is_recent(unsafe { (*slots).last_time }, flow.time) {
             send_copy(&ctx, hook);
         }
@@ -128,12 +130,14 @@ pub extern "C" fn is_held_global(
     ) else {
         return 0;
     };
+
     // SAFETY: a slot that this CPU has marked as busy is its own, and has room for the frame.
     unsafe {
-        let before = state.read_volatile();
-        if before == BUSY || !compare_exchange(state, before, BUSY) {
+        let previous_state = state.read_volatile();
+        if previous_state == BUSY || !compare_exchange(state, previous_state, BUSY) {
             return 0;
         }
+
         if bpf_skb_load_bytes(skb.cast(), 0, (&raw mut (*held).frame).cast(), len) != 0 {
             state.write_volatile(FREE);
             return 0;
@@ -145,6 +149,7 @@ pub extern "C" fn is_held_global(
         }
         compare_exchange(state, BUSY, held_state(flow));
     }
+
     // The first fragment may have passed another CPU meanwhile.
     if !must_wait(&Maps, flow) {
         send_copy(&ctx, hook);
@@ -163,36 +168,39 @@ fn frame_len(len: u32) -> Option<u32> {
 /// Lets a copy of the packet arrive at its hook, after the packet itself.
 #[inline(always)]
 fn send_copy(ctx: &TcContext, hook: u32) {
-    let own = mark(ctx);
+    let original_mark = mark(ctx);
     ctx.set_mark(COPY + hook);
     // SAFETY: the helper takes the context and two numbers. If it fails, held fragments are lost like any packet.
     unsafe { bpf_clone_redirect(ctx.skb.skb, interface(ctx), BPF_F_INGRESS.into()) };
-    ctx.set_mark(own);
+    ctx.set_mark(original_mark);
 }
 
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
+
     let hook = mark(ctx).wrapping_sub(COPY);
     let mut flow = Flow::default();
     read_packet(ctx, &mut flow).or_drop(IN)?;
     let Some(slots) = HELD_SLOTS.get_ptr_mut(hook.wrapping_sub(1)) else {
         return Ok(DROP);
     };
-    let own = held_state(&flow);
+
+    let datagram_state = held_state(&flow);
     let mut slot = 0;
-    // SAFETY: a value of a map, whose states are single words.
+    // SAFETY: `slots` points to a map value, and each state is a single word.
     while slot < SLOTS
         && !is_held_for(
             unsafe { (&raw const (*slots).states[slot as usize]).read_volatile() },
-            own,
+            datagram_state,
         )
     {
         slot += 1;
     }
-    if slot == SLOTS || take_global(ctx.skb.skb, hook, slot, own) == 0 {
+    if slot == SLOTS || take_global(ctx.skb.skb, hook, slot, datagram_state) == 0 {
         return Ok(DROP);
     }
+
     const FROM_POD: u32 = Hook::FromPod as u32;
     const FROM_OVERLAY: u32 = Hook::FromOverlay as u32;
     ctx.set_mark(if hook == FROM_OVERLAY {
@@ -207,10 +215,16 @@ fn release(ctx: &TcContext) -> Outcome {
     }
 }
 
-/// Replaces a packet by the fragment in a slot, and sends a copy for the next one before. Returns 0 if that fails.
+/// Overwrites a packet with the fragment in a slot, after sending a copy of the packet to release
+/// the next fragment. Returns 0 on failure.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn take_global(skb: *mut __sk_buff, hook: u32, slot: u32, own: u64) -> u64 {
+pub extern "C" fn take_global(
+    skb: *mut __sk_buff,
+    hook: u32,
+    slot: u32,
+    datagram_state: u64,
+) -> u64 {
     let queue = hook.wrapping_sub(1);
     let slot = slot % SLOTS;
     let (Some(slots), Some(held)) = (
@@ -219,14 +233,18 @@ pub extern "C" fn take_global(skb: *mut __sk_buff, hook: u32, slot: u32, own: u6
     ) else {
         return 0;
     };
+
     send_copy(&TcContext::new(skb), hook);
     // SAFETY: a slot that this CPU has marked as busy is its own. The kernel passes a valid context.
     unsafe {
         let state = &raw mut (*slots).states[slot as usize];
-        let before = state.read_volatile();
-        if !is_held_for(before, own) || !compare_exchange(state, before, BUSY) {
+        let previous_state = state.read_volatile();
+        if !is_held_for(previous_state, datagram_state)
+            || !compare_exchange(state, previous_state, BUSY)
+        {
             return 0;
         }
+
         let is_resized = bpf_skb_change_tail(skb, (*held).len, 0) == 0;
         let frame = (&raw const (*held).frame).cast();
         let store = |len| bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_RECOMPUTE_CSUM.into()) == 0;
@@ -234,6 +252,7 @@ pub extern "C" fn take_global(skb: *mut __sk_buff, hook: u32, slot: u32, own: u6
         for index in 0..5 {
             (&raw mut (*skb).cb[index]).write_volatile((*held).tunnel[index]);
         }
+
         compare_exchange(state, BUSY, FREE);
         is_taken.into()
     }

@@ -240,7 +240,8 @@ pub extern "C" fn read_xdp_packet(ctx: *mut xdp_md, flow: *mut Flow) -> u64 {
 
 #[inline(always)]
 fn read_frame(frame: &impl Packet, flow: *mut Flow) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return u64::from(Reason::INVALID_PACKET.0);
     };
@@ -317,7 +318,7 @@ pub extern "C" fn redirect_to_endpoint(skb: *mut __sk_buff, interface: u32, flag
     }
     // It is at the node's side, behind `to_pod`.
     TcContext::new(skb).set_mark(DELIVERED);
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     unsafe { bpf_redirect(interface, 0) as u64 }
 }
 
@@ -357,7 +358,7 @@ pub extern "C" fn apply_hop_global(
     version: u32,
     links: *const [u32; 3],
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(links) = (unsafe { links.as_ref() }) else {
         return 1;
     };
@@ -440,7 +441,7 @@ fn write_hop(ctx: &TcContext, version: u32, links: &[u32; 3]) -> Result<(), i64>
 /// Redirects a packet to the pod's side of an interface, unchanged.
 #[inline(always)]
 pub fn redirect_to_pod(interface: u32) -> i32 {
-    // SAFETY: the helper takes two numbers.
+    // SAFETY: the helper takes only integer arguments.
     unsafe { bpf_redirect_peer(interface, 0) as i32 }
 }
 

@@ -49,7 +49,7 @@ pub fn tunnel_mtu_error(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };

@@ -101,7 +101,8 @@ pub extern "C" fn check_endpoint_global(
     flow: *mut Flow,
     peer: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`, and the caller lends the flow.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the flow exclusively.
     let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_mut() })
     else {
         return u64::from(Reason::POLICY_DENIED.0);
@@ -156,7 +157,7 @@ pub extern "C" fn report_verdict_global(
     flow: *const Flow,
     outcome_and_peer: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     if let (Some(endpoint), Some(flow)) = (unsafe { endpoint.as_ref() }, unsafe { flow.as_ref() }) {
         let identities = (endpoint.identity, (outcome_and_peer >> 32) as u32);
         events::policy_verdict(

@@ -32,7 +32,7 @@ pub fn reply_to_probe(ctx: &TcContext, flow: &Flow) -> Result<(), Reason> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 1;
     };

@@ -66,11 +66,13 @@ pub extern "C" fn rewrite_global(
     address: *const Address,
     port: u32,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the flow.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the flow exclusively.
     let (Some(flow), Some(address)) = (unsafe { flow.as_mut() }, unsafe { address.as_ref() })
     else {
         return 1;
     };
+
     let is_source = is_source != 0;
     let port = (port as u16).to_ne_bytes();
     let packet = Rewriting {
@@ -78,6 +80,7 @@ pub extern "C" fn rewrite_global(
         version: flow.version,
     };
     let outcome = packet.replace_end(flow, is_source, address, port);
+
     if is_source {
         if flow.origin == flow.source {
             flow.source = *address;
@@ -91,6 +94,7 @@ pub extern "C" fn rewrite_global(
             flow.policy_port = port;
         }
     }
+
     u64::from(outcome.is_err())
 }
 
@@ -123,7 +127,7 @@ pub extern "C" fn rewrite_error_source_global(
     flow: *const Flow,
     address: *const Address,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(address)) = (unsafe { flow.as_ref() }, unsafe { address.as_ref() })
     else {
         return 1;
@@ -143,10 +147,12 @@ struct Rewriting {
 type Written = Result<(), i64>;
 
 impl Rewriting {
+    /// Replaces the source or destination address and port in the packet, and updates all affected
+    /// checksums.
     #[inline(always)]
     fn replace_end(&self, flow: &Flow, is_source: bool, to: &Address, port: [u8; 2]) -> Written {
         let transport = usize::from(flow.transport);
-        let (from, old_port, is_own) = if is_source {
+        let (from, old_port, is_in_outer_header) = if is_source {
             (flow.origin, flow.source_port, flow.origin == flow.source)
         } else {
             (flow.destination, flow.destination_port, true)
@@ -154,20 +160,29 @@ impl Rewriting {
         if flow.protocol == protocol::SCTP && port != old_port {
             return Err(EINVAL);
         }
+
         let checksum = checksum(flow.policy_protocol, transport);
-        let is_begin = flow.fragment != Fragment::LATER;
-        if is_own {
+        let has_transport_header = flow.fragment != Fragment::LATER;
+        if is_in_outer_header {
             if self.version == 4 {
                 self.ctx
-                    .l3_csum_replace(CHECKSUM_OFFSET, last(&from), last(to), 4)?;
+                    .l3_csum_replace(CHECKSUM_OFFSET, last_word(&from), last_word(to), 4)?;
             }
             // Only SCTP and ICMP over IPv4 have no addresses in their checksums.
-            if is_begin && !matches!(flow.policy_protocol, protocol::ICMP | protocol::SCTP) {
-                self.address_in_checksum(checksum, &from, to, BPF_F_PSEUDO_HDR | mangled(flow))?;
+            if has_transport_header
+                && !matches!(flow.policy_protocol, protocol::ICMP | protocol::SCTP)
+            {
+                self.address_in_checksum(
+                    checksum,
+                    &from,
+                    to,
+                    BPF_F_PSEUDO_HDR | zero_checksum_flag(flow),
+                )?;
             }
             self.store_address(ETHERNET_LEN, is_source, to)?;
         }
-        if !is_begin {
+
+        if !has_transport_header {
             return Ok(());
         }
         if flow.is_error() {
@@ -180,15 +195,21 @@ impl Rewriting {
                 [old_port, port],
             );
         }
-        let at = transport + port_offset(flow.protocol, is_source);
-        self.replace_port(checksum, at, [old_port, port], mangled(flow))
+
+        let port_position = transport + port_offset(flow.protocol, is_source);
+        self.replace_port(
+            checksum,
+            port_position,
+            [old_port, port],
+            zero_checksum_flag(flow),
+        )
     }
 
     #[inline(always)]
     fn replace_error_source(&self, flow: &Flow, to: &Address) -> Written {
         if self.version == 4 {
             self.ctx
-                .l3_csum_replace(CHECKSUM_OFFSET, last(&flow.source), last(to), 4)?;
+                .l3_csum_replace(CHECKSUM_OFFSET, last_word(&flow.source), last_word(to), 4)?;
         } else {
             let checksum = checksum(flow.policy_protocol, usize::from(flow.transport));
             self.address_in_checksum(checksum, &flow.source, to, BPF_F_PSEUDO_HDR)?;
@@ -196,44 +217,54 @@ impl Rewriting {
         self.store_address(ETHERNET_LEN, true, to)
     }
 
-    /// Replaces one end of the packet that an error quotes at `begin`, and updates the checksum of the error.
+    /// Replaces one end of the packet that an error quotes at `quoted_offset`, and updates the checksum of the error.
     #[inline(always)]
     fn replace_quoted(
         &self,
         flow: &Flow,
-        begin: usize,
+        quoted_offset: usize,
         is_source: bool,
         from: &Address,
         to: &Address,
         ports: [[u8; 2]; 2],
     ) -> Written {
-        let checksum = begin - 8 + 2;
+        // The ICMP header takes the 8 bytes before the quoted packet, and has its checksum at
+        // offset 2.
+        let checksum = quoted_offset - 8 + 2;
         let transport = if self.version == 4 {
-            let [first]: [u8; 1] = self.ctx.load(begin)?;
+            let [first]: [u8; 1] = self.ctx.load(quoted_offset)?;
             // The quoted header's own checksum balances the new address, so the checksum of the error stays
             // the same.
             self.ctx
-                .l3_csum_replace(begin + 10, last(from), last(to), 4)?;
-            begin + usize::from(first & 0xf) * 4
+                .l3_csum_replace(quoted_offset + 10, last_word(from), last_word(to), 4)?;
+            quoted_offset + usize::from(first & 0xf) * 4
         } else {
             self.address_in_checksum(checksum, from, to, 0)?;
-            begin + IPV6_LEN
+            quoted_offset + IPV6_LEN
         };
-        self.store_address(begin, !is_source, to)?;
-        let at = transport + port_offset(flow.protocol, !is_source);
-        self.replace_port(checksum, at, ports, 0)
+
+        self.store_address(quoted_offset, !is_source, to)?;
+        let port_position = transport + port_offset(flow.protocol, !is_source);
+        self.replace_port(checksum, port_position, ports, 0)
     }
 
     #[inline(always)]
-    fn replace_port(&self, checksum: usize, at: usize, ports: [[u8; 2]; 2], flags: u64) -> Written {
+    fn replace_port(
+        &self,
+        checksum: usize,
+        port_position: usize,
+        ports: [[u8; 2]; 2],
+        flags: u64,
+    ) -> Written {
         let [from, to] = ports;
         if from == to {
             return Ok(());
         }
+
         let word = |port: [u8; 2]| u64::from(u16::from_ne_bytes(port));
         self.ctx
             .l4_csum_replace(checksum, word(from), word(to), flags | 2)?;
-        self.ctx.store(at, &to, 0)
+        self.ctx.store(port_position, &to, 0)
     }
 
     /// Updates a checksum for a changed address.
@@ -248,8 +279,9 @@ impl Rewriting {
         if self.version == 4 {
             return self
                 .ctx
-                .l4_csum_replace(checksum, last(from), last(to), flags | 4);
+                .l4_csum_replace(checksum, last_word(from), last_word(to), flags | 4);
         }
+
         // SAFETY: both addresses have 16 bytes, which the helper only reads.
         let difference = unsafe {
             bpf_csum_diff(
@@ -267,9 +299,9 @@ impl Rewriting {
     #[inline(always)]
     fn store_address(&self, header: usize, is_source: bool, to: &Address) -> Written {
         if self.version == 4 {
-            let [.., last] = to.words();
+            let [.., last_word] = to.words();
             self.ctx
-                .store(header + if is_source { 12 } else { 16 }, &last, 0)
+                .store(header + if is_source { 12 } else { 16 }, &last_word, 0)
         } else {
             // In the sum of the packet, the checksum of an ICMP error balances a quoted address. Nothing balances an outer address:
             // IPv6 has no header checksum, and later fragments have no transport checksum.
@@ -286,9 +318,9 @@ impl Rewriting {
 
 /// The last word of an address: the whole address for IPv4.
 #[inline(always)]
-fn last(address: &Address) -> u64 {
-    let [.., last] = address.words();
-    u64::from(last)
+fn last_word(address: &Address) -> u64 {
+    let [.., last_word] = address.words();
+    u64::from(last_word)
 }
 
 /// Returns the offset of a port in the transport header, or of the identifier of an ICMP echo.
@@ -301,6 +333,7 @@ fn port_offset(protocol: u8, is_source: bool) -> usize {
     }
 }
 
+/// Returns the offset of the checksum field, given the offset of the transport header.
 #[inline(always)]
 fn checksum(protocol: u8, transport: usize) -> usize {
     transport
@@ -311,8 +344,9 @@ fn checksum(protocol: u8, transport: usize) -> usize {
         }
 }
 
+/// Returns the helper flag that preserves a zero UDP checksum, or 0 for other protocols.
 #[inline(always)]
-fn mangled(flow: &Flow) -> u64 {
+fn zero_checksum_flag(flow: &Flow) -> u64 {
     if flow.policy_protocol == protocol::UDP {
         BPF_F_MARK_MANGLED_0
     } else {

@@ -80,7 +80,7 @@ pub fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -115,7 +115,8 @@ pub extern "C" fn route_back(
     len: u32,
     macs: *mut [u32; 3],
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the result. The kernel passes a valid context.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the result exclusively. The kernel passes a valid context.
     let (Some(source), Some(destination), Some(macs), interface) = (unsafe {
         (
             source.as_ref(),

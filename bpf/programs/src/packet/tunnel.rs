@@ -85,7 +85,7 @@ pub extern "C" fn set_tunnel_key_global(
     identity: u32,
     flags: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(underlay) = (unsafe { underlay.as_ref() }) else {
         return 1;
     };
@@ -148,7 +148,8 @@ pub fn tunnel_identity(ctx: &TcContext) -> Result<u32, Reason> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn read_tunnel_key_global(skb: *mut __sk_buff, result: *mut TunnelKey) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(result) = (unsafe { result.as_mut() }) else {
         return 1;
     };

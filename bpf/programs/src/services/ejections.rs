@@ -41,7 +41,7 @@ pub fn for_node(
     Some(substitute)
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// Charges a new connection of the node to the allowance of a backend. Returns 0 if the allowance
 /// is used up.
@@ -52,7 +52,7 @@ pub extern "C" fn admit_node_global(
     backend: *const Backend,
     is_udp: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(backend)) = (unsafe { (service.as_ref(), backend.as_ref()) }) else {
         return 1;
     };
@@ -81,7 +81,7 @@ pub extern "C" fn is_ejected_for_node(
     service: *const ServiceEntry,
     socket: *const SocketTranslation,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(socket)) = (unsafe { (service.as_ref(), socket.as_ref()) }) else {
         return 0;
     };
@@ -102,7 +102,7 @@ pub extern "C" fn must_leave_backend(
     flow: *const Flow,
     tag: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(flow)) = (unsafe { (service.as_ref(), flow.as_ref()) }) else {
         return 0;
     };
@@ -130,7 +130,7 @@ pub extern "C" fn must_leave_backend(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_new_flow_global(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -142,7 +142,7 @@ pub extern "C" fn is_new_flow_global(flow: *const Flow, tag: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     if let (Some(frontend), Some(scratch)) = (unsafe { frontend.as_ref() }, new_handshake()) {
         scratch.frontend = *frontend;
     }
@@ -162,7 +162,8 @@ pub extern "C" fn avoid_ejected(
     receiver: *mut ServiceFlow,
     outcome: u64,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
     let (Some(flow), Some(receiver)) = (unsafe { (flow.as_ref(), receiver.as_mut()) }) else {
         return outcome;
     };
@@ -198,7 +199,7 @@ const KEEP: u64 = u64::MAX;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const ServiceFlow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(first)) = (unsafe { (flow.as_ref(), first.as_ref()) }) else {
         return KEEP;
     };
@@ -239,7 +240,7 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_ref() }) else {
         return 1;
     };
@@ -266,7 +267,7 @@ pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_for_other_node(backend: *const TriedBackend) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     if let Some(backend) = unsafe { backend.as_ref() } {
         let service = BackendKey::UNKNOWN_SERVICE;
         let key = BackendKey::new(BackendKey::OUTSIDE, service, backend.address, backend.port);

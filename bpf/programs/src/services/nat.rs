@@ -361,14 +361,15 @@ pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
     rewrite(ctx, flow, End::Source, &hairpin_source, port)
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// See [`is_for_service`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
     let client = Client(client);
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return 0;
     };
@@ -412,7 +413,8 @@ fn may_belong_to_kube_proxy(flow: &Flow, client: Client) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return 0;
     };
@@ -469,7 +471,8 @@ pub extern "C" fn key_of_socket_global(
     flow: *const Flow,
     key: *mut ServiceKey,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the key.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the key exclusively.
     let (Some(flow), Some(key)) = (unsafe { flow.as_ref() }, unsafe { key.as_mut() }) else {
         return 0;
     };
@@ -512,7 +515,8 @@ fn find_existing(
     client: Client,
     receiver: *mut ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let (Some(flow), Some(receiver)) = (unsafe { flow.as_mut() }, unsafe { receiver.as_mut() })
     else {
         return 0;
@@ -601,7 +605,8 @@ fn assign(
     client: Client,
     receiver: *mut ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
     let (Some(flow), Some(receiver)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() })
     else {
         return 0;
@@ -659,7 +664,8 @@ pub extern "C" fn check_dsr_global(
     receiver: *mut ServiceFlow,
     outcome: u64,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
     let (Some(flow), Some(receiver)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() })
     else {
         return 0;
@@ -680,7 +686,7 @@ pub extern "C" fn check_dsr_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_backends_elsewhere_global(flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -700,7 +706,8 @@ pub extern "C" fn find_alias_global(
     client: u32,
     receiver: *mut ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
     let (Some(flow), Some(receiver)) = (unsafe { flow.as_ref() }, unsafe { receiver.as_mut() })
     else {
         return 0;
@@ -775,7 +782,7 @@ pub extern "C" fn consistent_position_global(
     flow_key: *const ServiceFlowKey,
     attempt: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(key), Some(flow_key)) =
         (unsafe { (service.as_ref(), key.as_ref(), flow_key.as_ref()) })
     else {
@@ -796,7 +803,7 @@ pub extern "C" fn candidate_global(
     attempt: u32,
     position: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(key), Some(flow_key)) =
         (unsafe { (service.as_ref(), key.as_ref(), flow_key.as_ref()) })
     else {
@@ -828,7 +835,7 @@ pub extern "C" fn has_backend_global(
     service: *const ServiceEntry,
     entry: *const ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(service), Some(entry)) = (unsafe { service.as_ref() }, unsafe { entry.as_ref() })
     else {
         return 0;
@@ -844,7 +851,7 @@ pub extern "C" fn own_service_flow_global(
     client: u32,
     entry: *const ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else {
         return 0;
     };
@@ -876,7 +883,7 @@ pub extern "C" fn store_service_flow_global(
     client: u32,
     entry: *const ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(entry)) = (unsafe { flow.as_ref() }, unsafe { entry.as_ref() }) else {
         return 0;
     };
@@ -897,7 +904,8 @@ pub extern "C" fn reverse_dnat_global(
     service: *mut ServiceFlow,
 ) -> u64 {
     let forgotten = u64::from(Reason::SERVICE_FLOW_EXPIRED.0);
-    // SAFETY: null or valid (see `tables`), and the caller lends the service.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the service exclusively.
     let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { service.as_mut() }) else {
         return forgotten;
     };

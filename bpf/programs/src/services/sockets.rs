@@ -101,7 +101,8 @@ pub fn translation_of_sender(
     skb: *mut __sk_buff,
     flow: &Flow,
 ) -> Option<&'static SocketTranslation> {
-    // SAFETY: the helper takes the context. A packet keeps its socket on the way through a veth pair.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument. A packet
+    // keeps its socket on the way through a veth pair.
     let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
     let slot = CONNECTED
         .get(ConnectedSocket::index(socket))
@@ -123,7 +124,7 @@ pub fn translation_of_datagram(
     flow: &Flow,
 ) -> Option<&'static SocketTranslation> {
     translation_of_sender(skb, flow).or_else(|| {
-        // SAFETY: the helper takes the context.
+        // SAFETY: the kernel passes a valid context, which is the helper's only argument.
         let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
         udp_peer(&UdpPeerKey::backend(
             socket,
@@ -212,7 +213,8 @@ pub fn forget_udp_peer(key: &UdpPeerKey) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the translation.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the translation exclusively.
     let Some(wanted) = (unsafe { translation.as_mut() }) else {
         return 0;
     };

@@ -92,7 +92,7 @@ pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut Servic
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     if let Some(service) = unsafe { service.as_ref() }.filter(|service| service.tries > 0) {
         count_result(
             &BackendKey::without_backend(BackendKey::NODE, service.service),
@@ -111,13 +111,13 @@ fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
         .map(State)
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// See [`repeated`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return u64::MAX;
     };
@@ -144,7 +144,7 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -164,7 +164,7 @@ pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32)
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -189,7 +189,7 @@ pub extern "C" fn prepare_for_packet_global(
     scope: u32,
     backend: *const ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(backend)) = (unsafe { (flow.as_ref(), backend.as_ref()) }) else {
         return 0;
     };
@@ -206,7 +206,7 @@ pub extern "C" fn prepare_for_packet_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -246,7 +246,7 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -265,7 +265,7 @@ pub extern "C" fn take_allowance_global(
     service: *const ServiceEntry,
     backend: *const TriedBackend,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(handshake), Some(service), Some(backend)) =
         (unsafe { (handshake.as_ref(), service.as_ref(), backend.as_ref()) })
     else {
@@ -292,7 +292,7 @@ pub extern "C" fn take_allowance_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         return 0;
     };
@@ -396,9 +396,9 @@ pub extern "C" fn seed_global(
     handshake: *const Handshake,
     search: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let service = unsafe { service.as_ref() };
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let handshake = unsafe { handshake.as_ref() };
     let search = Search(search);
 
@@ -429,7 +429,7 @@ pub extern "C" fn better_global(
     best: u64,
 ) -> u64 {
     let rank_of_best = Rank((best >> 32) as u32);
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = unsafe { service.as_ref() }.filter(|_| rank_of_best < Rank::BEST) else {
         return best;
     };
@@ -460,13 +460,13 @@ pub extern "C" fn rank_global(
     else {
         return 0;
     };
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = (unsafe { service.as_ref() }) else {
         return 0;
     };
 
     let mut key = BackendKey::limit(backend.address, backend.port);
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         key.client = BackendKey::NODE;
         key.service = service.service;
@@ -512,7 +512,7 @@ pub extern "C" fn after_tries_global(
     backend: *const Backend,
     rank: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(handshake), Some(backend)) = (unsafe { (handshake.as_ref(), backend.as_ref()) })
     else {
         return 0;
@@ -546,7 +546,8 @@ pub extern "C" fn redirect_global(
     backend: *const TriedBackend,
     receiver: *mut ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the receiver.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
     let (Some(flow), Some(backend), Some(receiver)) =
         (unsafe { (flow.as_ref(), backend.as_ref(), receiver.as_mut()) })
     else {

@@ -48,7 +48,8 @@ unsafe fn add(word: *mut i64, amount: i64) {
 pub struct Counts(*mut ConnectStats);
 
 impl Counts {
-    /// Returns the counts of a pod or of the node. There are none while the map is full, which the agent empties twice a second.
+    /// Returns the counts of a pod or of the node, or `None` if the map has no room for a new
+    /// entry. The agent empties the map twice a second.
     #[inline(always)]
     pub fn of(key: &BackendKey) -> Option<Self> {
         Self::find_or_insert(&CONNECT_STATS, key)
@@ -161,9 +162,10 @@ pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) ->
     allowance(key, change)
 }
 
-/// Returns whether a backend may get a new connection, and adds `change` to its allowance: -1 takes one if there is any.
+/// Returns whether a backend may get a new connection, and adds `change` to its allowance. A change
+/// of -1 consumes one connection if the connection is allowed.
 ///
-/// If two CPUs take the last one at once, both get it.
+/// If two CPUs consume the last connection at once, both succeed.
 #[inline(always)]
 pub fn allowance(key: &BackendKey, change: i64) -> bool {
     let Some(entry) = ALLOWANCES.get_ptr_mut(key) else {

@@ -75,7 +75,7 @@ impl Slots {
 #[inline(always)]
 fn bounded_slot(mut slot: usize) -> usize {
     const LAST: usize = CONNECTIONS_PER_GROUP - 1;
-    // SAFETY: plain arithmetic.
+    // SAFETY: the assembly only does arithmetic on a register.
     unsafe {
         asm!("{slot} &= {LAST}", slot = inout(reg) slot, LAST = const LAST, options(nomem, nostack));
     }
@@ -149,7 +149,7 @@ impl Found {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(address) = (unsafe { address.as_ref() }) else {
         return 0;
     };
@@ -168,7 +168,7 @@ pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(key) = (unsafe { key.as_ref() }) else {
         return Found::NOWHERE;
     };
@@ -307,7 +307,7 @@ impl Group for Slots {
 /// Adds 1. Assembly, so that the compiler does not unroll the loops that use it.
 #[inline(always)]
 fn opaque_increment(mut number: usize) -> usize {
-    // SAFETY: plain arithmetic.
+    // SAFETY: the assembly only does arithmetic on a register.
     unsafe { asm!("{number} += 1", number = inout(reg) number, options(nomem, nostack)) };
     number
 }
@@ -410,13 +410,14 @@ impl Fragments for Maps {
     }
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// See [`Fragments::fill_in_ports`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn fill_in_ports_global(flow: *mut Flow) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let outcome = unsafe { flow.as_mut() }.map(|flow| fragment::fill_in_ports(&Maps, flow));
     match outcome {
         Some(Err(reason)) => u64::from(reason.0),
@@ -428,7 +429,7 @@ pub extern "C" fn fill_in_ports_global(flow: *mut Flow) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn remember_ports_global(flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     if let Some(flow) = unsafe { flow.as_ref() } {
         fragment::remember_ports(&Maps, flow);
     }
@@ -464,7 +465,7 @@ pub extern "C" fn create_connection_global(
     flags: u32,
     now: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(key) = (unsafe { key.as_ref() }) else {
         return 0;
     };
@@ -541,7 +542,7 @@ pub extern "C" fn update_connection_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return Reason::INVALID_PACKET.0.into();
     };
@@ -581,7 +582,7 @@ pub fn is_reply(flow: &Flow, sender: &Endpoint) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -603,7 +604,7 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn index_of_external(flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return u32::MAX.into();
     };
@@ -675,7 +676,7 @@ fn set_flags(flow: *const Flow, tag: u32, direction: u32, flags: u32) -> u64 {
 /// Finds the connection of a packet from its client, at the pod with this tag.
 #[inline(always)]
 fn connection_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<*mut Connection> {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let flow = unsafe { flow.as_ref() }?;
     let key = ConnectionKey {
         direction: direction as u8,

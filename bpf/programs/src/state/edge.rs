@@ -29,7 +29,7 @@ static TUNNEL_SOURCES: Array<Address, { TUNNEL_SOURCES_LEN as usize }> = Array::
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_prefiltered(flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -62,7 +62,7 @@ pub fn tunnel_source(destination: &Address) -> Option<Address> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_in_external_range(address: *const Address) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(address) = (unsafe { address.as_ref() }) else {
         return 0;
     };

@@ -26,7 +26,7 @@ static STALE_NODES: HashMap<
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_fenced(interface: u32, is_ingress: u32, flow: *const Flow, peer: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };

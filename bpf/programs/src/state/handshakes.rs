@@ -45,7 +45,7 @@ pub fn handshake(client: &Address, sequence: u32) -> Option<&'static mut Handsha
 /// previous handshake.
 #[inline(always)]
 pub fn new_handshake() -> Option<&'static mut Handshake> {
-    // SAFETY: this CPU's own entry, see `metrics`.
+    // SAFETY: the entry belongs to this CPU, and packet programs do not interrupt each other.
     NEW_HANDSHAKE
         .get_ptr_mut(0)
         .map(|entry| unsafe { &mut *entry })
@@ -103,7 +103,7 @@ pub fn apply(handshake: &mut Handshake, event: Event) -> State {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn apply_global(handshake: *mut Handshake, event: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         return 0;
     };
@@ -139,7 +139,7 @@ pub extern "C" fn count_changes_global(
     number: u32,
 ) -> u64 {
     use ConnectResult::{Accepted, Failed, Late, Refused, Unanswered};
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         return 0;
     };

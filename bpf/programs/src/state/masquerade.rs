@@ -71,8 +71,9 @@ pub enum Translation {
     To(MasqueradeEntry),
 }
 
-/// Results that are no drop reasons: the packet is masqueraded; the connection is new.
+/// Result code for a packet that is masqueraded. It is larger than any drop reason.
 const TRANSLATED: u64 = 256;
+/// Result code for a new connection, which has no mapping yet.
 const NEW: u64 = 257;
 
 /// A client whose packets get an address of this node. The lower 16 bits are the endpoint tag of a pod, or 0 for an
@@ -120,14 +121,15 @@ impl MasqueradeClient {
 #[inline(always)]
 pub fn masquerade_source(flow: &mut Flow, client: MasqueradeClient) -> Result<Translation, Reason> {
     let mut source = MasqueradeEntry::default();
-    let mut number = find_mapping_global(flow, client.0, &mut source);
-    if number == NEW {
-        number = match own_mapping_global(flow, client.0) {
+    let mut outcome = find_mapping_global(flow, client.0, &mut source);
+    if outcome == NEW {
+        outcome = match own_mapping_global(flow, client.0) {
             0 => create_mapping_global(flow, client.0, &mut source),
             reason => reason,
         };
     }
-    match number {
+
+    match outcome {
         0 => Ok(Translation::None),
         TRANSLATED => Ok(Translation::To(source)),
         reason => Err(Reason(reason as u8)),
@@ -173,9 +175,10 @@ pub fn reverse_masquerade(flow: &mut Flow) -> Translation {
     }
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// See [`masquerade_source`]: for known connections, and those that keep their source.
+/// Looks up the mapping of a connection for [`masquerade_source`]. Returns [`TRANSLATED`], [`NEW`],
+/// 0 if the packet keeps its source, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_mapping_global(
@@ -184,10 +187,12 @@ pub extern "C" fn find_mapping_global(
     result: *mut MasqueradeEntry,
 ) -> u64 {
     let client = MasqueradeClient(client);
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else {
         return 0;
     };
+
     let node = client.address(flow.version);
     if node.is_none() {
         return 0;
@@ -195,6 +200,7 @@ pub extern "C" fn find_mapping_global(
     if let Err(reason) = Maps.fill_in_ports(flow) {
         return u64::from(reason.0);
     }
+
     match masquerade::existing_mapping(&Maps, flow, client.tag(), &node) {
         Some(source) => {
             *result = source;
@@ -209,13 +215,14 @@ pub extern "C" fn find_mapping_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
     let Some(slot) = Slot::find(LruMap::Masquerade, flow.time) else {
         return u64::from(Reason::CONNECTION_NOT_TRACKED.0);
     };
+
     forget_mapping_global(slot.connection());
     slot.take(
         flow.connection(Direction::Egress, MasqueradeClient(client).tag()),
@@ -228,7 +235,7 @@ pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forget_mapping_global(connection: *const ConnectionKey) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     if let Some(connection) = unsafe { connection.as_ref() } {
         masquerade::forget_mapping(&Maps, connection);
     }
@@ -244,12 +251,15 @@ pub extern "C" fn create_mapping_global(
     result: *mut MasqueradeEntry,
 ) -> u64 {
     let client = MasqueradeClient(client);
-    // SAFETY: null or valid (see `tables`), and the caller lends the result.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the result exclusively.
     let (Some(flow), Some(result)) = (unsafe { flow.as_ref() }, unsafe { result.as_mut() }) else {
         return 0;
     };
+
     result.address = client.address(flow.version);
     result.endpoint_tag = client.tag();
+
     // SAFETY: the helper takes no arguments.
     let choice = unsafe { bpf_get_prandom_u32() };
     // SAFETY: the helper only reads the clock.
@@ -273,7 +283,7 @@ pub extern "C" fn take_port_global(
     now: u64,
     replaces: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(source)) = (unsafe { flow.as_ref() }, unsafe { source.as_ref() }) else {
         return 0;
     };
@@ -290,7 +300,7 @@ pub extern "C" fn take_port_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const MasqueradeEntry) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(&source)) = (unsafe { flow.as_ref() }, unsafe { source.as_ref() }) else {
         return 0;
     };
@@ -301,7 +311,8 @@ pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const Masquer
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut MasqueradeEntry) -> u64 {
-    // SAFETY: null or valid (see `tables`), and not aliased.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias them.
     let (Some(flow), Some(result)) = (unsafe { flow.as_mut() }, unsafe { result.as_mut() }) else {
         return 0;
     };
@@ -312,9 +323,11 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
+
     let Some(owner) = masquerade::reverse_mapping(&Maps, flow, to_nanoseconds(flow.time)) else {
         return 0;
     };
+
     // Later fragments arrive with the same addresses as this one, before translation.
     Maps.remember_ports(flow);
     *result = owner;

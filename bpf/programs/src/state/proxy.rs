@@ -1,7 +1,9 @@
 //! The maps that the proxy writes, and what they mean for the rules of a pod.
 //!
-//! - The selectors of an address count only if no other rule matches, so that rules that deny win.
-//! - A connection remembers its selector. It outlives the TTL of its address, but not the rule.
+//! - The DNS name selectors of an address apply only if no other rule matches, so that deny rules
+//!   take precedence.
+//! - A connection remembers its selector. The connection outlives the DNS TTL of its address, but
+//!   not the removal of the rule.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
@@ -52,14 +54,15 @@ pub fn is_proxy_alive(flow: &Flow) -> bool {
         .is_some_and(|proxy| flow.time < proxy.alive_until)
 }
 
-/// Counts a datagram of a pod for the proxy. Returns false if it is one too many.
+/// Counts a datagram from a pod to the proxy. Returns false if the pod exceeds its rate limit.
 #[inline(always)]
 pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
     let budget = PROXY_BUDGETS.get_ptr_mut(u32::from(sender.id) & (PROXY_BUDGETS_LEN - 1));
     take(budget, ProxyBudget::DATAGRAMS, flow)
 }
 
-/// Counts a packet that is about to be held. Returns false if it is one too many for the client with this index.
+/// Counts a packet that is about to be held. Returns false if the client with this index exceeds
+/// its rate limit.
 #[inline(always)]
 pub fn take_from_held_budget(index: u32, flow: &Flow) -> bool {
     take(
@@ -69,7 +72,8 @@ pub fn take_from_held_budget(index: u32, flow: &Flow) -> bool {
     )
 }
 
-/// Two CPUs at once may count only one packet.
+/// Counts a packet against a budget, and returns whether the budget is within `limit`. The update
+/// is not atomic, so two simultaneous packets may count as one.
 #[inline(always)]
 fn take(budget: Option<*mut ProxyBudget>, limit: u32, flow: &Flow) -> bool {
     let Some(budget) = budget else {
@@ -93,10 +97,12 @@ fn take(budget: Option<*mut ProxyBudget>, limit: u32, flow: &Flow) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32) -> u64 {
-    // SAFETY: null or valid (see `tables`), and the caller lends the flow.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the flow exclusively.
     let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_mut()) }) else {
         return peer.into();
     };
+
     let has_names = sender.egress != PolicySet::NOT_ENFORCED
         && !sender.egress_unused_forms.has(KeyForms::NAMES);
     let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
@@ -107,6 +113,7 @@ pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32
     {
         return peer.into();
     }
+
     match allowing_selector(sender, flow) {
         0 => peer.into(),
         selector => selector,
@@ -122,10 +129,11 @@ pub extern "C" fn verdicts_of(
     peer: u32,
     direction: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else {
         return 0;
     };
+
     let (set, unused_forms) = rules_of(pod, direction);
     let mut query = PolicyQuery {
         set,
@@ -166,10 +174,11 @@ fn allows(sender: &Endpoint, flow: &Flow, selector: u32) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(sender), Some(flow)) = (unsafe { (sender.as_ref(), flow.as_ref()) }) else {
         return 0;
     };
+
     let key = NameKey {
         address: flow.destination,
         endpoint_tag: sender.tag().into(),
@@ -186,6 +195,8 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
             }
         }
     }
+
+    // An existing connection may still use the selector that allowed it when it was opened.
     let selector = if is_syn(flow) {
         0
     } else {
@@ -201,7 +212,8 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
 /// Adds [`ConntrackStatus::PROXIED`] to the result of the check of a packet at a pod, if its rules need the proxy. `checked` is a
 /// drop reason, or has the status in its second byte.
 ///
-/// A TCP connection stays with the proxy, whatever later rules say. One that has bypassed it gets a reset from there.
+/// A proxied TCP connection stays with the proxy even if the rules change. A connection that has
+/// bypassed the proxy so far is reset by the proxy.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn apply_proxy_rules(
@@ -213,10 +225,12 @@ pub extern "C" fn apply_proxy_rules(
 ) -> u64 {
     const DECIDED: u64 =
         0xff | (ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << 8;
-    // SAFETY: null or valid, see `tables`.
+
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else {
         return checked;
     };
+
     if !has_proxy_rules(pod, direction)
         || checked & DECIDED != 0
         || flow.is_error()
@@ -227,8 +241,9 @@ pub extern "C" fn apply_proxy_rules(
     if direction != OUT && peer == identity::HOST {
         return checked;
     }
+
     let mut verdicts = verdicts_of(pod, flow, peer, direction) as u8;
-    // Only audit mode lets such a packet come so far.
+    // A packet that lacks authentication gets this far only in audit mode.
     if lacks_authentication(
         verdicts,
         flow,
@@ -241,6 +256,7 @@ pub extern "C" fn apply_proxy_rules(
     ) {
         verdicts &= !PolicyEntry::AUTHENTICATION;
     }
+
     let is_tcp = flow.protocol == protocol::TCP;
     if !takes_proxy(
         verdicts,
@@ -249,6 +265,7 @@ pub extern "C" fn apply_proxy_rules(
     ) {
         return checked;
     }
+
     if is_tcp {
         set_proxied(flow, pod.tag().into(), direction);
     }

@@ -59,13 +59,13 @@ impl ServiceFlows for Maps {
     }
 }
 
-// Global functions, see `tables`.
+// The verifier checks each of the following global functions separately; see `state::tables`.
 
 /// See [`ServiceFlows::has_alias`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(connection) = (unsafe { connection.as_ref() }) else {
         return 0;
     };
@@ -76,7 +76,7 @@ pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn alias_global(flow_key: *const ServiceFlowKey, attempt: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow_key) = (unsafe { flow_key.as_ref() }) else {
         return 0;
     };
@@ -90,7 +90,7 @@ pub extern "C" fn is_reply_entry_free_global(
     flow_key: *const ServiceFlowKey,
     entry: *const ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() })
     else {
         return 0;
@@ -106,7 +106,7 @@ pub extern "C" fn is_backend_free_global(
     entry: *const ServiceFlow,
     now: u64,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow_key), Some(entry)) = (unsafe { flow_key.as_ref() }, unsafe { entry.as_ref() })
     else {
         return 0;
@@ -121,7 +121,7 @@ pub extern "C" fn has_reply_entry_global(
     flow_key: *const ServiceFlowKey,
     known: *const ServiceFlow,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow_key), Some(known)) = (unsafe { flow_key.as_ref() }, unsafe { known.as_ref() })
     else {
         return 0;
@@ -133,7 +133,7 @@ pub extern "C" fn has_reply_entry_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forget_service_flow_global(connection: *const ConnectionKey) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(connection) = (unsafe { connection.as_ref() }) else {
         return 0;
     };

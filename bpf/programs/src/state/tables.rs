@@ -170,7 +170,8 @@ pub extern "C" fn matching_global(
     flow: *const Flow,
     direction: u32,
 ) -> u64 {
-    // SAFETY: null or valid, and the caller lends the query.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the query exclusively.
     let (Some(query), Some(flow)) = (unsafe { query.as_mut() }, unsafe { flow.as_ref() }) else {
         return 0;
     };
@@ -198,7 +199,7 @@ pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     unsafe { query.as_ref() }.map_or(0, |query| {
         u64::from(range_verdicts(&Maps, query, kind as u8))
     })
@@ -208,7 +209,7 @@ pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) ->
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8)))
 }
 
@@ -220,7 +221,7 @@ pub extern "C" fn check_sender_global(
     tunnel_source: *const Address,
     claimed: u32,
 ) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(source), Some(tunnel_source)) = (unsafe { source.as_ref() }, unsafe {
         tunnel_source.as_ref()
     }) else {
@@ -236,7 +237,7 @@ pub extern "C" fn check_sender_global(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn ipcache_entry_global(address: *const Address) -> u64 {
-    // SAFETY: null or valid, see `tables`.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let entry =
         unsafe { address.as_ref() }.and_then(|address| addresses::ipcache_entry(&Maps, address));
     let entry = entry.unwrap_or(IpcacheEntry {
