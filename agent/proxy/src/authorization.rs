@@ -41,7 +41,8 @@ pub(crate) enum Security {
 
 #[derive(Debug)]
 pub(crate) enum Decision<'a> {
-    /// With the rules that match. There may be none if the whole port is open to the peer.
+    /// The traffic is allowed by these rules. The list may be empty if the whole port is open to
+    /// the peer.
     Allow(Vec<MatchedRule<'a>>),
     /// No rule allows the traffic, but the pod is in audit mode.
     Audit,

@@ -256,8 +256,8 @@ impl Directory {
                 Source::Pod { .. } => None,
                 Source::Gateway { address, .. } => Some(*address),
             };
-            let of_caller = caller.take_results(target.is_udp()).into_iter();
-            counts.extend(of_caller.map(|results| ResultCounts { gateway, ..results }));
+            let caller_results = caller.take_results(target.is_udp()).into_iter();
+            counts.extend(caller_results.map(|results| ResultCounts { gateway, ..results }));
         }
         counts
     }
@@ -277,8 +277,15 @@ impl Directory {
                 Source::Pod { address, .. } => allowance.client == *address,
                 Source::Gateway { .. } => true,
             };
-            let of_service = by_service.get(&(caller.frontend().source.service, target.is_udp()));
-            caller.set_allowances(of_service.into_iter().flatten().copied().filter(applies));
+            let service_allowances =
+                by_service.get(&(caller.frontend().source.service, target.is_udp()));
+            caller.set_allowances(
+                service_allowances
+                    .into_iter()
+                    .flatten()
+                    .copied()
+                    .filter(applies),
+            );
         }
     }
 }
@@ -314,7 +321,7 @@ impl Balancer {
     pub(crate) fn follow_files(&mut self) {
         const ADVICE: &str = "use the same version for agent and proxy";
 
-        // In this order, the routes are never older than the services.
+        // The services are read first, so that the routes are never older than the services.
         let services = self.services_file.changed(|| self.folder.services());
         let routing = self.routing_file.changed(|| self.folder.routing());
 

@@ -39,9 +39,9 @@ pub(crate) struct Hop {
 
 #[derive(Clone)]
 pub(crate) enum DialMethod {
-    /// In the name of the client.
+    /// Connect on behalf of the client, from the client's IP.
     AsClient,
-    /// In the name of the client, with its certificate.
+    /// Connect on behalf of the client, using mTLS with the client's certificate.
     WithMtls,
     AsGateway,
     /// As a Gateway, with the TLS settings of a `BackendTLSPolicy`.

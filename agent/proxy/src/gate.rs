@@ -54,7 +54,8 @@ const MAX_EARLY_DIALS_OF_CLIENT: usize = 256;
 const MAX_EARLY_DIALS_OF_POD: usize = 1024;
 /// Early dials use at most this fraction of the free file descriptors.
 const DESCRIPTOR_FRACTION: usize = 8;
-/// Limits for the entries. Beyond them, the held packets of that client are dropped.
+/// Limits for tracked connections that are not accepted yet. Beyond these limits, the client's held
+/// packets are dropped.
 const MAX_ENTRIES_OF_CLIENT: usize = 16_384;
 const MAX_ENTRIES: usize = 1 << 18;
 
@@ -76,7 +77,7 @@ pub(crate) struct Gate {
 /// A packet that waits for the gate's decision.
 pub(crate) struct HeldPacket {
     segment: Segment,
-    /// Where it came from, and where answers go.
+    /// The link-layer address that the packet came from, and to which replies are sent.
     link: LinkAddr,
 }
 
@@ -96,7 +97,7 @@ struct Unaccepted {
 
 enum Server {
     None,
-    /// With the client's latest SYN.
+    /// The gate is connecting to the server, and holds the client's latest SYN.
     Dialing(Box<HeldPacket>),
     Connected(TcpStream),
 }

@@ -61,7 +61,7 @@ pub(crate) async fn serve(
     gateway: Arc<LocalGateway>,
     client: Side,
 ) -> io::Result<()> {
-    // With itself as a backend, one request would go round until all connections are taken.
+    // If a Gateway were its own backend, a request would loop until it used up all connections.
     if gateway.endpoint.addresses.contains(&connection.client.ip()) {
         return Err(io::Error::other("the Gateway has called itself"));
     }
@@ -160,8 +160,8 @@ impl Plan {
             });
         }
 
-        let found = port.listener(routes, server_name)?;
-        let listener = &found.listener;
+        let routed_listener = port.listener(routes, server_name)?;
+        let listener = &routed_listener.listener;
 
         let termination = match listener.protocol {
             ListenerProtocol::Https | ListenerProtocol::Tls => Some(Termination {
@@ -174,7 +174,7 @@ impl Plan {
         let forwarding = if listener.protocol == ListenerProtocol::Https {
             Forwarding::Requests
         } else {
-            let rule = found.routes.for_connection(server_name)?.rule();
+            let rule = routed_listener.routes.for_connection(server_name)?.rule();
             Forwarding::Connection {
                 backend: Box::new(draw_backend(rule)?.clone()),
                 may_encrypt: listener.protocol != ListenerProtocol::TlsPassthrough,

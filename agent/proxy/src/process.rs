@@ -61,14 +61,15 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a proxy with a successor waits for the answers to open DNS queries. Resolvers wait
 /// equally long.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same without a successor, which may be unable to start until this proxy has ended.
+/// How long a proxy without a successor waits for open DNS queries. The wait is short, because the
+/// next proxy may be unable to start until this proxy has exited.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a draining proxy keeps its connections while its successor is down. The datapath drops
 /// their packets meanwhile, which TCP survives.
 const SUCCESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a failed `accept`, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// The most worker threads without `--threads`.
+/// Maximum number of worker threads if `--threads` is not set.
 const MAX_THREADS: usize = 4;
 
 /// Run the proxy of a node: it enforces DNS, HTTP, TLS and Kafka policies, encrypts with mTLS, balances requests, and serves Gateways
@@ -117,8 +118,8 @@ pub struct Args {
 /// The main thread's state.
 struct Proxy {
     folder: Folder,
-    /// It holds the TCP listener and the socket for held packets. The UDP sockets are added only
-    /// while it is being sent.
+    /// The handover for a successor, with the TCP listener and the socket for held packets. The UDP
+    /// sockets are added only while the handover is being sent.
     handover: Handover,
     context: Arc<Context>,
     workers: Workers,
@@ -230,6 +231,8 @@ fn wait_for_handover(folder: &Folder) -> Handover {
     }
 }
 
+/// Enters the proxy's network namespace, raises the file descriptor limit, and drops all
+/// capabilities except `CAP_NET_RAW`.
 fn confine(namespace: &OwnedFd) -> io::Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
 
@@ -251,8 +254,8 @@ fn confine(namespace: &OwnedFd) -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// Uses the inherited socket, in which packets have queued up while no proxy was running. An older
-/// version hands over none.
+/// Opens the gate on the inherited packet socket, in which packets have queued up while no proxy was
+/// running. Older versions hand over no such socket, in which case a new socket is opened.
 fn open_gate(context: Arc<Context>, handover: &mut Handover) -> io::Result<Gate> {
     if let Some(inherited) = handover
         .listeners
@@ -370,7 +373,7 @@ impl Proxy {
             .find(|socket| !is_for_held_packets(socket))
             .context("the handover has no TCP listener")?;
 
-        // An older version may have created it with other options.
+        // An older version may have created the listener with different socket options.
         listeners::tune(&SockRef::from(listener))?;
         Ok(TcpListener::from_std(listener.try_clone()?.into())?)
     }
@@ -407,7 +410,7 @@ impl Proxy {
         while self.count_connections() > 0 && start.elapsed() < drain_timeout {
             if self.dns.is_alive() {
                 last_seen_alive = Instant::now();
-                // This proxy's own last sign of life has expired by now.
+                // This proxy's last heartbeat has expired by then, so a heartbeat means a successor.
                 has_successor |= start.elapsed() > QUERY_TIMEOUT;
             } else if !has_successor || last_seen_alive.elapsed() > SUCCESSOR_RESTART_TIMEOUT {
                 break;
@@ -594,8 +597,8 @@ impl Proxy {
         }
     }
 
-    /// Answers a request of the agent or a successor. If that has left, it asks again or needs no
-    /// answer.
+    /// Answers a request from the agent or a successor. Write errors are ignored, because a caller
+    /// that has disconnected either asks again or no longer needs the answer.
     async fn answer(&mut self, mut stream: UnixStream) {
         let reply = match Request::read(&mut stream).await {
             Some(Request::Handover) => return self.hand_over(&stream),

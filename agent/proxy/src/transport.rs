@@ -46,9 +46,9 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerState {
     Open,
-    /// It has sent a FIN. It has either left, or is still waiting for a response.
+    /// The peer has sent a FIN. It has either left, or is still waiting for a response.
     Closed,
-    /// It has sent a reset, or has stopped answering keep-alive probes.
+    /// The peer has sent a reset, or has stopped answering keep-alive probes.
     Reset,
 }
 

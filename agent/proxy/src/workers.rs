@@ -23,7 +23,7 @@ use crate::transport::{self, Transport};
 /// Memory is returned to the system only after a burst of at least this many connections.
 const BURST: usize = 64;
 
-/// Dropping this resets all connections.
+/// The worker threads and their connections. Dropping this value resets all connections.
 pub(crate) struct Workers {
     context: Arc<Context>,
     threads: Vec<Worker>,

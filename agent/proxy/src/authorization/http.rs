@@ -29,7 +29,7 @@ const ESSENTIAL_HEADERS: [&str; 3] = ["host", "content-length", "transfer-encodi
 pub(crate) struct Head {
     pub(crate) method: Method,
     pub(crate) version: Version,
-    /// From the `Host` header or the target. It is empty if the request has neither.
+    /// The host from the `Host` header or the request target. Empty if the request has neither.
     pub(crate) host: HeaderValue,
     /// The path and query as the client sent them.
     original_target: PathAndQuery,
@@ -88,9 +88,12 @@ impl UpgradePolicy {
 
     fn allows(self, method: &Method, headers: &HeaderMap) -> bool {
         let mut values = headers.get_all(UPGRADE).iter();
-        let (Some(value), None) = (values.next(), values.next()) else {
+        let Some(value) = values.next() else {
             return false;
         };
+        if values.next().is_some() {
+            return false;
+        }
         let Ok(protocols) = value.to_str() else {
             return false;
         };
@@ -234,15 +237,15 @@ impl Head {
 
     /// Repeated headers are joined with commas (RFC 9110, section 5.3), because a server may read
     /// any one of them.
-    fn has_header(&self, wanted: &HeaderMatch) -> bool {
-        let values: Vec<&[u8]> = if wanted.name == "host" {
+    fn has_header(&self, condition: &HeaderMatch) -> bool {
+        let values: Vec<&[u8]> = if condition.name == "host" {
             vec![self.host.as_bytes()]
         } else {
-            let values = self.headers.get_all(&wanted.name).iter();
+            let values = self.headers.get_all(&condition.name).iter();
             values.map(HeaderValue::as_bytes).collect()
         };
 
-        match &wanted.value {
+        match &condition.value {
             _ if values.is_empty() => false,
             Some(value) => values.join(&b',') == value.as_bytes(),
             None => true,
@@ -454,7 +457,7 @@ fn apply_mismatch_action(headers: &mut HeaderMap, header: &HeaderMatch) {
         return;
     };
 
-    // Adding fails only beyond 32,768 headers.
+    // Adding a header fails only beyond 32,768 headers.
     match header.mismatch {
         Some(Mismatch::Add) => drop(headers.try_append(name, value)),
         Some(Mismatch::Replace) => drop(headers.try_insert(name, value)),

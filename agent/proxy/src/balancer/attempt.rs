@@ -34,7 +34,7 @@ const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting request checks whether its backend hangs.
 const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Counts as load on its backend until it is dropped.
+/// One attempt to reach a backend. It counts as load on the backend until it is dropped.
 pub(crate) struct Attempt {
     caller: Arc<Caller>,
     client: IpAddr,
@@ -312,7 +312,7 @@ impl Attempt {
     }
 }
 
-/// As in the datapath, whatever stalls has been accepted before.
+/// Counts a stall. As in the datapath, a stalled attempt also counts as accepted.
 fn count_stall(state: &mut State, client: IpAddr, backend: SocketAddr) {
     state.results.count(client, Some(backend), Accepted);
     state.results.count(client, Some(backend), Stalled);

@@ -38,7 +38,7 @@ const HANG_EVIDENCE: u32 = 5;
 const AVOID_HANGING_FROM: u32 = 64;
 /// How long a backend without requests keeps its connections.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// The same for a backend that no longer has a share of the traffic, so that a drain ends soon.
+/// Idle timeout for a backend that no longer gets traffic. It is short, so that a drain ends soon.
 const UNUSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Ejections end this long after the agent's last message, as they do in the datapath.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ struct KnownFrontend {
     is_listed: bool,
 }
 
-/// Counts towards the request limit of its client until it is dropped.
+/// An in-flight request, which counts towards its client's request limit until it is dropped.
 pub(crate) struct OpenRequest {
     caller: Arc<Caller>,
     limit_key: IpAddr,
@@ -71,11 +71,11 @@ pub(super) struct State {
     turn: u32,
     pub(super) backends: HashMap<SocketAddr, Backend>,
     pub(super) results: Results,
-    /// By [`client_network`].
+    /// The number of in-flight requests per client, keyed by [`client_network`].
     open_requests: HashMap<IpAddr, u32>,
     /// The number of quick responses from all backends so far.
     quick_responses: u64,
-    /// By client and backend.
+    /// How many requests an ejected backend may still get, keyed by client and backend.
     allowances: HashMap<(IpAddr, SocketAddr), u32>,
     /// The keys whose allowance was 0 from the start. Other backends are on trial.
     ejections: HashSet<(IpAddr, SocketAddr)>,
@@ -485,7 +485,7 @@ impl State {
                 silence: None,
             });
 
-        // Its node is back, or its address may belong to another pod by now.
+        // The backend's node is reachable again, or its address may now belong to another pod.
         if backend.pool.unreachable.is_cancelled() || backend.source.identity != selected.identity {
             // Streams of the old pool are still open, and have to end if the node is lost later.
             let lost = if backend.pool.lost.is_cancelled() {

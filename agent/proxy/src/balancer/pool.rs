@@ -25,8 +25,8 @@ const HTTP2_LIMITS: Http2Limits = Http2Limits {
 };
 /// Node.js and Apache close an idle HTTP/1 connection after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A request that crosses the backend's FIN fails. One that cannot be repeated therefore uses only
-/// a connection that was active very recently. gunicorn closes idle connections after 2 s.
+/// Idle limit for reusing a connection for a request that cannot be retried. A request that races
+/// with the backend's FIN fails, and gunicorn closes idle connections after 2 s.
 const UNREPEATABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) type PooledBody = Revocable<Replay>;
@@ -50,7 +50,8 @@ pub(crate) enum Fault {
 }
 
 pub(super) struct Pool {
-    /// A policy that requires mTLS can come and go at any time, so both kinds are kept.
+    /// Connections without mTLS. Plain and mTLS connections are both pooled, because a policy that
+    /// requires mTLS can be added or removed at any time.
     plain: Connections,
     with_mtls: Connections,
     /// Cancelled when the backend's node stops answering probes. It ends the wait for a connection.

@@ -38,7 +38,8 @@ use crate::sync::lock;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// A backend counts as silent if a datagram has had no reply for this long.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The sessions of one listener, and of all listeners of a Gateway. Each session needs one of the Gateway's 4,536 ports.
+/// Maximum number of sessions per listener, and across all listeners of a Gateway. Each session
+/// needs one of the Gateway's 4,536 source ports.
 const MAX_SESSIONS: usize = 1024;
 const MAX_SESSIONS_OF_GATEWAY: usize = 4096;
 const MAX_DATAGRAM_BYTES: usize = 64 << 10;
@@ -52,7 +53,7 @@ pub(crate) struct DatagramRoutes {
     tasks: HashMap<ListenerId, DropGuard>,
     /// Each new value makes the listeners pin their sessions.
     pin_requests: watch::Sender<()>,
-    /// Each session holds a reference.
+    /// Counts the open sessions through its reference count: each session holds a clone.
     session_counter: Arc<()>,
 }
 
@@ -480,7 +481,7 @@ impl BackendPath {
             self.attempt.count_datagrams(DatagramResult::Replied);
         }
 
-        // As on any other part of its way, the datagram may get lost.
+        // Send errors are ignored, because UDP does not guarantee delivery.
         let _ = listener.send_to(&datagram, client).await;
     }
 

@@ -37,10 +37,10 @@ impl AsyncRead for ServerStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let previous_len = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
 
-        let is_end = buffer.filled().len() == before;
+        let is_end = buffer.filled().len() == previous_len;
         if is_end && self.error == Some(ErrorKind::ConnectionReset) {
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }

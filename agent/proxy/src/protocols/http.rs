@@ -100,7 +100,7 @@ struct Session {
     http2_servers: Mutex<HashMap<usize, Weak<Http2Status>>>,
 }
 
-/// The session as a service of hyper.
+/// Adapts a session to hyper's `Service` trait.
 struct Responder<'a>(&'a Arc<Session>);
 
 enum Forwarding {
@@ -113,7 +113,7 @@ enum Forwarding {
 struct ClientRequest {
     parts: Parts,
     kind: RequestKind,
-    /// Whether it has both `Content-Length` and `Transfer-Encoding`.
+    /// Whether the request has both `Content-Length` and `Transfer-Encoding`.
     has_two_lengths: bool,
 }
 

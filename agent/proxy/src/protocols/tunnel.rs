@@ -58,7 +58,7 @@ pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
         let mut client_io = shared_client.clone();
         let mut server_io = shared_server.clone();
 
-        // The block frees the first bytes before the long part begins.
+        // This block frees the buffered first bytes before the long-running copy begins.
         {
             let from_client = client.unread;
             let from_server = server.unread;

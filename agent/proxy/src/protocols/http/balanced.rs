@@ -249,7 +249,7 @@ impl Call<'_> {
                 return Next::Respond(Ok(exchange.refuse(&refusal)));
             }
         } else {
-            // The client's connection outlives the one to the backend.
+            // The client connection outlives the backend connection.
             remove_connection_options(response.headers_mut());
             *response.version_mut() = response.version().max(Version::HTTP_11);
         }
@@ -333,7 +333,7 @@ async fn send_mirror(
     Some(())
 }
 
-/// `None` for 0, which stands for no limit.
+/// Returns the deadline for a timeout in milliseconds, or `None` for 0, which means no limit.
 fn deadline_after(millis: u32) -> Option<Instant> {
     (millis > 0).then(|| Instant::now() + Duration::from_millis(millis.into()))
 }

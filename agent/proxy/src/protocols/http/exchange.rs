@@ -150,8 +150,8 @@ impl Exchange {
         (exchange, refusal)
     }
 
-    /// Starts a request that the proxy's rules do not apply to. It comes from a Gateway, whose policies
-    /// the datapath enforces, or one that goes to no server.
+    /// Starts a request that the proxy's rules do not apply to: either it comes from a Gateway,
+    /// whose policies the datapath enforces, or it goes to no server.
     pub(super) fn unchecked(
         session: &Arc<Session>,
         request: &ClientRequest,
@@ -279,7 +279,7 @@ impl Exchange {
     pub(super) fn refuse(self, refusal: &Refusal) -> Response<Reply> {
         let mut response = refusal.response(self.kind.is_grpc);
 
-        // Nothing tells where the next request would begin.
+        // With an ambiguous body length, the start of the next request cannot be found.
         if self.kind.is_http1() && *refusal == Refusal::Ambiguous(Defect::BodyLength) {
             close_after(&mut response);
         }
@@ -336,9 +336,10 @@ impl Exchange {
     /// Returns whether the headers contain a gRPC status.
     pub(super) fn set_grpc_status(&mut self, headers: &HeaderMap) -> bool {
         let outcome = self.flow.as_mut().map(|flow| &mut flow.outcome);
-        let (Some(Outcome::Http { grpc_status, .. }), Some(value)) =
-            (outcome, headers.get("grpc-status"))
-        else {
+        let Some(Outcome::Http { grpc_status, .. }) = outcome else {
+            return false;
+        };
+        let Some(value) = headers.get("grpc-status") else {
             return false;
         };
 

@@ -249,9 +249,9 @@ impl Session {
 impl Route<'_> {
     /// Returns the rule's filters, and then the backend's filters.
     fn filters(&self) -> impl Iterator<Item = &Filters> + Send {
-        let of_rule = self.entry.rule().filters.as_deref();
-        let of_backend = self.backend.and_then(|backend| backend.filters.as_deref());
-        of_rule.into_iter().chain(of_backend)
+        let rule_filters = self.entry.rule().filters.as_deref();
+        let backend_filters = self.backend.and_then(|backend| backend.filters.as_deref());
+        rule_filters.into_iter().chain(backend_filters)
     }
 }
 
@@ -269,10 +269,10 @@ fn table_of_gateway<'a>(
     if filters::is_in_loop(&request.headers) {
         return Err(Refusal::Loop);
     }
-    let found = port.listener(routes, host).ok_or(Refusal::NoRoute)?;
+    let routed_listener = port.listener(routes, host).ok_or(Refusal::NoRoute)?;
 
     // A client may have reused a TLS connection for the host of another listener.
-    let listener = &found.listener;
+    let listener = &routed_listener.listener;
     let fits_connection = match &port.secured_by {
         Some(name) => listener.protocol == ListenerProtocol::Https && listener.name == *name,
         None => listener.protocol == ListenerProtocol::Http,
@@ -280,7 +280,7 @@ fn table_of_gateway<'a>(
     if !fits_connection {
         return Err(Refusal::Misdirected);
     }
-    Ok(&found.routes)
+    Ok(&routed_listener.routes)
 }
 
 /// Returns the rule for a request, and the target that the backend gets.
@@ -294,13 +294,13 @@ fn match_target<'t, 'h>(
     request: &Parts,
 ) -> Result<(&'t RouteEntry, &'h PathAndQuery), Refusal> {
     let find = |target: &PathAndQuery| {
-        let wanted = RoutedRequest {
+        let routed_request = RoutedRequest {
             method: head.method.as_str(),
             host,
             path: target.path(),
             query: target.query().unwrap_or_default(),
         };
-        table.find(&wanted, |name| {
+        table.find(&routed_request, |name| {
             filters::joined(&request.headers, name, b",")
         })
     };
@@ -331,7 +331,7 @@ fn match_target<'t, 'h>(
 /// Whether a rule builds a new path from the client's. `..` could then leave the new prefix.
 fn changes_path(entry: &RouteEntry) -> bool {
     let rule = entry.rule();
-    let of_backends = rule
+    let backend_filters = rule
         .backends
         .iter()
         .filter_map(|backend| backend.filters.as_deref());
@@ -339,7 +339,7 @@ fn changes_path(entry: &RouteEntry) -> bool {
     rule.filters
         .as_deref()
         .into_iter()
-        .chain(of_backends)
+        .chain(backend_filters)
         .any(|filters| {
             // In a `Location`, a leading `//` or `/\` would matter, too.
             filters.rewrite.path.is_some() || filters.redirect.is_some()
