@@ -1,10 +1,15 @@
 //! `cargo xtask check`: the static checks of CI.
 
+mod bindings;
 mod cargo_deny;
 mod layers;
 mod report;
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+
+use anyhow::Context as _;
 
 use crate::{cargo, process, setup, workspace};
 use report::{Outcome, Report};
@@ -23,7 +28,8 @@ pub(crate) fn run(_: &Args) -> ExitCode {
         stream(cargo::cargo().args(["fmt", "--all", "--check"]))
     });
     report.record("format, bpf/programs", check_bpf_format);
-    report.record("layers", check_layers);
+    report.record("layers", || check_sources(layers::violations));
+    report.record("bindings", || check_sources(bindings::violations));
     report.record("lints", || {
         let arguments = [
             "clippy",
@@ -73,15 +79,32 @@ fn check_bpf_format() -> Outcome {
     )
 }
 
-fn check_layers() -> Outcome {
-    match layers::violations(&workspace::root()) {
-        Ok(lines) if lines.is_empty() => Outcome::Ok,
-        Ok(lines) => Outcome::Failed(format!(
-            "imports against the layers\n  {}",
-            lines.join("\n  ")
-        )),
+/// Runs a check that reads the source files of the workspace and returns a message for each violation.
+fn check_sources(violations: fn(&Path) -> anyhow::Result<Vec<String>>) -> Outcome {
+    match violations(&workspace::root()) {
+        Ok(messages) if messages.is_empty() => Outcome::Ok,
+        Ok(messages) => Outcome::Failed(format!("violations\n  {}", messages.join("\n  "))),
         Err(error) => Outcome::Failed(format!("{error:#}")),
     }
+}
+
+/// Returns the Rust source files below a folder, without build output.
+fn rust_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let entries =
+        fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))?;
+
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        if path.is_dir() && !path.ends_with("target") && !path.ends_with("node_modules") {
+            files.extend(rust_files(&path)?);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
+    }
+
+    files.sort();
+    Ok(files)
 }
 
 /// Runs a command and shows its output.

@@ -3,14 +3,12 @@
 //! The root of a crate lists its modules from the top layer down, with an empty line after each layer. Modules of one
 //! layer do not use each other. Tests and links in comments may name any module.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context, anyhow};
 use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
+
+use super::rust_files;
 
 /// The roots of the crates with layers.
 const ROOTS: [&str; 6] = [
@@ -48,22 +46,6 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
         }
     }
     Ok(lines)
-}
-
-fn rust_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    for entry in
-        fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))?
-    {
-        let path = entry?.path();
-        if path.is_dir() {
-            files.extend(rust_files(&path)?);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            files.push(path);
-        }
-    }
-    files.sort();
-    Ok(files)
 }
 
 struct Layers {

@@ -254,7 +254,8 @@ fn frames() -> (Vec<Vec<u8>>, Vec<u8>) {
 fn corrupt_records_are_refused_or_applied() {
     let (frames, prologue) = frames();
     with_seeds(|rng| {
-        let (mut frames, mut prologue) = (frames.clone(), prologue.clone());
+        let mut frames = frames.clone();
+        let mut prologue = prologue.clone();
         let place = rng.usize(..=frames.len());
         corrupt(frames.get_mut(place).unwrap_or(&mut prologue), rng);
         let mut replay = Replay::default();

@@ -240,7 +240,8 @@ fn a_snapshot_arrives_over_a_slow_link() {
             .await?;
         for count in 0..60 {
             let engine = members.engine(count % 2).ok_or("a member is down")?;
-            let (key, value) = (format!("key/{count}").into(), vec![b'x'; 20_000].into());
+            let key = format!("key/{count}").into();
+            let value = vec![b'x'; 20_000].into();
             let put = PutRequest {
                 key,
                 value,

@@ -113,10 +113,8 @@ fn single(key: &str) -> KeyRange {
 }
 
 fn put(key: &str, value: &str, lease: Option<LeaseId>) -> PutRequest {
-    let (key, value) = (
-        Bytes::copy_from_slice(key.as_bytes()),
-        Bytes::copy_from_slice(value.as_bytes()),
-    );
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let value = Bytes::copy_from_slice(value.as_bytes());
     PutRequest {
         key,
         value,

@@ -242,7 +242,8 @@ impl Members {
                 }
             }
             Fault::Cable(cable) => {
-                let (one, other) = (name(cable), name((cable + 1) % MEMBERS));
+                let one = name(cable);
+                let other = name((cable + 1) % MEMBERS);
                 self.net.block(&one, &other);
                 self.net.block(&other, &one);
             }

@@ -185,7 +185,9 @@ impl Net {
             .filter(|listener| !listener.is_closed());
         let listener = listener.ok_or(io::ErrorKind::ConnectionRefused)?.clone();
         let stream = |from, to| {
-            let (chunks, bytes, wakers) = (VecDeque::new(), 0, Vec::new());
+            let chunks = VecDeque::new();
+            let bytes = 0;
+            let wakers = Vec::new();
             Arc::new(Mutex::new(Stream {
                 from,
                 to,
@@ -195,7 +197,8 @@ impl Net {
                 wakers,
             }))
         };
-        let (there, back) = (stream(from, to), stream(back_from, back_to));
+        let there = stream(from, to);
+        let back = stream(back_from, back_to);
         state.streams.retain(|stream| stream.strong_count() > 0);
         state
             .streams

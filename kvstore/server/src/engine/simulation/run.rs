@@ -193,7 +193,8 @@ fn summary(
 
 /// Waits for a number of answers. Returns the time until the first one.
 async fn wait_for_answers(history: &History, answers: usize) -> Result<Duration, String> {
-    let (begin, before) = (Instant::now(), history.answers());
+    let begin = Instant::now();
+    let before = history.answers();
     let mut first = None;
     while history.answers() < before + answers {
         if history.answers() > before {

@@ -156,12 +156,11 @@ impl MemoryDisk {
     /// A copy of the disk after the process was killed: all written data is left.
     pub(crate) fn after_kill(&self) -> Self {
         let state = self.state();
-        let (inodes, names, dirs) = (
-            state.inodes.clone(),
-            state.names.clone(),
-            state.dirs.clone(),
-        );
-        let (durable_names, pending) = (state.durable_names.clone(), state.pending.clone());
+        let inodes = state.inodes.clone();
+        let names = state.names.clone();
+        let dirs = state.dirs.clone();
+        let durable_names = state.durable_names.clone();
+        let pending = state.pending.clone();
         let left = State {
             inodes,
             names,
@@ -358,10 +357,8 @@ impl DiskFile for MemoryFile {
         let mut state = self.disk.state();
         let outcome = state.operation();
         // A failed write may have written some sectors. The seed of `after_crash` decides which.
-        let (from, to) = (
-            usize::try_from(offset).unwrap(),
-            usize::try_from(offset).unwrap() + bytes.len(),
-        );
+        let from = usize::try_from(offset).unwrap();
+        let to = usize::try_from(offset).unwrap() + bytes.len();
         if to > state.inodes[self.inode].written.len() {
             outcome?;
             state.resize(self.inode, to as u64)?;
