@@ -229,13 +229,14 @@ impl Mesh {
         self
     }
 
+    /// Sets the port settings of the node, which determine the ports that services cannot use.
     #[must_use]
     pub const fn with_ports(mut self, ports: PortSettings) -> Self {
         self.ports = ports;
         self
     }
 
-    /// Sets where this agent reaches the store. No service can have these addresses and ports.
+    /// Sets the addresses at which this agent connects to the store. Services cannot use them.
     #[must_use]
     pub fn with_store(mut self, store: BTreeSet<SocketAddr>) -> Self {
         self.store = store;
@@ -253,7 +254,7 @@ impl Mesh {
         self
     }
 
-    /// Continues the slow starts of the last agent.
+    /// Resumes the slow starts that were in progress before the agent restarted.
     #[must_use]
     pub fn with_slow_starts(mut self, starts: SlowStarts) -> Self {
         self.slow_start = SlowStart::restore(starts);
@@ -265,8 +266,8 @@ impl Mesh {
         self.slow_start.current()
     }
 
-    /// Sets the addresses of this node's interfaces. Among them may be some that its record does not have, such as the
-    /// virtual address of keepalived.
+    /// Sets the addresses of this node's interfaces. They may include addresses that are missing
+    /// from the node record, such as a virtual IP of keepalived.
     pub fn set_node_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != self.node_addresses {
             self.recompute();
@@ -282,7 +283,7 @@ impl Mesh {
         self.was_complete |= complete;
     }
 
-    /// Whether all keys are known, so that other entries can be deleted from the maps.
+    /// Whether all keys of the store are known, so that map entries without a record can be deleted.
     pub const fn is_complete(&self) -> bool {
         self.complete
     }
@@ -293,20 +294,22 @@ impl Mesh {
             .into_iter()
             .map(|(ip, endpoint)| (ip.to_canonical(), endpoint))
             .collect();
-        let (has_served, before) = (
-            self.serves(),
-            std::mem::replace(&mut self.endpoints, endpoints),
-        );
-        if has_served != self.serves() {
+        let served_before = self.serves();
+        let old_endpoints = std::mem::replace(&mut self.endpoints, endpoints);
+        if served_before != self.serves() {
             self.recompute();
         }
+
         if let Some(changes) = &mut self.changes {
             changes.policies = true;
-            let gone = before
+            let changed_endpoints = old_endpoints
                 .iter()
                 .filter(|(ip, endpoint)| self.endpoints.get(ip) != Some(endpoint));
-            changes.addresses.extend(gone.map(|(ip, _)| ip));
+            changes
+                .addresses
+                .extend(changed_endpoints.map(|(ip, _)| ip));
         }
+
         let pods: BTreeSet<_> = self
             .endpoints
             .values()
@@ -320,12 +323,13 @@ impl Mesh {
         }
     }
 
+    /// Sets which nodes answer health probes.
     pub fn set_reachability(&mut self, reachability: &Reachability) {
         self.note_reachability(reachability);
         self.reachability.clone_from(reachability);
     }
 
-    /// Sets what probes say about reachable nodes. Returns whether that has changed.
+    /// Sets the measured quality of the paths to reachable nodes. Returns whether it has changed.
     pub fn set_path_quality(&mut self, quality: &PathQuality) -> bool {
         let mut quality = quality.clone();
         let was_in_use = |peer: &Peer| {
@@ -341,8 +345,9 @@ impl Mesh {
                     .map(|(cluster, _)| cluster.clone()),
             );
         }
+
         if self.complete {
-            // A cluster that is connected again is a new peer.
+            // Forget disconnected clusters, so that a cluster that reconnects counts as a new peer.
             let ids: BTreeSet<u16> = self
                 .peers
                 .values()
@@ -350,6 +355,7 @@ impl Mesh {
                 .collect();
             self.in_use_at_start.retain(|id| ids.contains(id));
         }
+
         let has_changed = quality != self.quality;
         if has_changed {
             self.note_quality(&quality);
@@ -362,7 +368,7 @@ impl Mesh {
         &self.quality
     }
 
-    /// Sets the limits that probes have found. Returns whether they have changed.
+    /// Sets the path MTUs that probes have discovered. Returns whether they have changed.
     pub fn set_path_mtus(&mut self, mtus: &PathMtus) -> bool {
         let has_changed = self.path_mtus != *mtus;
         if has_changed {
@@ -376,7 +382,8 @@ impl Mesh {
         &self.path_mtus
     }
 
-    /// Sets the load balancer addresses that this node should announce, but that other machines have.
+    /// Sets the load balancer addresses that this node should announce, but that another machine
+    /// already uses.
     pub fn set_address_conflicts(&mut self, conflicts: BTreeMap<IpAddr, MacAddress>) {
         self.address_conflicts = conflicts;
     }
@@ -388,6 +395,7 @@ impl Mesh {
         if self.traffic.set_time(now) {
             self.note_traffic();
         }
+
         if self
             .encryption
             .next_expiry()
@@ -395,6 +403,7 @@ impl Mesh {
         {
             self.recompute();
         }
+
         if let Some(changes) = &mut self.changes {
             changes
                 .services
@@ -424,8 +433,8 @@ impl Mesh {
         &self.services_in_maps.without_backends
     }
 
-    /// Returns all current problems: rejected records, and all that the last pass had to ignore.
-    pub fn problems(&self) -> Vec<Problem> {
+    /// Returns one problem for each cluster and reason for which records were rejected.
+    fn rejected_record_problems(&self) -> impl Iterator<Item = Problem> {
         let mut rejected: BTreeMap<(ClusterName, &'static str), (usize, String)> = BTreeMap::new();
         let mut count = |cluster: &ClusterName, reason, key: &str| {
             let entry = rejected
@@ -446,7 +455,8 @@ impl Mesh {
                 count(cluster, error.rejection.reason(), &error.key);
             }
         }
-        let rejected = rejected
+
+        rejected
             .into_iter()
             .map(
                 |((cluster, reason), (records, example))| Problem::RejectedRecords {
@@ -455,8 +465,13 @@ impl Mesh {
                     records,
                     example,
                 },
-            );
-        let ids = self
+            )
+    }
+
+    /// Returns all current problems: rejected records, and everything that the last pass had to
+    /// ignore.
+    pub fn problems(&self) -> Vec<Problem> {
+        let id_conflicts = self
             .peers
             .iter()
             .filter(|(_, peer)| peer.records.id().is_none())
@@ -472,16 +487,18 @@ impl Mesh {
                     holder,
                 })
             });
-        let conflicts = self
-            .address_conflicts
-            .iter()
-            .map(|(address, mac)| Problem::AddressInUse {
-                address: *address,
-                mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
-            });
-        rejected
-            .chain(conflicts)
-            .chain(ids)
+
+        let address_conflicts =
+            self.address_conflicts
+                .iter()
+                .map(|(address, mac)| Problem::AddressInUse {
+                    address: *address,
+                    mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
+                });
+
+        self.rejected_record_problems()
+            .chain(address_conflicts)
+            .chain(id_conflicts)
             .chain(self.problem_of_fences())
             .chain(self.policies.problems())
             .chain(self.problems_of_other_cni())
@@ -489,16 +506,18 @@ impl Mesh {
             .collect()
     }
 
-    /// The record of a pod of this cluster; `None` until the labels of its identity are known, too, which policies need.
+    /// Returns the record of a pod in this cluster. Returns `None` until the labels of the pod's
+    /// identity are known as well, because policies need them.
     pub fn pod(&self, pod: &NamespacedName) -> Option<&LocalPod> {
-        let found = self.pods.get(pod)?;
+        let record = self.pods.get(pod)?;
         self.own
             .identities()
-            .contains_key(&NumericIdentity(found.identity))
-            .then_some(found)
+            .contains_key(&NumericIdentity(record.identity))
+            .then_some(record)
     }
 
-    /// Returns the rules for the proxy, as of the last pass. It needs them before the maps have the writes of that pass.
+    /// Returns the rules for the proxy, as of the last pass. The proxy must receive them before the
+    /// writes of that pass are applied to the maps.
     pub const fn proxy_rules(&self) -> &Arc<ProxyRules> {
         &self.proxy_rules
     }
@@ -521,15 +540,15 @@ impl Mesh {
             .and_then(|node| MeshNode::new(&self.local.cluster, self.local.id, node))
     }
 
-    /// All other nodes: first those of this cluster, then those of other clusters by name. Omits ignored
-    /// nodes.
+    /// Returns all other nodes that are not ignored. The nodes of this cluster come first, followed
+    /// by the nodes of the other clusters in the order of the cluster names.
     pub fn remote_nodes(&self) -> Vec<MeshNode> {
         self.other_nodes(&self.current_topology())
             .cloned()
             .collect()
     }
 
-    /// Returns a function that says whether an address is that of a node, or in its pod CIDRs.
+    /// Returns a predicate that is true for node addresses and for addresses in a node's pod CIDRs.
     pub fn is_in_mesh(&self) -> impl Fn(IpAddr) -> bool {
         let topology = self.current_topology();
         move |ip| topology.node_with(ip).is_some()
@@ -556,27 +575,21 @@ impl Mesh {
     /// All services of this cluster, with their number of backends in each cluster.
     pub fn services(&self) -> Vec<ServiceSummary> {
         let topology = self.current_topology();
-        let remote = self
-            .peers
-            .iter()
-            .map(|(cluster, peer)| (cluster, &peer.records))
-            .collect();
-        let services = self.service_parts(&topology, &remote);
+        let peer_records = self.peer_records();
+        let services = self.service_parts(&topology, &peer_records);
         self.services
             .iter()
             .map(|(name, service)| services.summary(name, service))
             .collect()
     }
 
-    /// Returns the services with these IDs, or all, and those with a limit of connections.
+    /// Returns the services with the given IDs, or all services if `ids` is `None`. Services with a
+    /// connection limit are always included.
     pub fn called_services(&self, ids: Option<&BTreeSet<u32>>) -> BTreeMap<u32, CalledService> {
         let topology = self.current_topology();
-        let remote = self
-            .peers
-            .iter()
-            .map(|(cluster, peer)| (cluster, &peer.records))
-            .collect();
-        let parts = self.service_parts(&topology, &remote);
+        let peer_records = self.peer_records();
+        let parts = self.service_parts(&topology, &peer_records);
+
         let called = self.services_in_maps.ids().iter().filter_map(|(name, id)| {
             let service = self.services.get(name)?;
             let has_limit = service.balance.failover.passive_health.max_connections > 0;
@@ -586,31 +599,32 @@ impl Mesh {
         called.collect()
     }
 
-    /// Returns the drains that `actual` reflects, if it is the result of the last pass and nothing has changed since.
+    /// Returns the drains that have taken effect in the maps. `actual` must be the result of the
+    /// last pass, and nothing may have changed since.
     pub fn applied_drains(&self, actual: &MapContents) -> BTreeMap<ClusterName, AppliedDrains> {
         let topology = self.current_topology();
-        let remote = self
-            .peers
-            .iter()
-            .map(|(cluster, peer)| (cluster, &peer.records))
-            .collect();
-        self.service_parts(&topology, &remote)
+        let peer_records = self.peer_records();
+        self.service_parts(&topology, &peer_records)
             .applied_drains(&self.services, &actual.services)
     }
 
-    /// Returns the generation of this cluster's drains, and the backends on this node that they concern. `None` without drains.
+    /// Returns the generation of this cluster's drains and the affected backends on this node, or
+    /// `None` if there are no drains.
     pub fn drained_backends(&self) -> Option<(i64, Vec<DrainedBackend>)> {
-        let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
-        self.service_parts(topology, &remote)
+        let topology = self.last_topology.as_ref()?;
+        let no_peers = BTreeMap::new();
+        self.service_parts(topology, &no_peers)
             .drained_backends(&self.services)
     }
 
     /// Health checks for external load balancers by `healthCheckNodePort`, as of the last pass.
     pub fn health_checks(&self) -> BTreeMap<NonZeroU16, HealthCheck> {
-        let (Some(topology), remote) = (&self.last_topology, BTreeMap::new()) else {
+        let Some(topology) = &self.last_topology else {
             return BTreeMap::new();
         };
-        let services = self.service_parts(topology, &remote);
+
+        let no_peers = BTreeMap::new();
+        let services = self.service_parts(topology, &no_peers);
         let checks = self.services.iter().filter_map(|(name, service)| {
             let port = service.external.health_check_port?;
             Some((
@@ -624,16 +638,18 @@ impl Mesh {
         checks.collect()
     }
 
-    /// Load balancer addresses that this node should announce, as of the last pass. `None` before.
+    /// Returns the load balancer addresses that this node should announce, as of the last pass.
+    /// Returns `None` before the first pass.
     pub fn announced_here(&self) -> Option<BTreeMap<IpAddr, ClaimKind>> {
-        let (topology, remote) = (self.last_topology.as_ref()?, BTreeMap::new());
+        let topology = self.last_topology.as_ref()?;
+        let no_peers = BTreeMap::new();
         let gateways = Gateways {
             services: self.routing.gateway_services().collect(),
             nodes_with_agent: &self.gateway_leases,
             endpoints: &self.endpoints,
         };
         Some(
-            self.service_parts(topology, &remote)
+            self.service_parts(topology, &no_peers)
                 .announced_here(&self.services, &gateways),
         )
     }
@@ -647,6 +663,14 @@ impl Mesh {
         std::iter::once((&self.local.cluster, &self.own)).chain(peers)
     }
 
+    /// Returns the records of the other clusters by cluster name.
+    fn peer_records(&self) -> BTreeMap<&ClusterName, &Records> {
+        self.peers
+            .iter()
+            .map(|(cluster, peer)| (cluster, &peer.records))
+            .collect()
+    }
+
     fn records_of(&self, cluster: &ClusterName) -> Option<&Records> {
         if *cluster == self.local.cluster {
             return Some(&self.own);
@@ -654,14 +678,16 @@ impl Mesh {
         self.peers.get(cluster).map(|peer| &peer.records)
     }
 
-    /// The topology of the last pass, or a new one if it may have changed since.
+    /// Returns the topology of the last pass, or computes the topology if it may have changed since.
     fn current_topology(&self) -> Cow<'_, Topology> {
-        let is_same = self
+        let is_unchanged = self
             .changes
             .as_ref()
             .is_some_and(|changes| changes.nodes.is_empty() && changes.redefined.is_empty());
-        let last = self.last_topology.as_ref().filter(|_| is_same);
-        last.map_or_else(|| Cow::Owned(self.topology()), Cow::Borrowed)
+        match &self.last_topology {
+            Some(topology) if is_unchanged => Cow::Borrowed(topology),
+            _ => Cow::Owned(self.topology()),
+        }
     }
 
     fn other_nodes<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a MeshNode> {
@@ -670,6 +696,7 @@ impl Mesh {
             .filter(|node| !self.local.is_this_node(&node.name))
     }
 
+    /// Computes the topology from the node records of all clusters, starting with this node.
     fn topology(&self) -> Topology {
         let nodes = self.clusters().flat_map(|(cluster, records)| {
             records
@@ -677,15 +704,17 @@ impl Mesh {
                 .values()
                 .filter_map(move |node| Some((cluster, records.id()?, node)))
         });
-        let is_this = |cluster: &ClusterName, node: &Node| {
+
+        let is_this_node = |cluster: &ClusterName, node: &Node| {
             *cluster == self.local.cluster && node.name == self.local.node
         };
-        let this = self
+        let this_node = self
             .own_node()
             .map(|node| (&self.local.cluster, self.local.id, node));
-        let nodes = this
+        let nodes = this_node
             .into_iter()
-            .chain(nodes.filter(|(cluster, _, node)| !is_this(cluster, node)));
+            .chain(nodes.filter(|(cluster, _, node)| !is_this_node(cluster, node)));
+
         // Without an IPv4 address, this node can send tunnels to IPv6 addresses only.
         let prefers_ipv6 = self.this_node().is_some_and(|node| node.underlay.is_ipv6());
         Topology::new(
@@ -696,19 +725,12 @@ impl Mesh {
         )
     }
 
+    /// Gathers the inputs from which the frontends and backends of services are computed.
     fn service_parts<'a>(
         &'a self,
         topology: &'a Topology,
         remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     ) -> Services<'a> {
-        let Self {
-            local,
-            own,
-            reachability,
-            quality,
-            traffic,
-            ..
-        } = self;
         let reserved = ReservedPorts {
             ports: self.ports,
             topology,
@@ -716,13 +738,13 @@ impl Mesh {
             store: &self.store,
         };
         Services {
-            local,
+            local: &self.local,
             topology,
-            own,
+            own: &self.own,
             remote,
-            reachability,
-            quality,
-            traffic,
+            reachability: &self.reachability,
+            quality: &self.quality,
+            traffic: &self.traffic,
             reserved,
             stale_peers: &self.stale_peers,
             dsr: self.dsr(),

@@ -1,4 +1,4 @@
-//! Finds the names of pods, nodes, services and policies for packets that users look at.
+//! Resolves addresses to the names of pods, nodes, services and policies, for display to users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,9 +24,9 @@ pub enum AddressName {
     Node(NodeRef),
     /// A service of this cluster.
     Service(NamespacedName),
-    /// An address outside of the mesh, in this CIDR of a policy.
+    /// An address outside the mesh that lies in a CIDR which a policy refers to.
     Range(IpPrefix),
-    /// An address outside of the mesh, which the pod at the other end has got from DNS for this name.
+    /// An address outside the mesh that the pod at the other end resolved from this DNS name.
     Host(String),
 }
 
@@ -34,22 +34,24 @@ impl Mesh {
     /// Returns the names of `addresses`, as of the last pass. Omits unknown addresses.
     pub fn address_names(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, AddressName> {
         let mut names = BTreeMap::new();
-        let mut others = BTreeSet::new();
+        let mut unnamed_addresses = BTreeSet::new();
         for address in addresses {
             match self.owner_name(*address) {
                 Some(name) => drop(names.insert(*address, name)),
-                None => drop(others.insert(*address)),
+                None => drop(unnamed_addresses.insert(*address)),
             }
         }
-        if others.is_empty() {
+        if unnamed_addresses.is_empty() {
             return names;
         }
+
         for (name, service) in &self.services {
-            let of_service = service.addresses.iter().chain(&service.external.addresses);
-            let of_service = of_service.filter(|address| others.contains(address));
-            names.extend(of_service.map(|address| (*address, AddressName::Service(name.clone()))));
+            let service_ips = service.addresses.iter().chain(&service.external.addresses);
+            let service_ips = service_ips.filter(|address| unnamed_addresses.contains(address));
+            names.extend(service_ips.map(|address| (*address, AddressName::Service(name.clone()))));
         }
-        for address in others {
+
+        for address in unnamed_addresses {
             if let Some(range) = self.policies.cidr_identities.smallest_around(address) {
                 names.entry(address).or_insert(AddressName::Range(range));
             }
@@ -57,18 +59,23 @@ impl Mesh {
         names
     }
 
-    /// Returns the services with these `NodePorts`, each a port and an IP protocol number. Omits unused ones.
+    /// Returns the services that use the given node ports, each a port and an IP protocol number.
+    /// Omits node ports that no service uses.
     pub fn node_port_names(
         &self,
-        wanted: &BTreeSet<(u16, u8)>,
+        node_ports: &BTreeSet<(u16, u8)>,
     ) -> BTreeMap<(u16, u8), AddressName> {
         let mut names = BTreeMap::new();
-        for (name, service) in self.services.iter().take_while(|_| !wanted.is_empty()) {
+        if node_ports.is_empty() {
+            return names;
+        }
+
+        for (name, service) in &self.services {
             for port in &service.ports {
                 let protocols = protocol_numbers(port.protocol).iter();
                 let keys =
                     protocols.filter_map(|protocol| Some((port.node_port?.get(), *protocol)));
-                for key in keys.filter(|key| wanted.contains(key)) {
+                for key in keys.filter(|key| node_ports.contains(key)) {
                     names
                         .entry(key)
                         .or_insert_with(|| AddressName::Service(name.clone()));
@@ -80,11 +87,11 @@ impl Mesh {
 
     /// Returns the addresses of a service of this cluster, and of the pods with this name in all clusters.
     pub fn addresses_of(&self, name: &NamespacedName) -> BTreeSet<IpAddr> {
-        let here = self
+        let local_pods = self
             .endpoints
             .iter()
             .filter(|(_, endpoint)| endpoint.pod == *name);
-        let here = here.map(|(address, _)| *address);
+        let local_pods = local_pods.map(|(address, _)| *address);
         let services = self.services.get(name).into_iter();
         let services = services.flat_map(|service| {
             service
@@ -93,9 +100,11 @@ impl Mesh {
                 .chain(&service.external.addresses)
                 .copied()
         });
+
         let records = self.clusters().flat_map(|(_, records)| records.ips());
         let pods = records.filter(|(_, owner)| owner.pod().as_ref() == Some(name));
-        here.chain(services)
+        local_pods
+            .chain(services)
             .chain(pods.map(|(address, _)| address.covered().network()))
             .collect()
     }
@@ -114,6 +123,7 @@ impl Mesh {
             None if self.policies.are_for_nodes() && is_host() => &HOST,
             None => return None,
         };
+
         let question = PolicyLookup {
             peer_address: self
                 .address_in_policies(question.peer_address.into())
@@ -124,7 +134,8 @@ impl Mesh {
             .explain(pod, &question, self.local.id.max_clusters().local_bits())
     }
 
-    /// Returns the address by which policies name a peer: that of the node, if it is the router of another node.
+    /// Returns the address that policies match a peer by. The router address of another node is
+    /// replaced by that node's IP.
     pub(super) fn address_in_policies(&self, address: IpAddr) -> IpAddr {
         let node = self
             .last_topology
@@ -136,7 +147,7 @@ impl Mesh {
         let mut routers = node.flat_map(MeshNode::routers_with_own_address);
         routers
             .find(|(router, _)| *router == address)
-            .map_or(address, |(_, own)| own)
+            .map_or(address, |(_, node_ip)| node_ip)
     }
 
     /// Returns the labels of a pod's identity.
@@ -173,6 +184,7 @@ impl Mesh {
                 pod: Some(endpoint.pod.clone()),
             });
         }
+
         let key = IpOrPrefix::address(address);
         let Some(node) = self
             .last_topology
@@ -190,9 +202,11 @@ impl Mesh {
                 pod: owner.pod(),
             });
         };
+
         if node.has(address) {
             return Some(AddressName::Node(node.name.clone()));
         }
+
         let cluster = &node.name.cluster;
         let records = self
             .clusters()

@@ -71,6 +71,7 @@ impl Mesh {
             // The deletion of an invalid key is not an error.
             return Ok(());
         }
+
         applied.inspect_err(|error| {
             let is_counted_elsewhere = match error {
                 ApplyError::Record(_) => {
@@ -89,6 +90,7 @@ impl Mesh {
         })
     }
 
+    /// Applies a change of a state record of this cluster.
     fn apply_own(
         &mut self,
         key: &str,
@@ -99,7 +101,7 @@ impl Mesh {
             layout,
             cluster: self.local.cluster.clone(),
         };
-        let Some(name) = parsed(&keyspace, key)? else {
+        let Some(name) = parse_record_name(&keyspace, key)? else {
             return Ok(());
         };
         if !self
@@ -108,18 +110,21 @@ impl Mesh {
         {
             return Ok(());
         }
+
         if name.kind() == Kind::Nodes {
             self.own_topology = None;
         }
+
         let cluster = self.local.cluster.clone();
-        let before = self.backend_node(&cluster, &name);
+        let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.own.apply(name.clone(), value);
-        self.note_change(&cluster, &name, before);
+        self.note_change(&cluster, &name, old_backend_node);
         self.note_rules(&cluster, &name, was_in_rules);
         Ok(applied?)
     }
 
+    /// Applies a change of a record that is cached from another cluster.
     fn apply_cached(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         if let Some(peer) = Epoch::peer_of(key) {
             return self.epochs.apply_copy(peer, key, value);
@@ -138,11 +143,13 @@ impl Mesh {
                 key: key.to_owned(),
             });
         }
+
         let keyspace = Keyspace::cache(cluster.clone());
-        let Some(name) = parsed(&keyspace, key)? else {
+        let Some(name) = parse_record_name(&keyspace, key)? else {
             return Ok(());
         };
-        let before = self.backend_node(&cluster, &name);
+
+        let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
         if let RecordName::Ip(ip) = &name {
@@ -152,9 +159,10 @@ impl Mesh {
                 ip.covered().network(),
             );
         }
-        self.note_change(&cluster, &name, before);
+        self.note_change(&cluster, &name, old_backend_node);
         self.note_rules(&cluster, &name, was_in_rules);
         applied?;
+
         self.forget_if_empty(&cluster);
         if value.is_some() {
             self.check_claim(&cluster, key, &name)
@@ -163,13 +171,16 @@ impl Mesh {
         }
     }
 
+    /// Applies a change of a cluster's configuration, which holds its ID and encryption settings.
     fn apply_config(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         let cluster = cluster_of_config_key(key.as_bytes())?;
         let decoded = value
             .map(|value| ClusterConfig::decode(&cluster, self.local.id.max_clusters(), value))
             .transpose();
         let config = decoded.as_ref().ok().and_then(Option::as_ref);
-        // The nodes of this cluster stay without its config, and so does their mode.
+
+        // If the configuration of this cluster disappears, its nodes remain, so they keep their
+        // encryption mode.
         if config.is_some() || cluster != self.local.cluster {
             self.set_encryption(
                 &cluster,
@@ -179,6 +190,7 @@ impl Mesh {
         if cluster == self.local.cluster {
             return Ok(());
         }
+
         if value.is_none() {
             self.epochs.forget_peer(&cluster);
         }
@@ -189,6 +201,7 @@ impl Mesh {
         self.set_ids();
         self.update_synced_clusters();
         self.forget_if_empty(&cluster);
+
         let Some(ClusterConfig { id, .. }) = decoded? else {
             return Ok(());
         };
@@ -202,6 +215,7 @@ impl Mesh {
         }
     }
 
+    /// Applies a change of a sync canary, which marks one kind of a peer's records as complete.
     fn apply_canary(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         let canary = match Canary::parse(key.as_bytes()) {
             Ok(canary) => canary,
@@ -212,6 +226,7 @@ impl Mesh {
         if cluster == self.local.cluster || canary.keyspace.layout != Layout::Cache {
             return Ok(());
         }
+
         let synced = &mut self.peer(&cluster).records.synced;
         if value.is_some() {
             synced.insert(canary.kind);
@@ -231,9 +246,10 @@ impl Mesh {
         self.synced_clusters = synced.map(|(cluster, _)| cluster.clone()).collect();
     }
 
+    /// Applies a change of a key under `landbridge/local`.
     fn apply_local(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
-        let parsed = LandbridgeKey::parse(key.as_bytes())?;
-        if parsed == ServiceCidrs::key() {
+        let parsed_key = LandbridgeKey::parse(key.as_bytes())?;
+        if parsed_key == ServiceCidrs::key() {
             self.recompute();
             let decoded = value
                 .map(|value| ServiceCidrs::decode(key, value))
@@ -243,7 +259,8 @@ impl Mesh {
             self.load_balancer_pool = record.load_balancer_pool;
             return Ok(());
         }
-        if parsed == RetiredKeys::key() {
+
+        if parsed_key == RetiredKeys::key() {
             self.recompute();
             self.encryption.retired = value
                 .map(|value| RetiredKeys::decode(key, value))
@@ -251,13 +268,15 @@ impl Mesh {
                 .unwrap_or_default();
             return Ok(());
         }
-        if parsed == ClientTraffic::key() {
+
+        if parsed_key == ClientTraffic::key() {
             let applied = set_record(key, value, |clients| {
                 self.traffic.set_clients(clients.unwrap_or_default());
             });
             self.note_traffic();
             return Ok(applied?);
         }
+
         if let Some(node) = GatewayLease::node_of(key) {
             if value.is_some() {
                 self.gateway_leases.insert(node);
@@ -267,7 +286,8 @@ impl Mesh {
             self.note_gateway_addresses();
             return Ok(());
         }
-        let segments: Vec<_> = parsed.segments().collect();
+
+        let segments: Vec<_> = parsed_key.segments().collect();
         if let [
             folder @ ("confirmations"
             | "stale-peers"
@@ -292,12 +312,13 @@ impl Mesh {
                 _ => self.apply_authentication_rules(&peer, key, value),
             };
         }
+
         if let ["prefilters", name] = segments[..] {
             return self.apply_prefilter(name, key, value);
         }
-        if let Some(name) = (segments.first() == Some(&"routing"))
-            .then(|| RoutingKey::parse(key))
-            .flatten()
+
+        if segments.first() == Some(&"routing")
+            && let Some(name) = RoutingKey::parse(key)
         {
             self.route_needs.take();
             let is_gateway = matches!(name, RoutingKey::Gateway(_));
@@ -307,6 +328,7 @@ impl Mesh {
             }
             return Ok(applied?);
         }
+
         let [folder @ ("pods" | "services" | "policies"), namespace, name] = segments[..] else {
             return Ok(());
         };
@@ -363,27 +385,33 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let before = self.services.get(name).cloned();
+        let old_service = self.services.get(name).cloned();
         let applied = own_record(&mut self.services, name.clone(), key, value);
+
         let addresses = self.services.get(name).map(|service| &service.addresses);
-        if addresses != before.as_ref().map(|service| &service.addresses) {
+        if addresses != old_service.as_ref().map(|service| &service.addresses) {
             self.own_topology = None;
         }
-        let external = self
+
+        let external_addresses = self
             .services
             .get(name)
             .map(|service| &service.external.addresses);
-        self.are_external_ranges_changed |=
-            external != before.as_ref().map(|service| &service.external.addresses);
+        self.are_external_ranges_changed |= external_addresses
+            != old_service
+                .as_ref()
+                .map(|service| &service.external.addresses);
+
         let announced = |service: Option<&LocalService>| {
             service.map(|service| service.external.announced.clone())
         };
-        if announced(before.as_ref()).unwrap_or_default()
+        if announced(old_service.as_ref()).unwrap_or_default()
             != announced(self.services.get(name)).unwrap_or_default()
         {
             self.recompute();
         }
-        self.note_service(name, before.as_ref());
+
+        self.note_service(name, old_service.as_ref());
         if *name == *KUBERNETES_API {
             self.note_api_servers();
         }
@@ -396,10 +424,11 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let is_here = self.endpoints.values().any(|endpoint| endpoint.pod == name);
-        let before = self.pods.get(&name).cloned();
+        let is_on_this_node = self.endpoints.values().any(|endpoint| endpoint.pod == name);
+        let old_pod = self.pods.get(&name).cloned();
         let applied = own_record(&mut self.pods, name.clone(), key, value);
-        let mut changed = before.iter().chain(self.pods.get(&name));
+
+        let mut pod_versions = old_pod.iter().chain(self.pods.get(&name));
         let is_in_rules = |pod: &LocalPod| {
             self.policies.depend_on(
                 &self.local.cluster,
@@ -407,13 +436,14 @@ impl Mesh {
                 &pod.named_ports,
             ) || self.needs_address_of(pod)
         };
-        if changed.any(is_in_rules) {
+        if pod_versions.any(is_in_rules) {
             self.policies.note_cluster(&self.local.cluster);
             self.note_policies();
-        } else if is_here {
+        } else if is_on_this_node {
             self.note_policies();
         }
         applied?;
+
         let Some(pod) = self.pods.get(&name) else {
             return Ok(());
         };
@@ -426,7 +456,8 @@ impl Mesh {
                 cluster: self.local.id,
             });
         }
-        if is_here {
+
+        if is_on_this_node {
             self.last_pods.insert(name, pod.clone());
         }
         Ok(())
@@ -441,7 +472,7 @@ impl Mesh {
         key: &str,
         name: &RecordName,
     ) -> Result<(), ApplyError> {
-        let own = self.own_topology.take().unwrap_or_else(|| {
+        let own_topology = self.own_topology.take().unwrap_or_else(|| {
             let nodes = self
                 .own
                 .nodes()
@@ -449,6 +480,7 @@ impl Mesh {
                 .map(|node| (&self.local.cluster, self.local.id, node));
             Topology::new(&self.local.cluster, false, self.service_addresses(), nodes)
         });
+
         let claims: Vec<IpOrPrefix> = match (name, self.peers.get(cluster)) {
             (RecordName::Ip(ip), _) => vec![*ip],
             (RecordName::Node(node), Some(Peer { records, .. })) => records
@@ -469,14 +501,16 @@ impl Mesh {
                 .unwrap_or_default(),
             _ => Vec::new(),
         };
-        let taken = claims.into_iter().find_map(|claim| {
-            match own.claim(cluster, Range::prefix(claim.covered())) {
+
+        let conflict = claims.into_iter().find_map(|claim| {
+            match own_topology.claim(cluster, Range::prefix(claim.covered())) {
                 Claim::Foreign(owner) => Some((claim.to_string(), owner)),
                 Claim::Own(_) | Claim::Free => None,
             }
         });
-        self.own_topology = Some(own);
-        taken.map_or(Ok(()), |(address, owner)| {
+        self.own_topology = Some(own_topology);
+
+        conflict.map_or(Ok(()), |(address, owner)| {
             Err(ApplyError::Claim {
                 key: key.to_owned(),
                 address,
@@ -485,6 +519,7 @@ impl Mesh {
         })
     }
 
+    /// Returns the entry of a peer, and creates it if the peer is unknown.
     fn peer(&mut self, cluster: &ClusterName) -> &mut Peer {
         self.peers.entry(cluster.clone()).or_insert_with(|| Peer {
             config: None,
@@ -502,8 +537,8 @@ impl Mesh {
         }
     }
 
-    /// The cluster that has the ID which `cluster` wants: this cluster, or the first one by name. `None` if
-    /// it is `cluster`.
+    /// Returns the cluster that holds `id`, or `None` if no cluster other than `cluster` does. In a
+    /// conflict, the local cluster wins, and otherwise the peer whose name sorts first.
     pub(super) fn cluster_with_id(
         &self,
         id: ClusterId,
@@ -512,11 +547,11 @@ impl Mesh {
         if id == self.local.id {
             return Some(&self.local.cluster);
         }
-        let mut wanted = self
+        let mut claimants = self
             .peers
             .iter()
             .filter(|(_, peer)| peer.config.as_ref().is_some_and(|config| config.id == id));
-        wanted
+        claimants
             .next()
             .map(|(name, _)| name)
             .filter(|name| *name != cluster)
@@ -535,6 +570,7 @@ impl Mesh {
         for (peer, id) in self.peers.values_mut().zip(ids) {
             peer.records.set_id(id);
         }
+
         // Records are valid only with the ID of their cluster.
         self.block_users = BlockUsers::new(
             self.peers
@@ -544,14 +580,15 @@ impl Mesh {
     }
 }
 
-/// The records of this cluster with the layout [`Layout::Private`], and whether each has a key in the layout
-/// [`Layout::State`], too. A record has both for a moment when its namespace becomes global, or stops to be.
+/// The records of this cluster that have a key in [`Layout::Private`], and whether each also has a
+/// key in [`Layout::State`]. A record briefly has both keys when its namespace starts or stops
+/// being global.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PrivateKeys(BTreeMap<RecordName, bool>);
 
 impl PrivateKeys {
-    /// Records a change of one key. `is_known` is whether there was a record. Returns `false` if the record still has its
-    /// other key, so that it stays.
+    /// Tracks that a key was written or deleted. `is_known` says whether the record existed before.
+    /// Returns `false` if a deletion must be ignored because the record still has its other key.
     fn update(&mut self, name: &RecordName, layout: Layout, exists: bool, is_known: bool) -> bool {
         if layout != Layout::Private {
             return self.0.get_mut(name).is_none_or(|is_public| {
@@ -559,6 +596,7 @@ impl PrivateKeys {
                 exists
             });
         }
+
         if exists {
             self.0.entry(name.clone()).or_insert(is_known);
             return true;
@@ -568,7 +606,7 @@ impl PrivateKeys {
 }
 
 /// Parses a key; `None` if it is outside of `keyspace`.
-fn parsed(keyspace: &Keyspace, key: &str) -> Result<Option<RecordName>, KeyError> {
+fn parse_record_name(keyspace: &Keyspace, key: &str) -> Result<Option<RecordName>, KeyError> {
     match keyspace.parse(key.as_bytes()) {
         Ok(name) => Ok(Some(name)),
         Err(KeyError::OtherKeyspace { .. }) => Ok(None),

@@ -1,4 +1,5 @@
-//! What the node needs for mTLS: the CAs of all clusters, and a certificate for each identity of its pods that has such connections.
+//! Provides the inputs of mTLS: the CAs of all clusters, and the identities on this node that need
+//! a certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +13,14 @@ use crate::{ApplyError, TrustDomain};
 /// The certificates that the node should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WantedCertificates {
-    /// By numeric identity, one of the pods that have it.
+    /// For each numeric identity, one pod that has the identity.
     pub pods: BTreeMap<u32, NamespacedName>,
-    /// The CA that signs, in PEM format. Empty until the cluster has published it.
+    /// The signing CA in PEM format. It is empty until the cluster has published its CA.
     pub ca: String,
 }
 
 impl Mesh {
-    /// As of the last pass.
+    /// Returns the certificates that the node needs, as of the last pass.
     pub fn wanted_certificates(&self) -> WantedCertificates {
         let rules = &self.proxy_rules;
         let mut pods = BTreeMap::new();
@@ -35,21 +36,24 @@ impl Mesh {
                 pods.insert(pod.identity, endpoint.pod.clone());
             }
         }
-        let own = self
+        if pods.is_empty() {
+            return WantedCertificates::default();
+        }
+
+        let trust_domain = self
             .policies
             .authentication
-            .trust_domain(&self.local.cluster)
-            .filter(|_| !pods.is_empty());
+            .trust_domain(&self.local.cluster);
         WantedCertificates {
             pods,
-            ca: own
-                .and_then(|own| own.cas.first())
+            ca: trust_domain
+                .and_then(|trust_domain| trust_domain.cas.first())
                 .cloned()
                 .unwrap_or_default(),
         }
     }
 
-    /// A peer has an ID only while it is connected.
+    /// Returns the trust domains by cluster ID. Disconnected peers have no ID and are omitted.
     pub(super) fn trust_domains(&self) -> BTreeMap<u32, Arc<TrustDomain>> {
         let domains = self.clusters().filter_map(|(cluster, records)| {
             Some((

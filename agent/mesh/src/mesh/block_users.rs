@@ -1,4 +1,5 @@
-//! The peers that have records in each block of addresses. So a changed address is not looked up in all clusters.
+//! An index of the peers that have records in each address block. It avoids looking up a changed
+//! address in every cluster.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +10,7 @@ use landbridge_kvstore_schema::ClusterName;
 use crate::address_ranges::Range;
 use crate::records::Records;
 
-/// Peers by [block](Range::block). Most blocks have one.
+/// The peers by [address block](Range::block). Most blocks are used by a single peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BlockUsers(BTreeMap<Range, BTreeSet<ClusterName>>);
 
@@ -24,7 +25,7 @@ impl BlockUsers {
         users
     }
 
-    /// Follows a change of the record about `address`, which is among the `records` of `peer`.
+    /// Updates the index after the record for `address` has changed in the `records` of `peer`.
     pub(super) fn update(&mut self, peer: &ClusterName, records: &Records, address: IpAddr) {
         let users = self.0.entry(Range::block(address));
         if records.may_have(address) {

@@ -12,8 +12,9 @@
 //! | other service, host port, shares of traffic, paths within this cluster | all services |
 //! | this node, configuration of a cluster, service CIDRs, announced addresses, record about a range of addresses | everything |
 //!
-//! If a node or cluster IP has an address that a further node claims, the owners of all nodes' addresses are found again.
-//! While there is a record about a range of addresses, each change of a node or cluster IP computes everything, too.
+//! If a changed node or cluster IP has an address that another node also claims, the owners of all
+//! node addresses are recomputed. As long as any record covers an address range, every change of a
+//! node or cluster IP causes a full recomputation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,22 +34,23 @@ use crate::{NodeRef, PathQuality, Reachability};
 pub(super) struct Changes {
     /// The records of these remote nodes have changed.
     pub(super) nodes: BTreeSet<NodeRef>,
-    /// The pods of this node, or something that their rules depend on.
+    /// Whether the pods of this node, or anything that their policy rules depend on, have changed.
     pub(super) policies: bool,
     pub(super) all_services: bool,
-    /// Addresses that may have another entry in the ipcache.
+    /// Addresses whose ipcache entry may have changed.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// Addresses that may be on another node, which matters if they are backends.
+    /// Addresses that may have moved to a different node, which matters if they are backends.
     pub(super) moved: BTreeSet<IpPrefix>,
     pub(super) services: BTreeSet<NamespacedName>,
-    /// Those of `services` with other changes than backends, as they were at the last pass. `None` for a new one.
+    /// The previous definitions of the services in which more than the backends has changed. The
+    /// value is `None` for a new service.
     pub(super) redefined: BTreeMap<NamespacedName, Option<LocalService>>,
 }
 
-/// What the node of a backend means for a service.
+/// The properties of a backend's node that affect backend selection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct BackendNode {
-    is_this: bool,
+    is_this_node: bool,
     is_reachable: bool,
     fault: Option<PathFault>,
     /// Share of new connections, see [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
@@ -91,16 +93,20 @@ impl Mesh {
         self.note_paths(&nodes.map(|node| node.cluster.clone()).collect());
     }
 
-    /// The same if paths have become better or worse.
+    /// Marks services for the next pass if the quality of a path has changed.
     pub(super) fn note_quality(&mut self, next: &PathQuality) {
-        let before = &self.quality;
-        let nodes = before.degraded.keys().chain(next.degraded.keys());
-        let nodes = nodes.filter(|node| before.degraded.get(node) != next.degraded.get(node));
-        let state = |of: &PathQuality, cluster| (of.is_proven(cluster), of.timeout_shift(cluster));
+        let previous = &self.quality;
+        let nodes = previous.degraded.keys().chain(next.degraded.keys());
+        let nodes = nodes.filter(|node| previous.degraded.get(node) != next.degraded.get(node));
+
+        let state = |quality: &PathQuality, cluster| {
+            (quality.is_proven(cluster), quality.timeout_shift(cluster))
+        };
         let clusters = self
             .clusters()
             .map(|(cluster, _)| cluster)
-            .filter(|cluster| state(before, cluster) != state(next, cluster));
+            .filter(|cluster| state(previous, cluster) != state(next, cluster));
+
         self.note_paths(
             &nodes
                 .map(|node| &node.cluster)
@@ -110,10 +116,12 @@ impl Mesh {
         );
     }
 
+    /// Marks the services that depend on the paths to the nodes of `clusters`.
     fn note_paths(&mut self, clusters: &BTreeSet<ClusterName>) {
         let Some(changes) = &mut self.changes else {
             return;
         };
+
         changes.all_services |= clusters.contains(&self.local.cluster);
         let peers = clusters
             .iter()
@@ -126,23 +134,25 @@ impl Mesh {
         }));
     }
 
-    /// Records a change of a record of `cluster`. `before` is [`Mesh::backend_node`] before the change.
+    /// Marks what depends on a changed record of `cluster`. `old_node` is the result of
+    /// [`Mesh::backend_node`] before the change.
     pub(super) fn note_change(
         &mut self,
         cluster: &ClusterName,
         name: &RecordName,
-        before: Option<BackendNode>,
+        old_node: Option<BackendNode>,
     ) {
-        let after = self.backend_node(cluster, name);
+        let new_node = self.backend_node(cluster, name);
         let Some(changes) = &mut self.changes else {
             return;
         };
+
         match name {
             RecordName::Ip(ip) if is_single(*ip) => {
                 changes.addresses.insert(ip.covered().network());
-                changes
-                    .moved
-                    .extend((before != after).then_some(ip.covered()));
+                if old_node != new_node {
+                    changes.moved.insert(ip.covered());
+                }
             }
             RecordName::Node(node)
                 if (cluster, node) != (&self.local.cluster, &self.local.node) =>
@@ -165,7 +175,8 @@ impl Mesh {
         }
     }
 
-    /// Records a change of a record of `cluster` for the rules. `was_in_rules` is [`Mesh::is_in_rules`] before the change.
+    /// Marks the policy rules for the next pass if they depend on a changed record of `cluster`.
+    /// `was_in_rules` is the result of [`Mesh::is_in_rules`] before the change.
     pub(super) fn note_rules(
         &mut self,
         cluster: &ClusterName,
@@ -178,7 +189,7 @@ impl Mesh {
                 .peers
                 .get(cluster)
                 .map_or(&self.own, |peer| &peer.records);
-            // Otherwise a peer could remove the identity of another cluster from rules.
+            // Check ownership, so that a peer cannot remove another cluster's identity from rules.
             if records.id().is_some_and(|id| id.owns(*identity)) {
                 is_in_rules |= self.policies.set_labels(
                     cluster,
@@ -187,13 +198,15 @@ impl Mesh {
                 );
             }
         }
+
         if is_in_rules {
             self.policies.note_cluster(cluster);
             self.note_policies();
         }
     }
 
-    /// Whether policy rules depend on a record. [`Mesh::note_rules`] checks their selectors itself.
+    /// Whether policy rules depend on a record. Label selectors are not considered here, because
+    /// [`Mesh::note_rules`] checks them.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
             RecordName::Service(service) => {
@@ -223,7 +236,8 @@ impl Mesh {
                     .depend_on(cluster, owner.identity, owner.named_ports())
                     || labels.is_some_and(|labels| self.policies.need_remote_address(labels, owner))
             }
-            // During the first list, it would be checked for all identities in vain.
+            // Skip the check if the rules will be recomputed anyway. During the initial list, it
+            // would otherwise run for every identity.
             RecordName::Identity(identity) if !self.needs_policies() => {
                 let labels = self
                     .records_of(cluster)
@@ -241,30 +255,40 @@ impl Mesh {
     }
 
     /// Records a change of a service of this cluster.
-    pub(super) fn note_service(&mut self, name: &NamespacedName, before: Option<&LocalService>) {
+    pub(super) fn note_service(
+        &mut self,
+        name: &NamespacedName,
+        old_service: Option<&LocalService>,
+    ) {
         let Some(changes) = &mut self.changes else {
             return;
         };
-        let both = [before, self.services.get(name)];
+
+        let new_service = self.services.get(name);
         changes.policies |= self.policies.refer_to(name)
             || self.policies.are_for_nodes() && *name == *KUBERNETES_API;
-        changes.all_services |= both
+        changes.all_services |= [old_service, new_service]
             .into_iter()
             .flatten()
             .any(|service| self.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());
+
         let without_backends = |service: &LocalService| LocalService {
             backends: BTreeMap::new(),
             more_backends: BTreeMap::new(),
             ..service.clone()
         };
-        let [before, after] = both.map(|service| service.map(without_backends));
-        if before != after {
-            changes.redefined.entry(name.clone()).or_insert(before);
+        let old_definition = old_service.map(without_backends);
+        let new_definition = new_service.map(without_backends);
+        if old_definition != new_definition {
+            changes
+                .redefined
+                .entry(name.clone())
+                .or_insert(old_definition);
         }
     }
 
-    /// Records that this node may have to claim other addresses of Gateways.
+    /// Marks the services of Gateways, because the addresses that this node claims may change.
     pub(super) fn note_gateway_addresses(&mut self) {
         if let Some(changes) = &mut self.changes {
             changes.services.extend(self.routing.gateway_services());
@@ -278,7 +302,8 @@ impl Mesh {
         }
     }
 
-    /// The node of a backend with this address. `None` for other records, and if everything is computed anyway.
+    /// Returns the state of the node that hosts the address of an IP record. Returns `None` for
+    /// other kinds of records, and if the next pass recomputes everything anyway.
     pub(super) fn backend_node(
         &self,
         cluster: &ClusterName,
@@ -287,6 +312,7 @@ impl Mesh {
         let (RecordName::Ip(ip), Some(_)) = (name, &self.changes) else {
             return None;
         };
+
         let records = self.records_of(cluster)?;
         let node = node_of(
             self.last_topology.as_ref()?,
@@ -295,14 +321,11 @@ impl Mesh {
             ip.covered().network(),
         )
         .ok()??;
-        let (is_this, is_reachable) = (
-            self.local.is_this_node(node),
-            self.reachability.is_reachable(node),
-        );
+
         let share = self.traffic.node_share(&node.cluster, &node.node);
         Some(BackendNode {
-            is_this,
-            is_reachable,
+            is_this_node: self.local.is_this_node(node),
+            is_reachable: self.reachability.is_reachable(node),
             fault: self.quality.fault(node),
             share,
         })
@@ -317,15 +340,17 @@ pub(super) fn local_name<'a>(
     if !shared.is_derived() {
         return shared;
     }
-    let after = services
+
+    // Only the services in the same namespace can match.
+    let later_services = services
         .range::<NamespacedName, _>(shared..)
         .take_while(|(name, _)| name.namespace == shared.namespace);
-    let before = services
+    let earlier_services = services
         .range::<NamespacedName, _>(..shared)
         .rev()
         .take_while(|(name, _)| name.namespace == shared.namespace);
-    before
-        .chain(after)
+    earlier_services
+        .chain(later_services)
         .map(|(name, _)| name)
         .find(|name| name.shared_name().as_ref() == shared)
         .unwrap_or(shared)

@@ -1,4 +1,4 @@
-//! What traffic with the outside needs besides services: the prefilter, and the nodes of direct server return.
+//! Support for external traffic: the prefilter, and the nodes that use direct server return (DSR).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,16 +14,18 @@ use crate::address_ranges::cidr_key;
 use crate::prefilter::{Needed, Prefilter};
 use crate::{ApplyError, DsrSettings, MeshNode};
 
-/// Nodes that one node sends its [`ReturnProbe`]s to.
+/// The number of nodes to which each node sends [`ReturnProbe`]s.
 const PROBED_NODES: usize = 3;
 
-/// Two echo requests to another node. If only that from `own` gets a reply, the network drops packets with a foreign source.
+/// A pair of echo requests to another node. If only the request from `own` is answered, the
+/// network drops packets with a foreign source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReturnProbe {
     pub to: IpAddr,
-    /// The address of this node in the network.
+    /// The IP of this node in the underlay network.
     pub own: IpAddr,
-    /// Its router address, which the network does not know. The reply comes through the tunnel.
+    /// The router address of this node, which is unknown to the underlay network. The reply
+    /// arrives through the tunnel.
     pub foreign: IpAddr,
 }
 
@@ -60,7 +62,7 @@ impl Mesh {
         (self.other_cni == OtherCni::None).then_some(&self.dsr)
     }
 
-    /// Returns the addresses of the nodes that may forward clients for direct server return to this one.
+    /// Returns the addresses of the nodes that may forward DSR connections to this node.
     pub fn dsr_senders(&self) -> BTreeSet<Address> {
         let topology = self.current_topology();
         let nodes = topology.nodes().filter(|node| {
@@ -74,27 +76,30 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns the IPv4 and the IPv6 address where other nodes expect the tunnels of this one to start, or `::`.
+    /// Returns the IPv4 and the IPv6 source address that other nodes expect on tunnel packets from
+    /// this node. A family without such an address gets `::`.
     pub fn tunnel_sources(&self) -> [Address; 2] {
-        let own: Vec<_> = self
+        let node_ips: Vec<_> = self
             .this_node()
             .iter()
             .flat_map(MeshNode::underlay_addresses)
             .collect();
-        let usable = |is_ipv4| {
-            own.iter()
+        let usable_ip = |is_ipv4| {
+            node_ips
+                .iter()
                 .find(|ip| ip.is_ipv4() == is_ipv4)
                 .filter(|ip| self.node_addresses.contains(ip))
         };
         [true, false].map(|is_ipv4| {
-            usable(is_ipv4)
+            usable_ip(is_ipv4)
                 .copied()
                 .map(Address::from)
                 .unwrap_or_default()
         })
     }
 
-    /// Returns the probes of a node with tunnels. There are none while no service has direct server return.
+    /// Returns the probes that a node in tunnel mode should send. The list is empty unless a
+    /// service may use direct server return.
     pub fn return_probes(&self) -> Vec<ReturnProbe> {
         let is_used = |dsr: &DsrSettings| {
             dsr.mode != ForwardingMode::Snat
@@ -103,29 +108,32 @@ impl Mesh {
                     .values()
                     .any(|service| dsr.mode_of(service) != ForwardingMode::Snat)
         };
-        let Some(this) = self
+        let Some(this_node) = self
             .dsr()
             .filter(|dsr| is_used(dsr))
             .and_then(|_| self.this_node())
         else {
             return Vec::new();
         };
+
         let topology = self.current_topology();
-        // Each node has other ones.
-        let (before, after): (Vec<_>, Vec<_>) = topology
+        // Start with the nodes whose names sort after this node, so that nodes probe different targets.
+        let (earlier_nodes, later_nodes): (Vec<_>, Vec<_>) = topology
             .local_nodes()
-            .partition(|node| node.name <= this.name);
-        let others = after.into_iter().chain(before).filter(|node| {
-            node.name != this.name && !node.routers.iter().any(|router| self.is_encrypted(*router))
+            .partition(|node| node.name <= this_node.name);
+        let targets = later_nodes.into_iter().chain(earlier_nodes).filter(|node| {
+            node.name != this_node.name
+                && !node.routers.iter().any(|router| self.is_encrypted(*router))
         });
+
         let probe = |node: &MeshNode| {
-            let (foreign, own) = this.routers_with_own_address().next()?;
+            let (foreign, own) = this_node.routers_with_own_address().next()?;
             let to = node
                 .underlay_addresses()
                 .find(|to| to.is_ipv4() == foreign.is_ipv4())?;
             Some(ReturnProbe { to, own, foreign })
         };
-        others.filter_map(probe).take(PROBED_NODES).collect()
+        targets.filter_map(probe).take(PROBED_NODES).collect()
     }
 
     pub(super) fn apply_prefilter(
@@ -138,7 +146,8 @@ impl Mesh {
             key: key.to_owned(),
             part: "object",
         })?;
-        // So the next pass has a larger scope than single entries.
+
+        // Marking the policies gives the next pass a larger scope than `PassScope::Entries`.
         self.note_policies();
         self.prefilters.remove(&name);
         if let Some(value) = value {
@@ -148,7 +157,8 @@ impl Mesh {
         Ok(())
     }
 
-    /// Follows the servers of the Kubernetes API. The last one removes itself when it stops, and has to be able to return.
+    /// Tracks the addresses of the Kubernetes API servers. An empty list is ignored, because the
+    /// last server removes itself when it stops and must be reachable when it returns.
     pub(super) fn note_api_servers(&mut self) {
         let backends = self
             .services
@@ -169,6 +179,7 @@ impl Mesh {
         if self.prefilters.is_empty() || self.other_cni == OtherCni::Chained {
             return Prefilter::default();
         }
+
         let topology = self.current_topology();
         let nodes = topology.nodes().flat_map(|node| {
             let endpoints = node
@@ -178,24 +189,27 @@ impl Mesh {
             let cidrs = node.claims().map(|claim| claim.covered()).chain(endpoints);
             cidrs.map(|cidr| (cidr, Needed::Node(node.name.clone())))
         });
-        let api = self
+
+        let api_servers = self
             .api_servers
             .iter()
             .map(|address| (IpPrefix::host(*address), Needed::KubernetesApi));
-        let exempt = self
+
+        let exempt_addresses = self
             .hosts
             .settings
             .exemptions
             .iter()
             .map(|exemption| exemption.address);
-        let servers = exempt
+        let servers = exempt_addresses
             .filter(|address| !address.is_none())
             .map(IpAddr::from)
             .chain(self.store.iter().map(SocketAddr::ip));
         let servers = servers.map(|address| (IpPrefix::host(address), Needed::Server));
+
         Prefilter {
             lists: self.prefilters.clone(),
-            needed: nodes.chain(api).chain(servers).collect(),
+            needed: nodes.chain(api_servers).chain(servers).collect(),
         }
     }
 }

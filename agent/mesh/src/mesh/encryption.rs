@@ -1,4 +1,4 @@
-//! What [encryption](crate::encryption) needs from the records.
+//! Derives the inputs of [encryption](crate::encryption) from the records.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ impl Mesh {
         self
     }
 
-    /// Sets what runs WireGuard on this node, for `why`.
+    /// Sets the WireGuard implementation of this node, which `clusterctl why` reports.
     pub const fn set_wireguard(&mut self, kind: WireGuardKind) {
         self.encryption.device = Some(kind);
     }
@@ -43,15 +43,17 @@ impl Mesh {
                 })
     }
 
-    /// Returns what the device needs.
+    /// Returns the nodes, keys and modes with which the WireGuard device should be configured.
     pub fn encryption_plan(&self) -> EncryptionPlan {
-        let (topology, this) = (self.current_topology(), self.this_node());
+        let topology = self.current_topology();
+        let this_node = self.this_node();
         let clusters = self
             .encryption
             .clusters
             .iter()
             .map(|(name, settings)| (name.clone(), settings.mode));
         let clusters: BTreeMap<_, _> = clusters.collect();
+
         let nodes = self
             .other_nodes(&topology)
             .take_while(|_| !clusters.is_empty());
@@ -59,13 +61,14 @@ impl Mesh {
         let nodes = nodes.map(|node| {
             (
                 node.name.clone(),
-                self.encrypted_node(&topology, this.as_ref(), node),
+                self.encrypted_node(&topology, this_node.as_ref(), node),
             )
         });
+
         EncryptionPlan {
             nodes: nodes.collect(),
             clusters,
-            published: this.and_then(|node| node.keys),
+            published: this_node.and_then(|node| node.keys),
             retired: self.encryption.retired.clone(),
         }
     }
@@ -73,7 +76,7 @@ impl Mesh {
     fn encrypted_node(
         &self,
         topology: &Topology,
-        this: Option<&MeshNode>,
+        this_node: Option<&MeshNode>,
         node: &MeshNode,
     ) -> EncryptedNode {
         let is_usable = |endpoint: &SocketAddr| {
@@ -82,27 +85,34 @@ impl Mesh {
                 && is_unicast(endpoint.ip())
                 && owner.is_none_or(|owner| owner == node && endpoint.ip() == node.underlay)
         };
+
         let is_remote = node.name.cluster != self.local.cluster;
         let mut endpoints: Vec<_> = node
             .endpoints
             .iter()
             .copied()
-            .filter(|at| is_remote && is_usable(at))
+            .filter(|endpoint| is_remote && is_usable(endpoint))
             .collect();
-        let own = SocketAddr::new(node.underlay, WIREGUARD_PORT);
-        endpoints.extend((!endpoints.contains(&own)).then_some(own));
-        let of_family = |all: &[IpAddr], other: IpAddr| {
-            all.iter()
+        let default_endpoint = SocketAddr::new(node.underlay, WIREGUARD_PORT);
+        if !endpoints.contains(&default_endpoint) {
+            endpoints.push(default_endpoint);
+        }
+
+        let first_in_family = |addresses: &[IpAddr], other: IpAddr| {
+            addresses
+                .iter()
                 .copied()
-                .find(|own| own.is_ipv4() == other.is_ipv4())
+                .find(|address| address.is_ipv4() == other.is_ipv4())
         };
-        let has_router_for =
-            |router: &IpAddr| this.is_some_and(|this| of_family(&this.routers, *router).is_some());
+        let has_router_for = |router: &IpAddr| {
+            this_node
+                .is_some_and(|this_node| first_in_family(&this_node.routers, *router).is_some())
+        };
         EncryptedNode {
             underlay: node.underlay,
-            source: this.and_then(|this| {
-                of_family(
-                    &this.underlay_addresses().collect::<Vec<_>>(),
+            source: this_node.and_then(|this_node| {
+                first_in_family(
+                    &this_node.underlay_addresses().collect::<Vec<_>>(),
                     node.underlay,
                 )
             }),
@@ -120,13 +130,15 @@ impl Mesh {
         if self.encryption.clusters.get(cluster) == settings.as_ref() {
             return;
         }
+
         let was_required = self.encryption.is_required(cluster);
         self.encryption.clusters.remove(cluster);
         self.encryption
             .clusters
             .extend(settings.map(|settings| (cluster.clone(), settings)));
+
         if was_required && !self.encryption.is_required(cluster) {
-            // Pods keep the tunnel for their open connections to these nodes.
+            // Established connections from pods to these nodes must keep using the tunnel.
             let nodes = self
                 .last_topology
                 .iter()
@@ -143,15 +155,16 @@ impl Mesh {
     pub(super) fn all_encrypted(&mut self, topology: &Topology) -> BTreeMap<CidrKey, u32> {
         // A pod CIDR may be as wide as the network of the nodes, such as 10.0.0.0/8.
         let is_needed = |cidr: IpPrefix| {
-            let mut of_nodes = topology
+            let mut node_ips = topology
                 .nodes_in(Range::prefix(cidr))
                 .flat_map(MeshNode::underlay_addresses);
-            of_nodes.any(|address| cidr.contains(address))
+            node_ips.any(|address| cidr.contains(address))
                 || self.store.iter().any(|store| cidr.contains(store.ip()))
         };
         let has_node = |range| topology.nodes().any(|node| overlaps(node, range));
         self.encryption
             .update_guarded(self.traffic.now(), is_needed, has_node);
+
         let ranges = self
             .encryption
             .guarded()
@@ -161,7 +174,7 @@ impl Mesh {
             .collect()
     }
 
-    /// The entries of nodes in that map.
+    /// Returns the entries of `nodes` in the `ENCRYPTED` map.
     pub(super) fn encrypted_entries<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -171,17 +184,17 @@ impl Mesh {
         nodes.map(|(number, node)| (cidr_key(IpPrefix::host(node.underlay)), number.0))
     }
 
-    /// Whether a new node may end the guard of a pod CIDR.
+    /// Whether a new node may change the pod CIDRs to which unencrypted packets are dropped.
     pub(super) fn changes_guards(&self, node: &MeshNode) -> bool {
-        let has = |range, address| covers(range, cidr_key(IpPrefix::host(address)));
+        let contains = |range, address| covers(range, cidr_key(IpPrefix::host(address)));
         self.encryption.former().any(|range| overlaps(node, range))
-            || self
-                .encryption
-                .guarded()
-                .any(|range| node.underlay_addresses().any(|address| has(range, address)))
+            || self.encryption.guarded().any(|range| {
+                node.underlay_addresses()
+                    .any(|address| contains(range, address))
+            })
     }
 
-    /// Whether the node drops plain packets to an address.
+    /// Whether the node drops unencrypted packets to an address.
     pub(super) fn is_guarded(&self, address: IpAddr) -> bool {
         self.encryption
             .guarded()

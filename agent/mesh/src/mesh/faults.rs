@@ -1,4 +1,4 @@
-//! Finds what a fault acts on in the maps of this node.
+//! Resolves the target of an injected fault to entries in the maps of this node.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,6 +20,7 @@ pub struct ClusterPart {
     pub part: Part,
 }
 
+/// The part of a cluster that a fault affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
     AllNodes,
@@ -28,7 +29,7 @@ pub enum Part {
     Service(NamespacedName),
 }
 
-/// A part that this node does not know.
+/// The error for a fault that names a cluster, node or service which this node does not know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownPart {
     #[error("cluster {0} is not connected")]
@@ -56,7 +57,8 @@ impl Mesh {
         has_changed
     }
 
-    /// Returns the targets of a fault that acts on packets between this node and `part`. Without any, the part is this node.
+    /// Returns the targets of a fault that affects packets between this node and `part`. The set is
+    /// empty if `part` is this node.
     ///
     /// # Errors
     /// [`UnknownPart`] if the mesh has no such cluster, node or service.
@@ -67,6 +69,7 @@ impl Mesh {
         let (records, id) = records
             .and_then(|records| Some((records, records.id()?)))
             .ok_or_else(unknown)?;
+
         match part {
             Part::AllNodes => Ok([FaultTarget::cluster(id.get().into())].into()),
             Part::Node(node) => {
@@ -77,15 +80,16 @@ impl Mesh {
                 if self.local.is_this_node(&name) {
                     return Ok(BTreeSet::new());
                 }
+
                 let topology = self.current_topology();
-                let found = topology.node(&name).ok_or(UnknownPart::Node(name))?;
-                Ok([FaultTarget::node(numbers::entry(found).underlay)].into())
+                let target_node = topology.node(&name).ok_or(UnknownPart::Node(name))?;
+                Ok([FaultTarget::node(numbers::entry(target_node).underlay)].into())
             }
             Part::Service(service) => {
                 let ports = if *cluster == self.local.cluster {
-                    self.services.get(service).map(own_ports)
+                    self.services.get(service).map(local_backend_ports)
                 } else {
-                    records.service(service).map(ports)
+                    records.service(service).map(remote_backend_ports)
                 };
                 let ports = ports.filter(|ports| !ports.is_empty());
                 let unknown = || UnknownPart::Service {
@@ -93,49 +97,55 @@ impl Mesh {
                     cluster: cluster.clone(),
                 };
                 let ports = ports.ok_or_else(unknown)?.into_iter();
-                Ok(ports
-                    .flat_map(|(address, protocol, port)| backend(address, protocol, port))
-                    .collect())
+                Ok(ports.flat_map(BackendSocket::fault_targets).collect())
             }
         }
     }
 }
 
-type Port = (IpAddr, Protocol, NonZeroU16);
+/// One port of a service backend.
+#[derive(Clone, Copy)]
+struct BackendSocket {
+    address: IpAddr,
+    protocol: Protocol,
+    port: NonZeroU16,
+}
+
+impl BackendSocket {
+    /// Returns one fault target for each IP protocol of the port.
+    fn fault_targets(self) -> impl Iterator<Item = FaultTarget> {
+        let address = Address::from(self.address);
+        let port = self.port.get().to_be_bytes();
+        protocol_numbers(self.protocol)
+            .iter()
+            .map(move |protocol| FaultTarget::backend(address, port, *protocol))
+    }
+}
 
 /// Returns all ports of a service's backends in this cluster.
-fn own_ports(service: &LocalService) -> Vec<Port> {
+fn local_backend_ports(service: &LocalService) -> Vec<BackendSocket> {
     let backends = service.all_backends();
     backends
         .flat_map(|(ip, backend)| {
-            backend
-                .ports
-                .values()
-                .map(move |port| (*ip, port.protocol, port.port))
+            backend.ports.values().map(move |port| BackendSocket {
+                address: *ip,
+                protocol: port.protocol,
+                port: port.port,
+            })
         })
         .collect()
 }
 
 /// Returns all ports of a service's backends in another cluster.
-fn ports(service: &RemoteService) -> Vec<Port> {
+fn remote_backend_ports(service: &RemoteService) -> Vec<BackendSocket> {
     let backends = service.backends();
     backends
         .flat_map(|(ip, backend)| {
-            backend
-                .ports
-                .iter()
-                .map(move |(_, port)| (*ip, port.protocol, port.port))
+            backend.ports.iter().map(move |(_, port)| BackendSocket {
+                address: *ip,
+                protocol: port.protocol,
+                port: port.port,
+            })
         })
         .collect()
-}
-
-fn backend(
-    address: IpAddr,
-    protocol: Protocol,
-    port: NonZeroU16,
-) -> impl Iterator<Item = FaultTarget> {
-    let port = port.get().to_be_bytes();
-    protocol_numbers(protocol)
-        .iter()
-        .map(move |protocol| FaultTarget::backend(Address::from(address), port, *protocol))
 }

@@ -1,4 +1,4 @@
-//! Finds the nodes that may still take a pod of this node for an earlier pod with the same address.
+//! Finds the nodes that may still mistake a local pod for an earlier pod with the same address.
 //!
 //! A cluster that has never confirmed an epoch, such as one with Cilium, counts as current. It could otherwise never reach a reused
 //! address again.
@@ -181,7 +181,8 @@ impl Mesh {
         self.fence_problem(pod, interface, stale)
     }
 
-    /// Returns a problem for the first pod that a reachable node cannot exchange packets with. Dead nodes lose nothing by a fence.
+    /// Returns a problem for the first pod that is fenced off from a reachable node. Unreachable
+    /// nodes are ignored, because a fence makes no difference to them.
     pub(super) fn problem_of_fences(&self) -> Option<Problem> {
         let stale_nodes = self.stale_nodes();
         let oldest = stale_nodes

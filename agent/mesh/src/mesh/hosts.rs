@@ -1,4 +1,4 @@
-//! What host policies need besides their rules: the ports that stay open, and the addresses of the nodes that they select.
+//! Computes the host firewall's exempt ports and the addresses of the nodes that it protects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,20 +15,22 @@ use crate::policy::Policies;
 /// The service whose backends are the servers of the Kubernetes API.
 pub(super) static KUBERNETES_API: LazyLock<NamespacedName> =
     LazyLock::new(|| NamespacedName::new("default", "kubernetes").expect("both are valid names"));
-/// The ports of etcd for clients and members. The Kubernetes API stops without them.
-const ETCD_PORTS: [u16; 2] = [2379, 2380];
+const ETCD_CLIENT_PORT: u16 = 2379;
+const ETCD_PEER_PORT: u16 = 2380;
+/// The etcd ports must stay open, because the Kubernetes API depends on them.
+const ETCD_PORTS: [u16; 2] = [ETCD_CLIENT_PORT, ETCD_PEER_PORT];
 const API_PORT: u16 = 6443;
 
 /// Settings of an agent for host policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostSettings {
-    /// Reports traffic that they would deny, but lets it through.
+    /// Whether traffic that host policies would deny is only reported, and not dropped.
     pub is_audited: bool,
-    /// What the agent itself needs.
+    /// The traffic that the agent itself needs, which host policies never block.
     pub exemptions: BTreeSet<Exemption>,
 }
 
-/// The settings, and the entries of both maps as of the last pass.
+/// The host firewall's settings, and the `EXEMPTIONS` and `NODE_ADDRESSES` maps at the last pass.
 #[derive(Clone, Debug)]
 pub(super) struct Hosts {
     pub(super) settings: HostSettings,
@@ -38,12 +40,10 @@ pub(super) struct Hosts {
 
 impl Hosts {
     pub(super) fn new(actual: &MapContents) -> Self {
-        let (exemptions, node_addresses) =
-            (actual.exemptions.clone(), actual.node_addresses.clone());
         Self {
             settings: HostSettings::default(),
-            exemptions,
-            node_addresses,
+            exemptions: actual.exemptions.clone(),
+            node_addresses: actual.node_addresses.clone(),
         }
     }
 }
@@ -62,8 +62,9 @@ impl Mesh {
         topology: &Topology,
     ) -> BTreeSet<Exemption> {
         let ports = policies.exempt_ports().chain(ETCD_PORTS).chain([API_PORT]);
-        let mut all: BTreeSet<_> = ports.map(Exemption::between_nodes).collect();
-        all.extend(&self.hosts.settings.exemptions);
+        let mut exemptions: BTreeSet<_> = ports.map(Exemption::between_nodes).collect();
+        exemptions.extend(&self.hosts.settings.exemptions);
+
         let backends = self
             .services
             .get(&KUBERNETES_API)
@@ -77,55 +78,58 @@ impl Mesh {
         });
         let servers: Vec<(IpAddr, u16)> = servers.take(EXEMPTIONS_LEN as usize / 8).collect();
         if servers.is_empty() {
-            // The last server removes itself when it stops. Nobody could report its return.
-            all.extend(&self.hosts.exemptions);
+            // The last API server removes itself when it stops. Keep the previous exemptions, or
+            // the node could never learn that the server has returned.
+            exemptions.extend(&self.hosts.exemptions);
         }
+
         for (ip, port) in servers {
-            all.insert(Exemption::to(ip.into(), port));
+            exemptions.insert(Exemption::to(ip.into(), port));
             let Some(node) = topology.node_with(ip) else {
                 continue;
             };
-            all.insert(Exemption::between_nodes(port));
-            // Its etcd may be outside of the cluster.
-            all.extend(
-                self.local
-                    .is_this_node(&node.name)
-                    .then_some(Exemption::to_any(ETCD_PORTS[0])),
-            );
+            exemptions.insert(Exemption::between_nodes(port));
+            // An API server on this node may use an etcd outside the cluster.
+            if self.local.is_this_node(&node.name) {
+                exemptions.insert(Exemption::to_any(ETCD_CLIENT_PORT));
+            }
         }
-        all
+        exemptions
     }
 
-    /// Computes the `NODE_ADDRESSES` map. A node stays there when its last policy goes, for the connections of that time.
+    /// Computes the `NODE_ADDRESSES` map. A node stays in the map after its last policy is deleted,
+    /// so that established connections keep working.
     pub(super) fn addresses_of_hosts(&self, topology: &Topology) -> BTreeMap<Address, NodeAddress> {
-        let known = &self.hosts.node_addresses;
-        if known.is_empty() && !self.policies.are_for_nodes() {
+        let previous_entries = &self.hosts.node_addresses;
+        if previous_entries.is_empty() && !self.policies.are_for_nodes() {
             return BTreeMap::new();
         }
+
         let entries = self
             .with_numbers(topology.local_nodes())
             .filter_map(|(number, node)| {
                 let record = self.own.nodes().get(&node.name.node);
                 let has_policy =
                     record.is_some_and(|record| self.policies.select_node(&record.labels));
-                // Pods call its other addresses through the tunnel in any case.
-                let (address, entry) = (
-                    node.underlay.into(),
-                    NodeAddress {
-                        node: number,
-                        has_policy: has_policy.into(),
-                    },
-                );
-                (has_policy || known.contains_key(&address)).then_some((address, entry))
+                // Only the node IP needs an entry. Pods always reach the node's other addresses
+                // through the tunnel.
+                let address: Address = node.underlay.into();
+                let entry = NodeAddress {
+                    node: number,
+                    has_policy: has_policy.into(),
+                };
+                (has_policy || previous_entries.contains_key(&address)).then_some((address, entry))
             });
-        // Those of other clusters are there because their traffic was encrypted.
-        let remote = known
+
+        // Nodes of other clusters are in the map because their traffic used to be encrypted.
+        let peer_nodes = previous_entries
             .keys()
             .filter_map(|address| topology.node_with((*address).into()));
-        let remote = remote.filter(|node| {
-            node.name.cluster != self.local.cluster && known.contains_key(&node.underlay.into())
+        let peer_nodes = peer_nodes.filter(|node| {
+            node.name.cluster != self.local.cluster
+                && previous_entries.contains_key(&node.underlay.into())
         });
-        let remote = self.with_numbers(remote).map(|(number, node)| {
+        let peer_nodes = self.with_numbers(peer_nodes).map(|(number, node)| {
             (
                 node.underlay.into(),
                 NodeAddress {
@@ -134,8 +138,9 @@ impl Mesh {
                 },
             )
         });
+
         entries
-            .chain(remote)
+            .chain(peer_nodes)
             .take(NODE_ADDRESSES_LEN as usize / 2)
             .collect()
     }

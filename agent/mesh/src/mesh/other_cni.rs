@@ -1,4 +1,4 @@
-//! A node that has another CNI, too.
+//! Support for nodes on which another CNI plugin runs alongside Landbridge.
 //!
 //! ```text
 //! migration:  not moved ── the node gets its label ──► moved
@@ -20,13 +20,14 @@ use crate::Problem;
 pub enum OtherCni {
     #[default]
     None,
-    /// It connects all pods until the node is moved.
+    /// The other CNI connects all pods until the node is migrated.
     Migration,
-    /// It creates the interfaces, addresses and routes of all pods.
+    /// The other CNI creates the interfaces, addresses and routes of all pods.
     Chained,
 }
 
-/// The unmanaged pods at the last two checks. A pod that ends has no endpoint for a moment, too.
+/// The pods without an endpoint. A pod is reported only after two consecutive checks, because a
+/// terminating pod also briefly has no endpoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnmanagedPods {
     seen: BTreeSet<NamespacedName>,
@@ -46,12 +47,13 @@ impl Mesh {
         self.other_cni != OtherCni::Migration || label().is_some_and(|value| value == "true")
     }
 
-    /// Whether this node translates the addresses of services. Its own pods need that until the last one is gone.
+    /// Whether this node translates service addresses. It does so as long as it accepts new pods
+    /// or still has pods that Landbridge manages.
     pub(super) fn serves(&self) -> bool {
         self.takes_pods() || !self.endpoints.is_empty()
     }
 
-    /// The CIDRs in which only services that this node knows have addresses.
+    /// Returns the service CIDRs, or no CIDRs if this node does not translate service addresses.
     pub(super) fn served_cidrs(&self) -> &[IpPrefix] {
         if self.serves() {
             &self.service_cidrs
@@ -64,18 +66,23 @@ impl Mesh {
     pub fn check_unmanaged_pods(&mut self) -> bool {
         let mut seen = BTreeSet::new();
         if self.other_cni != OtherCni::None && self.takes_pods() {
-            let others = self
+            let ips_without_endpoint = self
                 .own
                 .ips()
                 .iter()
                 .filter(|(ip, _)| !self.endpoints.contains_key(&ip.covered().network()));
-            let is_here = |pod: &NamespacedName| {
+            let is_on_this_node = |pod: &NamespacedName| {
                 self.pods
                     .get(pod)
                     .is_some_and(|pod| pod.node == self.local.node)
             };
-            seen.extend(others.filter_map(|(_, owner)| owner.pod()).filter(is_here));
+            seen.extend(
+                ips_without_endpoint
+                    .filter_map(|(_, owner)| owner.pod())
+                    .filter(is_on_this_node),
+            );
         }
+
         let lasting = &seen & &self.unmanaged.seen;
         let has_changed = lasting != self.unmanaged.lasting;
         self.unmanaged = UnmanagedPods { seen, lasting };
@@ -88,11 +95,11 @@ impl Mesh {
             pods: pods.len(),
             example: pod.clone(),
         });
-        let of_mode = match self.other_cni {
+        let mode_problem = match self.other_cni {
             OtherCni::Migration => Some(Problem::Migration),
             OtherCni::Chained if !self.prefilters.is_empty() => Some(Problem::ChainedPrefilter),
             OtherCni::Chained | OtherCni::None => None,
         };
-        unmanaged.into_iter().chain(of_mode)
+        unmanaged.into_iter().chain(mode_problem)
     }
 }

@@ -6,8 +6,9 @@
 //!                                          the same part of the maps ──────┘
 //! ```
 //!
-//! The results are the same as those of [`Mesh::desired`]. Only the problems may be older, and the rule for a named port may
-//! stay after the last pod of its identity is gone, until the identity is deleted or other ports of its cluster change.
+//! An incremental pass has the same result as [`Mesh::desired`], with two exceptions. The reported
+//! problems may be outdated. And the rule for a named port may outlive the last pod of its
+//! identity, until the identity is deleted or other ports in its cluster change.
 
 mod cidrs;
 mod moved_addresses;
@@ -35,7 +36,7 @@ pub struct Pass {
     pub nodes: Vec<NodeChange>,
 }
 
-/// Another node, before and after a pass. It is `None` while it is unknown or ignored.
+/// A remote node before and after a pass. A version is `None` if the node is unknown or ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeChange {
     pub name: NodeRef,
@@ -60,7 +61,7 @@ pub enum PassScope {
     Everything,
 }
 
-/// Results of earlier passes that later ones do not compute again.
+/// Results of earlier passes that incremental passes reuse.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LastPass {
     /// See [`ipcache::Ipcache::cidrs`].
@@ -75,7 +76,7 @@ pub(super) struct LastPass {
     service_problems: Vec<Problem>,
 }
 
-/// The same part of the desired contents and of the maps.
+/// The entries that an incremental pass compares: their desired state and their state in the maps.
 #[derive(Default)]
 struct Difference {
     desired: MapContents,
@@ -91,8 +92,11 @@ impl Mesh {
         if !self.was_complete {
             return MapContents::default();
         }
-        (self.changes, self.has_old_problems) = (Some(Changes::default()), false);
+
+        self.changes = Some(Changes::default());
+        self.has_old_problems = false;
         self.policies.clear_caches();
+
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
         let encrypted = self.all_encrypted(&topology);
@@ -101,10 +105,7 @@ impl Mesh {
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
         self.last_topology = Some(topology);
-        let (exemptions, node_addresses) = (
-            self.hosts.exemptions.clone(),
-            self.hosts.node_addresses.clone(),
-        );
+
         MapContents {
             ipcache,
             cidrs,
@@ -112,8 +113,8 @@ impl Mesh {
             routers,
             nodes,
             encrypted,
-            exemptions,
-            node_addresses,
+            exemptions: self.hosts.exemptions.clone(),
+            node_addresses: self.hosts.node_addresses.clone(),
             endpoints,
             policy,
             sources,
@@ -123,8 +124,8 @@ impl Mesh {
 
     /// Computes the writes that turn `actual` into the desired contents.
     ///
-    /// `actual` has to be the result of the writes from the last call. If one of them has failed, call
-    /// [`Mesh::recompute`] before.
+    /// `actual` must be the result of the writes from the last call. If any of those writes failed,
+    /// call [`Mesh::recompute`] first.
     pub fn pass(&mut self, actual: &MapContents) -> Pass {
         self.partial_pass(actual).unwrap_or_else(|| {
             let writes = self
@@ -138,7 +139,7 @@ impl Mesh {
         })
     }
 
-    /// What the passes had to ignore.
+    /// Returns the problems that were found while computing the map contents.
     pub(super) fn problems_of_maps(&self) -> impl Iterator<Item = &Problem> {
         let LastPass {
             node_problems,
@@ -147,25 +148,31 @@ impl Mesh {
             service_problems,
             ..
         } = &self.last_pass;
-        let of_topology = self.last_topology.iter().flat_map(Topology::problems);
+        let topology_problems = self.last_topology.iter().flat_map(Topology::problems);
         let problems = node_problems
             .iter()
             .chain(endpoint_problems)
-            .chain(of_topology);
+            .chain(topology_problems);
         problems.chain(address_problems).chain(service_problems)
     }
 
-    /// Returns `None` if everything has to be computed.
+    /// Runs an incremental pass. Returns `None` if everything has to be recomputed.
     fn partial_pass(&mut self, actual: &MapContents) -> Option<Pass> {
-        let mut changes = std::mem::take(self.changes.as_mut().filter(|_| self.complete)?);
+        if !self.complete {
+            return None;
+        }
+
+        let mut changes = std::mem::take(self.changes.as_mut()?);
         let mut difference = Difference::default();
         let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
+
         if changes.policies {
             let cidrs_before = self.policies.cidr_identities.ranges().collect();
             self.compute_policies(&topology, &mut changes, actual, &mut difference);
             self.compute_cidrs(&topology, &nodes, &cidrs_before, actual, &mut difference);
         }
         self.compute_addresses(&topology, &changes, actual, &mut difference);
+
         changes.all_services = changes.all_services
             || self
                 .compute_changed_services(&topology, &changes, actual, &mut difference)
@@ -178,7 +185,7 @@ impl Mesh {
         }
         self.last_topology = Some(topology);
 
-        // Only a computation of everything finds out whether these problems are solved.
+        // Only a full recomputation can tell whether these problems have been resolved.
         let may_be_solved = |problem: &Problem| {
             matches!(
                 problem,
@@ -188,6 +195,7 @@ impl Mesh {
             )
         };
         self.has_old_problems = self.has_old_problems || self.problems_of_maps().any(may_be_solved);
+
         let mut services = changes
             .services
             .iter()
@@ -209,7 +217,8 @@ impl Mesh {
         })
     }
 
-    /// Also adds the addresses and host ports of changed endpoints to `changes`.
+    /// Adds the endpoints, policy rules and host firewall entries to the difference. Also marks the
+    /// addresses and host ports of changed endpoints in `changes`.
     fn compute_policies(
         &mut self,
         topology: &Topology,
@@ -217,32 +226,39 @@ impl Mesh {
         actual: &MapContents,
         Difference {
             desired,
-            actual: part,
+            actual: actual_part,
         }: &mut Difference,
     ) {
         (desired.endpoints, (desired.policy, desired.ip_blocks)) =
             self.endpoints_and_policy(topology);
-        (part.endpoints, part.policy) = (actual.endpoints.clone(), actual.policy.clone());
-        part.ip_blocks.clone_from(&actual.ip_blocks);
-        (desired.exemptions, part.exemptions) =
-            (self.hosts.exemptions.clone(), actual.exemptions.clone());
+        actual_part.endpoints.clone_from(&actual.endpoints);
+        actual_part.policy.clone_from(&actual.policy);
+        actual_part.ip_blocks.clone_from(&actual.ip_blocks);
+
+        desired.exemptions.clone_from(&self.hosts.exemptions);
+        actual_part.exemptions.clone_from(&actual.exemptions);
         desired
             .node_addresses
             .clone_from(&self.hosts.node_addresses);
-        part.node_addresses.clone_from(&actual.node_addresses);
+        actual_part
+            .node_addresses
+            .clone_from(&actual.node_addresses);
+
         let endpoints = desired
             .endpoints
             .iter()
             .filter(|(address, _)| **address != Endpoint::HOST_KEY);
-        let changed = endpoints.filter(|(address, pod)| {
+        let changed_endpoints = endpoints.filter(|(address, pod)| {
             actual.ipcache.get(address) != Some(&ipcache::local_entry(pod))
         });
         changes
             .addresses
-            .extend(changed.map(|(address, _)| IpAddr::from(*address)));
+            .extend(changed_endpoints.map(|(address, _)| IpAddr::from(*address)));
         changes.all_services |= self.host_ports() != self.last_pass.host_ports;
     }
 
+    /// Adds the ipcache entries of the changed addresses to the difference. A local pod takes
+    /// precedence over a node address, and a node address over an IP record.
     fn compute_addresses(
         &mut self,
         topology: &Topology,
@@ -255,19 +271,22 @@ impl Mesh {
         } else {
             &actual.endpoints
         };
+
         for ip in &changes.addresses {
             let address = Address::from(*ip);
-            let (of_records, has_claims) = self.entry_of_records(topology, *ip);
+            let (record_entry, has_claims) = self.entry_of_records(topology, *ip);
             self.has_old_problems |=
-                has_claims || (of_records.is_some() && endpoints.contains_key(&address));
-            let of_node = self
+                has_claims || (record_entry.is_some() && endpoints.contains_key(&address));
+
+            let node_entry = self
                 .ipcache(topology)
                 .entry_of_node(*ip, &self.node_addresses);
             let entry = endpoints
                 .get(&address)
                 .map(ipcache::local_entry)
-                .or(of_node)
-                .or(of_records);
+                .or(node_entry)
+                .or(record_entry);
+
             difference
                 .desired
                 .ipcache
@@ -279,35 +298,38 @@ impl Mesh {
         }
     }
 
-    /// Returns the entry of the ipcache that the records of an address lead to, and whether a cluster claims
-    /// the address although it belongs to another.
+    /// Returns the ipcache entry that results from the IP records of an address, and whether a
+    /// cluster claims the address although it belongs to a different owner.
     fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<IpcacheEntry>, bool) {
         let ipcache = self.ipcache(topology);
         let keys = [
             IpOrPrefix::address(ip),
             IpOrPrefix::prefix(IpPrefix::host(ip)),
         ];
-        let (mut found, mut has_claims) = (None, false);
+        let mut first_entry = None;
+        let mut has_claims = false;
         let peers = self
             .block_users
             .of(ip)
             .filter_map(|cluster| Some((cluster, &self.peers.get(cluster)?.records)));
+
         for (cluster, records) in std::iter::once((&self.local.cluster, &self.own)).chain(peers) {
             for key in keys {
                 let Some(owner) = records.ips().get(&key) else {
                     continue;
                 };
                 match ipcache.entry(cluster, key, owner) {
-                    Ok(Some(entry)) if found.is_none() => found = Some(entry),
+                    Ok(Some(entry)) if first_entry.is_none() => first_entry = Some(entry),
                     Ok(entry) => has_claims |= entry.is_some(),
                     Err(()) => has_claims = true,
                 }
             }
         }
-        (found, has_claims)
+        (first_entry, has_claims)
     }
 
-    /// Returns `None` if all services have to be computed.
+    /// Adds the frontends of the changed services to the difference. Returns `None` if all services
+    /// have to be recomputed.
     fn compute_changed_services(
         &mut self,
         topology: &Topology,
@@ -318,31 +340,32 @@ impl Mesh {
         if !changes.services.is_empty() && self.serves() {
             let mut in_maps = std::mem::take(&mut self.services_in_maps);
             let mut slow_start = std::mem::take(&mut self.slow_start);
-            let remote = self
-                .peers
-                .iter()
-                .map(|(cluster, peer)| (cluster, &peer.records))
-                .collect();
-            let changed = self.service_parts(topology, &remote).changed_frontends(
-                changes
-                    .services
-                    .iter()
-                    .filter_map(|name| self.services.get_key_value(name)),
-                &changes.redefined,
-                &actual.services,
-                &mut in_maps,
-                &mut slow_start,
-            );
+            let peer_records = self.peer_records();
+            let changed_frontends = self
+                .service_parts(topology, &peer_records)
+                .changed_frontends(
+                    changes
+                        .services
+                        .iter()
+                        .filter_map(|name| self.services.get_key_value(name)),
+                    &changes.redefined,
+                    &actual.services,
+                    &mut in_maps,
+                    &mut slow_start,
+                );
             if !changes.redefined.is_empty() {
                 slow_start.retain(|name| self.services.contains_key(name));
             }
-            (self.slow_start, self.services_in_maps) = (slow_start, in_maps);
+            self.slow_start = slow_start;
+            self.services_in_maps = in_maps;
+
             let ChangedFrontends {
                 frontends,
                 removed,
                 has_problems,
-            } = changed?;
+            } = changed_frontends?;
             self.has_old_problems |= has_problems;
+
             let keys: BTreeSet<_> = frontends.keys().chain(&removed).collect();
             let existing = keys
                 .into_iter()
@@ -350,15 +373,18 @@ impl Mesh {
             difference.actual.services.extend(existing);
             difference.desired.services.extend(frontends);
         }
-        // Host ports get what is left in the map, so that they depend on all other entries if it is nearly full.
-        let (before, after) = (&difference.actual.services, &difference.desired.services);
-        let most = actual.services.len() + after.len().saturating_sub(before.len());
-        (before.len() == after.len() || most <= self.limits.for_services().services).then_some(())
+
+        // Host ports get the space that services leave in the map. If the map is nearly full, they
+        // therefore depend on all other entries.
+        let old_count = difference.actual.services.len();
+        let new_count = difference.desired.services.len();
+        let peak_count = actual.services.len() + new_count.saturating_sub(old_count);
+        (old_count == new_count || peak_count <= self.limits.for_services().services).then_some(())
     }
 }
 
-/// Whether more than the frontends of a service depends on the nodes of its backends: health checks and announced
-/// addresses.
+/// Whether a service has a health check or announced addresses, both of which depend on the nodes
+/// that its backends run on.
 fn depends_on_local_backends(service: &LocalService) -> bool {
     service.external.health_check_port.is_some() || !service.external.announced.is_empty()
 }

@@ -15,36 +15,37 @@ use crate::{FirstPacket, MeshNode, PolicyLookup, PolicyName, ProxyRuleSet, Reque
 /// A connection, or an attempt to open one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeenConnection {
-    /// Address and identity.
+    /// The address and the identity of the client.
     pub client: (IpAddr, u32),
+    /// The address and the identity of the server.
     pub server: (IpAddr, u32),
     /// IP protocol number.
     pub protocol: u8,
-    /// For ICMP, the type.
+    /// The destination port, or the message type for ICMP.
     pub port: u16,
-    /// The name for which DNS has told the client the address of the server, if the node knows it.
+    /// The DNS name that the client resolved to the server's address, if the node knows it.
     pub server_name: Option<String>,
     /// The name that the client has asked a DNS server for.
     pub query: Option<String>,
-    /// The request that the proxy has seen on it.
+    /// The request that the proxy has seen on the connection.
     pub request: Option<Request>,
-    /// Whether policies have denied it, even in audit mode.
+    /// Whether policies denied the connection, or would have denied it without audit mode.
     pub was_denied: bool,
 }
 
-/// What policies do with a connection. The worse one is larger.
+/// What policies do with a connection, ordered from the least to the most restrictive effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
     Allowed,
-    /// Only `toFQDNs` could allow it, and the name of the server is unknown.
+    /// Only a `toFQDNs` rule could allow the connection, and the server's DNS name is unknown.
     DependsOnName,
     Dropped,
 }
 
-/// A connection with another verdict than before.
+/// A connection whose verdict changes with the new policies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangedVerdict {
-    /// Its index.
+    /// The index of the connection in the list that was passed to [`Mesh::preview`].
     pub connection: usize,
     pub effect: Effect,
     /// The side whose policies make the difference.
@@ -57,11 +58,12 @@ pub struct ChangedVerdict {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preview {
     pub changes: Vec<ChangedVerdict>,
-    /// The change brings the node's first rules for a direction. It has seen few of its own connections in that one.
+    /// Whether the change adds the node's first host firewall rules for a direction. The node has
+    /// recorded few of its own connections in that direction, so the preview is incomplete.
     pub misses_host_flows: bool,
 }
 
-/// Policies with their rule sets.
+/// The policies before or after the change, with the rule sets that result from them.
 struct Version {
     policies: Policies,
     rules: BTreeMap<Subject, EndpointRules>,
@@ -69,8 +71,40 @@ struct Version {
     exemptions: BTreeSet<Exemption>,
 }
 
+impl Version {
+    /// Whether the host firewall is enforced in a direction.
+    fn has_host_rules(&self, direction: Direction) -> bool {
+        let rules = self
+            .policies
+            .subject(&HOST)
+            .and_then(|subject| self.rules.get(subject));
+        rules.is_some_and(|rules| {
+            let set = if direction == Direction::Egress {
+                rules.egress
+            } else {
+                rules.ingress
+            };
+            set != PolicySet::NOT_ENFORCED
+        })
+    }
+}
+
+/// The policy subjects at the two ends of a connection. An end is `None` unless it is on this node.
+struct LocalEnds {
+    client: Option<NamespacedName>,
+    server: Option<NamespacedName>,
+}
+
+/// The verdict on a connection, with the direction and the policies that decide it.
+struct Verdict {
+    effect: Effect,
+    direction: Direction,
+    policies: Vec<PolicyName>,
+}
+
 impl Mesh {
-    /// Returns the connections whose verdict on this node changes with these records of policies. `None` deletes one.
+    /// Returns the connections whose verdict on this node would change if the given policy records
+    /// were applied. A record without a value deletes the policy.
     ///
     /// # Errors
     /// [`RecordError`] if a record cannot be read.
@@ -79,25 +113,29 @@ impl Mesh {
         records: &[(NamespacedName, Option<Vec<u8>>)],
         connections: &[SeenConnection],
     ) -> Result<Preview, RecordError> {
-        let (topology, node, mut pods) = (
-            self.current_topology(),
-            self.this_node(),
-            self.last_pods.clone(),
-        );
-        let mut subject = |end| self.subject_at(end, node.as_ref(), &mut pods);
-        let sides: Vec<_> = connections
+        let topology = self.current_topology();
+        let node = self.this_node();
+        let mut pods = self.last_pods.clone();
+        let mut subject =
+            |(address, identity)| self.subject_at(address, identity, node.as_ref(), &mut pods);
+        let local_ends: Vec<_> = connections
             .iter()
-            .map(|seen| [subject(seen.client), subject(seen.server)])
+            .map(|seen| LocalEnds {
+                client: subject(seen.client),
+                server: subject(seen.server),
+            })
             .collect();
-        let mut changed = self.policies.clone();
+
+        let mut new_policies = self.policies.clone();
         for (name, value) in records {
-            changed.apply(
+            new_policies.apply(
                 name.clone(),
                 &Policy::key(name).to_string(),
                 value.as_deref(),
             )?;
         }
-        let [before, after] = [self.policies.clone(), changed].map(|mut policies| {
+
+        let compute_version = |mut policies: Policies| {
             let (rules, _) = self.rule_sets_of(&mut policies, &pods, &topology);
             let sets = rules
                 .values()
@@ -111,80 +149,93 @@ impl Mesh {
                 rules,
                 proxied,
             }
-        });
-        let changes =
-            connections
-                .iter()
-                .zip(&sides)
-                .enumerate()
-                .filter_map(|(connection, (seen, sides))| {
-                    let [(old, old_side, _), (effect, side, policies)] =
-                        [&before, &after].map(|version| self.verdict(version, seen, sides));
-                    let observed = if seen.was_denied {
-                        Effect::Dropped
-                    } else {
-                        Effect::Allowed
-                    };
-                    let was = if old == Effect::DependsOnName {
-                        observed
-                    } else {
-                        old
-                    };
-                    if effect == old || effect == was {
-                        return None;
-                    }
-                    if effect != Effect::Allowed {
-                        return Some(ChangedVerdict {
-                            connection,
-                            effect,
-                            direction: side,
-                            policies,
-                        });
-                    }
-                    let subject = sides[usize::from(old_side == Direction::Ingress)].as_ref()?;
-                    let (_, policies) = self.verdict_of(&after, seen, subject, old_side);
-                    Some(ChangedVerdict {
-                        connection,
-                        effect,
-                        direction: old_side,
-                        policies,
-                    })
+        };
+        let old_version = compute_version(self.policies.clone());
+        let new_version = compute_version(new_policies);
+
+        let mut changes = Vec::new();
+        for (index, (seen, ends)) in connections.iter().zip(&local_ends).enumerate() {
+            if let Some(verdict) = self.changed_verdict(&old_version, &new_version, seen, ends) {
+                changes.push(ChangedVerdict {
+                    connection: index,
+                    effect: verdict.effect,
+                    direction: verdict.direction,
+                    policies: verdict.policies,
                 });
-        let [had_rules, has_rules] = [&before, &after].map(|version| {
-            let rules = version
-                .policies
-                .subject(&HOST)
-                .and_then(|subject| version.rules.get(subject));
-            rules.map_or([false; 2], |rules| {
-                [rules.ingress, rules.egress].map(|set| set != PolicySet::NOT_ENFORCED)
-            })
-        });
-        let misses_host_flows = has_rules
-            .into_iter()
-            .zip(had_rules)
-            .any(|(has, had)| has && !had);
+            }
+        }
+
+        let misses_host_flows =
+            [Direction::Ingress, Direction::Egress]
+                .into_iter()
+                .any(|direction| {
+                    new_version.has_host_rules(direction) && !old_version.has_host_rules(direction)
+                });
         Ok(Preview {
-            changes: changes.collect(),
+            changes,
             misses_host_flows,
         })
     }
 
-    /// Returns the pod or node with an address and identity, if it is on this node. Adds a pod that has ended to `pods`.
+    /// Returns the new verdict on a connection, or `None` if the effect stays the same.
+    fn changed_verdict(
+        &self,
+        old_version: &Version,
+        new_version: &Version,
+        seen: &SeenConnection,
+        ends: &LocalEnds,
+    ) -> Option<Verdict> {
+        let old_verdict = self.verdict(old_version, seen, ends);
+        let new_verdict = self.verdict(new_version, seen, ends);
+
+        // If the old verdict depends on an unknown DNS name, use what the node has observed.
+        let old_effect = match old_verdict.effect {
+            Effect::DependsOnName if seen.was_denied => Effect::Dropped,
+            Effect::DependsOnName => Effect::Allowed,
+            effect => effect,
+        };
+        if [old_verdict.effect, old_effect].contains(&new_verdict.effect) {
+            return None;
+        }
+        if new_verdict.effect != Effect::Allowed {
+            return Some(new_verdict);
+        }
+
+        // For a newly allowed connection, report the policies of the end that used to deny it.
+        let direction = old_verdict.direction;
+        let subject = if direction == Direction::Ingress {
+            ends.server.as_ref()?
+        } else {
+            ends.client.as_ref()?
+        };
+        let (_, policies) = self.verdict_of(new_version, seen, subject, direction);
+        Some(Verdict {
+            effect: Effect::Allowed,
+            direction,
+            policies,
+        })
+    }
+
+    /// Returns the policy subject with the given address and identity, if it is this node or one of
+    /// its pods. For a pod that has terminated, a placeholder is added to `pods`.
     fn subject_at(
         &self,
-        (address, identity): (IpAddr, u32),
+        address: IpAddr,
+        identity: u32,
         node: Option<&MeshNode>,
         pods: &mut BTreeMap<NamespacedName, LocalPod>,
     ) -> Option<NamespacedName> {
         if identity == identity::HOST {
             return Some(HOST.clone());
         }
-        let running = self.endpoints.get(&address).map(|endpoint| &endpoint.pod);
+
+        let running_pod = self.endpoints.get(&address).map(|endpoint| &endpoint.pod);
         if let Some(pod) =
-            running.filter(|pod| pods.get(pod).is_some_and(|pod| pod.identity == identity))
+            running_pod.filter(|pod| pods.get(pod).is_some_and(|pod| pod.identity == identity))
         {
             return Some(pod.clone());
         }
+
         node?
             .pod_cidrs
             .iter()
@@ -203,30 +254,43 @@ impl Mesh {
         Some(name)
     }
 
-    /// Returns the worse verdict of the sides that are on this node.
+    /// Evaluates the ends of a connection that are on this node, and returns the stricter verdict.
     fn verdict(
         &self,
         version: &Version,
         seen: &SeenConnection,
-        [client, server]: &[Option<NamespacedName>; 2],
-    ) -> (Effect, Direction, Vec<PolicyName>) {
-        let allowed = (Effect::Allowed, Direction::Egress, Vec::new());
-        // The node reaches its pods, and a pod reaches itself.
-        if server.is_some() && (seen.client.1 == identity::HOST || seen.client.0 == seen.server.0) {
+        LocalEnds { client, server }: &LocalEnds,
+    ) -> Verdict {
+        let allowed = Verdict {
+            effect: Effect::Allowed,
+            direction: Direction::Egress,
+            policies: Vec::new(),
+        };
+
+        // A node can always reach its own pods, and a pod can always reach itself.
+        let (client_ip, client_identity) = seen.client;
+        let (server_ip, _) = seen.server;
+        if server.is_some() && (client_identity == identity::HOST || client_ip == server_ip) {
             return allowed;
         }
+
         let verdicts = [(server, Direction::Ingress), (client, Direction::Egress)]
             .into_iter()
             .filter_map(|(subject, direction)| {
                 let (effect, policies) =
                     self.verdict_of(version, seen, subject.as_ref()?, direction);
-                Some((effect, direction, policies))
+                Some(Verdict {
+                    effect,
+                    direction,
+                    policies,
+                })
             });
         verdicts
-            .max_by_key(|(effect, ..)| *effect)
+            .max_by_key(|verdict| verdict.effect)
             .unwrap_or(allowed)
     }
 
+    /// Returns the effect of one subject's policies on a connection, and the deciding policies.
     fn verdict_of(
         &self,
         Version {
@@ -246,11 +310,12 @@ impl Mesh {
             port,
             ..
         } = *seen;
-        let ((own, _), (address, peer)) = if direction == Direction::Egress {
+        let ((subject_ip, _), (address, peer)) = if direction == Direction::Egress {
             (client, server)
         } else {
             (server, client)
         };
+
         let packet = FirstPacket {
             source: client.0.into(),
             destination: server.0.into(),
@@ -260,10 +325,13 @@ impl Mesh {
         if *subject == *HOST && packet.is_exempt((exemptions, self.ports), direction, peer) {
             return (Effect::Allowed, Vec::new());
         }
-        // The address may be in a CIDR of the new rules, unless a node has put its own there.
+
+        // An external address may match a CIDR of the new rules. That does not apply if a node has
+        // replaced the address with its own.
         let is_outside =
             peer >= identity::FIRST_LOCAL || peer == identity::WORLD && !self.is_in_mesh()(address);
-        let (pod, peer_address) = (own.into(), self.address_in_policies(address).into());
+        let pod = subject_ip.into();
+        let peer_address = self.address_in_policies(address).into();
         let lookup = |peer| PolicyLookup {
             pod,
             direction,
@@ -278,6 +346,7 @@ impl Mesh {
         } else {
             peer
         };
+
         let sets = policies
             .subject(subject)
             .and_then(|subject| rules.get(subject))
@@ -288,6 +357,8 @@ impl Mesh {
         } else {
             sets.ingress
         };
+
+        // A rule that requires mTLS drops peers whose cluster has no known trust domain.
         let allowed = proxied
             .get(&set)
             .and_then(|proxied| proxied.find(&lookup(peer), &[], self.identity_bits()));
@@ -297,13 +368,16 @@ impl Mesh {
             return (
                 Effect::Dropped,
                 explain(peer)
-                    .map(|found| found.policies)
+                    .map(|explanation| explanation.policies)
                     .unwrap_or_default(),
             );
         }
-        let Some(found) = explain(peer) else {
+
+        let Some(explanation) = explain(peer) else {
             return (Effect::Allowed, Vec::new());
         };
+
+        // If L7 rules apply, at least one of them must allow the request.
         if let Some((request, proxied)) = seen.request.as_ref().zip(proxied.get(&set)) {
             let selectors = seen
                 .server_name
@@ -316,7 +390,7 @@ impl Mesh {
             let lists: Vec<_> = allowed
                 .iter()
                 .flat_map(|allowed| &allowed.lists)
-                .map(|at| &proxied.lists[*at])
+                .map(|index| &proxied.lists[*index])
                 .collect();
             if !lists.is_empty()
                 && lists
@@ -329,41 +403,46 @@ impl Mesh {
                 );
             }
         }
+
+        // DNS policies apply to egress only, and `toFQDNs` rules only to external addresses.
         let egress = if direction == Direction::Egress {
             set
         } else {
             PolicySet::default()
         };
-        let allowing = |selectors: Vec<u32>| {
-            let mut found = selectors
-                .into_iter()
-                .filter(|_| is_outside)
-                .filter_map(explain);
-            found
-                .find(|found| found.verdict == Some(PolicyVerdict::Allow))
-                .map(|found| found.policies)
-        };
-        let is_open = policies.allow_by_default(subject, direction);
-        let is_refused =
-            |name: &String| !is_open && policies.about_name(egress, name).0 == Some(false);
-        match (found.verdict, &seen.server_name) {
-            (Some(PolicyVerdict::Deny), _) => (Effect::Dropped, found.policies),
-            _ if seen.query.iter().chain(&seen.server_name).any(is_refused) => {
-                (Effect::Dropped, found.policies)
+        let allowing_policies = |selectors: Vec<u32>| {
+            if !is_outside {
+                return None;
             }
-            (verdict, _) if verdict.is_some() || is_open => (Effect::Allowed, found.policies),
+            selectors
+                .into_iter()
+                .filter_map(explain)
+                .find(|explanation| explanation.verdict == Some(PolicyVerdict::Allow))
+                .map(|explanation| explanation.policies)
+        };
+        let allows_by_default = policies.allow_by_default(subject, direction);
+        let is_refused = |name: &String| {
+            !allows_by_default && policies.about_name(egress, name).0 == Some(false)
+        };
+        match (explanation.verdict, &seen.server_name) {
+            (Some(PolicyVerdict::Deny), _) => (Effect::Dropped, explanation.policies),
+            _ if seen.query.iter().chain(&seen.server_name).any(is_refused) => {
+                (Effect::Dropped, explanation.policies)
+            }
+            (verdict, _) if verdict.is_some() || allows_by_default => {
+                (Effect::Allowed, explanation.policies)
+            }
             (_, Some(name)) => {
                 let (may_ask, selectors) = policies.about_name(egress, name);
-                allowing(selectors)
-                    .filter(|_| may_ask.is_some())
-                    .map_or((Effect::Dropped, found.policies), |by| {
-                        (Effect::Allowed, by)
-                    })
+                match allowing_policies(selectors) {
+                    Some(names) if may_ask.is_some() => (Effect::Allowed, names),
+                    _ => (Effect::Dropped, explanation.policies),
+                }
             }
-            (_, None) => allowing(policies.name_selectors(egress))
-                .map_or((Effect::Dropped, found.policies), |by| {
-                    (Effect::DependsOnName, by)
-                }),
+            (_, None) => match allowing_policies(policies.name_selectors(egress)) {
+                Some(names) => (Effect::DependsOnName, names),
+                None => (Effect::Dropped, explanation.policies),
+            },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the node's proxy needs for Gateways, routes, and services that are balanced per request.
+//! Provides the node's proxy with Gateways, routes and the services that use L7 load balancing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use super::Mesh;
 use crate::services::per_request::{
     BalancedServices, GatewayEndpoint, RouteTarget, balanced_frontends,
 };
-use crate::{MapContents, Routing};
+use crate::{MapContents, NodeRef, Routing};
 
 impl Mesh {
     pub const fn routing(&self) -> &Arc<Routing> {
@@ -73,36 +73,33 @@ impl Mesh {
     }
 
     fn current_balanced_services(&self, actual: &MapContents) -> BalancedServices {
-        let (has_pods, is_in_mesh, ids) = (
-            !self.endpoints.is_empty(),
-            self.is_in_mesh(),
-            self.services_in_maps.ids(),
-        );
-        let consumed: BTreeSet<&BackendPort> =
+        let has_pods = !self.endpoints.is_empty();
+        let is_in_mesh = self.is_in_mesh();
+        let ids = self.services_in_maps.ids();
+
+        let consumed_ports: BTreeSet<&BackendPort> =
             self.consumer_pods().into_values().flatten().collect();
-        let consumed_services: BTreeSet<_> = consumed.iter().map(|port| &port.service).collect();
+        let consumed_services: BTreeSet<_> =
+            consumed_ports.iter().map(|port| &port.service).collect();
         let services = self.services.iter().filter(|(name, service)| {
             has_pods && (service.balance.per_request.is_some() || consumed_services.contains(name))
         });
         let services =
             services.filter_map(|(name, service)| Some((name, *ids.get(name)?, service)));
         let frontends: BTreeMap<_, _> = services
-            .flat_map(|service| balanced_frontends(service, &consumed, actual, &is_in_mesh))
+            .flat_map(|service| balanced_frontends(service, &consumed_ports, actual, &is_in_mesh))
             .collect();
+
         let gateways = self.gateway_endpoints();
         if frontends.is_empty() && gateways.is_empty() {
             return BalancedServices::default();
         }
-        let (needs, topology) = (
-            self.route_needs.get_or_init(|| self.routing.needs()),
-            self.current_topology(),
-        );
-        let remote = self
-            .peers
-            .iter()
-            .map(|(cluster, peer)| (cluster, &peer.records))
-            .collect();
-        let parts = self.service_parts(&topology, &remote);
+
+        // Resolve the backends of all routes, for each IP family that the pods of this node use.
+        let needs = self.route_needs.get_or_init(|| self.routing.needs());
+        let topology = self.current_topology();
+        let peer_records = self.peer_records();
+        let parts = self.service_parts(&topology, &peer_records);
         let families = [true, false]
             .into_iter()
             .filter(|is_ipv4| self.endpoints.keys().any(|ip| ip.is_ipv4() == *is_ipv4));
@@ -117,40 +114,40 @@ impl Mesh {
                 .get(&target.port.service)
                 .copied()
                 .zip(self.services.get(&target.port.service));
-            let found = service
+            let route_backends = service
                 .and_then(|service| parts.route_backends(&target, service, actual, &is_in_mesh));
-            (target, found.unwrap_or_default())
+            (target, route_backends.unwrap_or_default())
         });
+
         let pod_namespaces = self
             .endpoints
             .iter()
             .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()))
             .collect();
-        let [unreachable, lost] =
-            [&self.reachability.unreachable, &self.reachability.lost].map(|nodes| {
-                nodes
-                    .iter()
-                    .filter_map(|node| Some(self.numbers.get(node)?.0))
-                    .collect()
-            });
+        let node_numbers = |nodes: &BTreeSet<NodeRef>| {
+            nodes
+                .iter()
+                .filter_map(|node| Some(self.numbers.get(node)?.0))
+                .collect()
+        };
         BalancedServices {
             frontends,
             backends: backends.collect(),
             gateways,
             pod_namespaces,
-            unreachable,
-            lost,
+            unreachable: node_numbers(&self.reachability.unreachable),
+            lost: node_numbers(&self.reachability.lost),
             ..BalancedServices::default()
         }
     }
 
     fn gateway_endpoints(&self) -> BTreeMap<NamespacedName, GatewayEndpoint> {
-        let found = self.gateway_pods().filter_map(|(name, pod)| {
-            let own = self
+        let gateways = self.gateway_pods().filter_map(|(name, pod)| {
+            let pod_endpoints = self
                 .endpoints
                 .iter()
                 .filter(|(_, endpoint)| endpoint.pod == pod);
-            let (addresses, ids): (Vec<IpAddr>, Vec<u16>) = own
+            let (addresses, ids): (Vec<IpAddr>, Vec<u16>) = pod_endpoints
                 .map(|(address, endpoint)| (*address, endpoint.id))
                 .unzip();
             Some((
@@ -161,6 +158,6 @@ impl Mesh {
                 },
             ))
         });
-        found.collect()
+        gateways.collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Where the clients on this node call a service.
+//! Resolves a service name to the address that clients on this node connect to.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{ClusterName, LocalPort, NamespacedName};
 use crate::Mesh;
 use crate::maps::protocol_numbers;
 
-/// IP protocol number.
+/// The IP protocol number of TCP.
 const TCP: u8 = 6;
 
 /// Why a service cannot be called.
@@ -34,7 +34,8 @@ pub enum ServiceAddressError {
 }
 
 impl Mesh {
-    /// Returns the cluster IP and a TCP port of a service, IPv4 first. `port` is 0 for the only one.
+    /// Returns the cluster IP and a TCP port of a service, preferring IPv4. If `port` is 0, the
+    /// service must have exactly one TCP port.
     ///
     /// # Errors
     /// [`ServiceAddressError`] if there is no such service or TCP port, or the port is ambiguous.
@@ -43,28 +44,30 @@ impl Mesh {
         service: &NamespacedName,
         port: u16,
     ) -> Result<SocketAddr, ServiceAddressError> {
-        let (name, cluster) = (|| service.clone(), || self.local.cluster.clone());
-        let found = self.services.get(service);
-        let found = found.ok_or_else(|| ServiceAddressError::Unknown {
+        let name = || service.clone();
+        let record = self.services.get(service);
+        let record = record.ok_or_else(|| ServiceAddressError::Unknown {
             service: name(),
-            cluster: cluster(),
+            cluster: self.local.cluster.clone(),
         })?;
+
         let is_tcp = |port: &&LocalPort| protocol_numbers(port.protocol).contains(&TCP);
-        let known: Vec<u16> = found
+        let tcp_ports: Vec<u16> = record
             .ports
             .iter()
             .filter(is_tcp)
             .map(|port| port.port.get())
             .collect();
-        let ports = || match &known[..] {
+        let ports = || match &tcp_ports[..] {
             [] => "none".to_owned(),
-            known => known
+            tcp_ports => tcp_ports
                 .iter()
                 .map(u16::to_string)
                 .collect::<Vec<_>>()
                 .join(", "),
         };
-        let port = match (port, &known[..]) {
+
+        let port = match (port, &tcp_ports[..]) {
             (0, [only]) => *only,
             (0, [_, _, ..]) => {
                 return Err(ServiceAddressError::SeveralPorts {
@@ -72,7 +75,7 @@ impl Mesh {
                     ports: ports(),
                 });
             }
-            (wanted, known) if known.contains(&wanted) => wanted,
+            (port, tcp_ports) if tcp_ports.contains(&port) => port,
             (port, _) => {
                 return Err(ServiceAddressError::NoPort {
                     service: name(),
@@ -81,7 +84,8 @@ impl Mesh {
                 });
             }
         };
-        let address = found
+
+        let address = record
             .addresses
             .iter()
             .min()

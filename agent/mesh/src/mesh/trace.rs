@@ -6,8 +6,8 @@
 //! receiver's node   Mesh::arrive   pod ◄─ ingress policy ◄─ is the sender genuine? ◄───────────────────┘
 //! ```
 //!
-//! The live maps and the functions of the BPF programs decide (`first_packet`). The records of the mesh only give the
-//! reasons, in the words of users.
+//! Verdicts come from the live maps and the functions of the BPF programs (see `first_packet`). The
+//! records of the mesh are only used to explain the verdicts to users.
 
 mod arrival;
 mod departure;
@@ -31,16 +31,16 @@ pub use first_packet::{Arrival, FirstPacket, LiveMaps};
 pub use next_hops::NextHop;
 pub use policies::{MissingPeer, MissingRule};
 
-/// A connection that somebody wants to open.
+/// A hypothetical connection to trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     pub sender: Sender,
     pub destination: Destination,
     /// IP protocol number.
     pub protocol: u8,
-    /// Destination port; for ICMP, the type. 0 for the only port of a service.
+    /// The destination port, or the message type for ICMP. 0 selects the only port of a service.
     pub port: u16,
-    /// What the connection would carry.
+    /// The L7 request that the connection would carry.
     pub request: Option<Request>,
     /// Whether the standby backends of a service get connections, because all its other backends are ejected for the sender.
     pub uses_standby: bool,
@@ -67,7 +67,7 @@ pub enum Destination {
     /// A service of this cluster.
     Service {
         service: NamespacedName,
-        /// Only its backends in this cluster. `None` for all of them.
+        /// Restricts the trace to the backends in one cluster. `None` traces all backends.
         cluster: Option<ClusterName>,
     },
 }
@@ -77,15 +77,17 @@ pub enum Destination {
 pub struct Departure {
     /// The steps until there is an address to send packets to.
     pub steps: Vec<Step>,
-    /// One for each backend of a service, otherwise one. None if a step before fails.
+    /// One path for each backend of a service, or a single path for other destinations. The list is
+    /// empty if one of `steps` fails.
     pub ways: Vec<Way>,
-    /// Number of further backends.
+    /// The number of backends that were left out of `ways`.
     pub omitted: usize,
-    /// Where routes send the traffic: from a Gateway after `ways`, or from the sender in their place.
+    /// Where L7 routes send the traffic. For a Gateway, these hops follow `ways`. For routes that
+    /// apply at the sender, they replace `ways`.
     pub next_hops: Vec<NextHop>,
 }
 
-/// The way to one receiver.
+/// The path to one receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Way {
     pub packet: FirstPacket,
@@ -93,7 +95,7 @@ pub struct Way {
     /// The node of the receiver.
     pub node: Option<NodeRef>,
     pub steps: Vec<Step>,
-    /// How the packet reaches this node. `None` if it is for no pod of the mesh.
+    /// How the packet reaches the receiver's node. `None` if the receiver is not a pod in the mesh.
     pub arrival: Option<Arrival>,
 }
 
@@ -117,19 +119,19 @@ pub enum StepKind {
     Service,
     /// The selection of a service by a route.
     Routing,
-    /// The rules of the sender for DNS.
+    /// The DNS policies of the sender.
     Dns,
     /// The policies of the sender.
     Egress,
-    /// The way between the nodes.
+    /// The network path between the nodes.
     Route,
-    /// The sources that the uplinks drop.
+    /// The prefilter, which drops packets by source address at the uplinks.
     Prefilter,
     /// The check of the sender at the receiver's node.
     Arrival,
     /// The policies of the receiver.
     Ingress,
-    /// The rules of either side for layer 7.
+    /// The L7 policies of the sender or the receiver.
     Proxy,
     /// The certificates of both sides.
     Mtls,
@@ -143,7 +145,7 @@ pub struct Obstacle {
     /// The policies that deny the connection.
     pub policies: Vec<PolicyName>,
     pub nearest: Option<NearestRule>,
-    /// How to repair it.
+    /// Advice on how to make the connection succeed.
     pub advice: String,
     /// What a policy would have to allow.
     pub missing_rule: Option<MissingRule>,
@@ -196,7 +198,7 @@ impl Step {
     }
 }
 
-/// The owner of an address as users name it.
+/// Displays an address by the name of its owner, or as an IP address if the owner is unknown.
 struct Named<'a>(Option<&'a AddressName>, Address);
 
 impl fmt::Display for Named<'_> {

@@ -1,4 +1,5 @@
-//! Computes the `CIDRS` and `ROUTERS` maps. Most of their entries are those of nodes, of which a pass needs few.
+//! Computes the `CIDRS` and `ROUTERS` maps. Most entries belong to nodes, and an incremental pass
+//! recomputes only a few of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ use crate::{MapContents, Mesh};
 type Cidrs = BTreeMap<CidrKey, IpcacheEntry>;
 
 impl Mesh {
-    /// Computes both maps with the entries of these nodes, after [`Mesh::endpoints_and_policy`].
+    /// Computes the `CIDRS` and `ROUTERS` maps with the entries of `nodes`. Must be called after
+    /// [`Mesh::endpoints_and_policy`].
     pub(super) fn cidrs_and_routers<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -28,7 +30,7 @@ impl Mesh {
         );
         self.policies.cidr_identities.add_to(&mut cidrs);
         ipcache::add_service_cidrs(&mut cidrs, self.served_cidrs());
-        // Nobody else answers at the other ports of an announced address.
+        // Mark announced addresses as unused, because nothing answers on their non-service ports.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
         (
             cidrs,
@@ -48,21 +50,22 @@ impl Mesh {
         announced.map(|address| cidr_key(IpPrefix::host(*address)))
     }
 
-    /// Adds a part of both maps to the difference. It leaves out the entries of nodes that neither have changed nor overlap a
-    /// CIDR that matters. `before` are the CIDRs of policies at the last pass.
+    /// Adds the affected entries of `CIDRS` and `ROUTERS` to the difference. Omits the nodes that
+    /// have not changed and overlap no relevant CIDR. `old_cidrs` holds the CIDRs that policies
+    /// referred to at the last pass.
     pub(super) fn compute_cidrs(
         &self,
         topology: &Topology,
-        changed: &[NodeChange],
-        before: &BTreeSet<IpPrefix>,
+        changed_nodes: &[NodeChange],
+        old_cidrs: &BTreeSet<IpPrefix>,
         actual: &MapContents,
         Difference {
             desired,
-            actual: part,
+            actual: actual_part,
         }: &mut Difference,
     ) {
-        let after: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
-        let ranges = before.union(&after).chain(&self.service_cidrs);
+        let new_cidrs: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
+        let ranges = old_cidrs.union(&new_cidrs).chain(&self.service_cidrs);
         let mut keys: BTreeSet<CidrKey> = ranges.copied().map(cidr_key).collect();
         keys.extend(
             self.last_pass
@@ -72,21 +75,21 @@ impl Mesh {
                 .chain(self.announced_keys()),
         );
         keys.extend(
-            changed
+            changed_nodes
                 .iter()
                 .flat_map(NodeChange::versions)
                 .flat_map(keys_of),
         );
 
-        let around_keys = keys
+        let nodes_with_keys = keys
             .iter()
             .filter_map(|key| topology.node_with(key.address.into()));
-        // Their router addresses may need an entry now, or no longer.
-        let in_changed_ranges = before
-            .symmetric_difference(&after)
+        // A node in an added or removed CIDR may gain or lose the entries for its router addresses.
+        let nodes_in_changed_ranges = old_cidrs
+            .symmetric_difference(&new_cidrs)
             .flat_map(|range| topology.nodes_in(Range::prefix(*range)));
-        let nodes: BTreeMap<_, _> = around_keys
-            .chain(in_changed_ranges)
+        let nodes: BTreeMap<_, _> = nodes_with_keys
+            .chain(nodes_in_changed_ranges)
             .map(|node| (&node.name, node))
             .collect();
         keys.extend(nodes.values().copied().flat_map(keys_of));
@@ -100,7 +103,7 @@ impl Mesh {
         if (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks)
             <= self.limits.cidrs
         {
-            part.cidrs = keys
+            actual_part.cidrs = keys
                 .iter()
                 .filter_map(|key| Some((*key, *actual.cidrs.get(key)?)))
                 .collect();
@@ -108,13 +111,14 @@ impl Mesh {
                 .iter()
                 .filter(|key| key.prefix_len == u128::BITS)
                 .map(|key| key.address);
-            part.routers = hosts
+            actual_part.routers = hosts
                 .filter_map(|host| Some((host, *actual.routers.get(&host)?)))
                 .collect();
         } else {
-            // The order of writes depends on how full the maps are.
+            // The maps may fill up. Compare all entries, since the write order depends on free space.
             (desired.cidrs, desired.routers) = self.cidrs_and_routers(topology.nodes());
-            (part.cidrs, part.routers) = (actual.cidrs.clone(), actual.routers.clone());
+            actual_part.cidrs.clone_from(&actual.cidrs);
+            actual_part.routers.clone_from(&actual.routers);
         }
     }
 }

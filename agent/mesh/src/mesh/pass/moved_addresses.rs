@@ -11,7 +11,7 @@ use crate::nodes::topology::Topology;
 use crate::records::Records;
 use crate::{MapContents, Mesh};
 
-/// A pass always follows this many addresses one by one: those of a full node.
+/// An incremental pass may always update this many addresses, which is enough for a full node.
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
@@ -24,23 +24,29 @@ impl Mesh {
         actual: &MapContents,
         difference: &mut Difference,
     ) -> Option<(Topology, Vec<NodeChange>)> {
-        let (mut topology, mut nodes) = (self.last_topology.take()?, Vec::new());
+        let mut topology = self.last_topology.take()?;
+        let mut nodes = Vec::new();
         let mut cidrs = self.changed_cluster_ips(changes);
+
         if !changes.nodes.is_empty() || !cidrs.is_empty() {
             if self.last_pass.has_cidr_records {
                 return None;
             }
+
             nodes = self.update_topology(&mut topology, changes, &cidrs);
             if !nodes.is_empty() {
                 self.compute_nodes(&nodes, actual, difference)?;
                 cidrs.extend(self.follow_nodes(&nodes, changes));
             }
+
             // For many addresses, one pass over all records is faster.
             let limit = (actual.ipcache.len() / (1 + self.peers.len())).max(MIN_ADDRESS_LIMIT);
             if cidrs.len() > limit {
                 return None;
             }
-            // Pods that arrive together with their node are in there already, and do not count.
+
+            // Pods that arrive together with their node are already marked as changed, and do not
+            // count against the limit.
             let limit = limit + changes.addresses.len();
             for address in cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)) {
                 changes.addresses.insert(address);
@@ -52,6 +58,7 @@ impl Mesh {
             }
             changes.moved.extend(cidrs);
         }
+
         if !changes.moved.is_empty() {
             self.add_services_with_moved_backends(changes);
         }
@@ -65,7 +72,7 @@ impl Mesh {
         changes: &Changes,
         cluster_ips: &BTreeSet<IpPrefix>,
     ) -> Vec<NodeChange> {
-        let mut before: BTreeMap<_, _> = changes
+        let mut old_nodes: BTreeMap<_, _> = changes
             .nodes
             .iter()
             .map(|name| (name.clone(), topology.node(name).cloned()))
@@ -77,22 +84,25 @@ impl Mesh {
                 records.and_then(|records| records.id().zip(records.nodes().get(&name.node))),
             )
         });
+
         let updated = topology.replace_services(cluster_ips, self.service_addresses());
         if updated
             .and_then(|()| topology.replace_nodes(&records.collect::<Vec<_>>()))
             .is_none()
         {
-            let old = std::mem::replace(topology, self.topology());
-            for node in old.nodes().chain(topology.nodes()) {
-                before
+            // The topology cannot be updated in place. Rebuild it and compare all nodes.
+            let old_topology = std::mem::replace(topology, self.topology());
+            for node in old_topology.nodes().chain(topology.nodes()) {
+                old_nodes
                     .entry(node.name.clone())
-                    .or_insert_with(|| old.node(&node.name).cloned());
+                    .or_insert_with(|| old_topology.node(&node.name).cloned());
             }
         }
-        let changed = before
+
+        let changed_nodes = old_nodes
             .into_iter()
             .filter(|(name, before)| before.as_ref() != topology.node(name));
-        changed
+        changed_nodes
             .map(|(name, before)| NodeChange {
                 after: topology.node(&name).cloned(),
                 name,
@@ -110,63 +120,71 @@ impl Mesh {
         clusters.flat_map(move |records| records.addresses_within(cidr))
     }
 
-    /// The cluster IPs that services have got or lost.
+    /// Returns the old and new cluster IPs of the services whose cluster IPs have changed.
     fn changed_cluster_ips(&self, changes: &Changes) -> BTreeSet<IpPrefix> {
-        let services = changes
-            .redefined
-            .iter()
-            .map(|(name, before)| [before.as_ref(), self.services.get(name)]);
-        let addresses =
-            services.map(|both| both.map(|service| service.map(|service| &service.addresses)));
-        let addresses = addresses
-            .filter(|[before, after]| before != after)
-            .flatten()
-            .flatten()
-            .flatten();
-        addresses.map(|address| IpPrefix::host(*address)).collect()
+        let mut cluster_ips = BTreeSet::new();
+        for (name, old_service) in &changes.redefined {
+            let old_addresses = old_service.as_ref().map(|service| &service.addresses);
+            let new_addresses = self.services.get(name).map(|service| &service.addresses);
+            if old_addresses != new_addresses {
+                let addresses = old_addresses.into_iter().chain(new_addresses).flatten();
+                cluster_ips.extend(addresses.map(|address| IpPrefix::host(*address)));
+            }
+        }
+        cluster_ips
     }
 
-    /// Computes numbers and marks of the changed nodes. Returns `None` if numbers are scarce, or guards may change.
+    /// Adds the node numbers, encryption entries and node port marks of the changed nodes to the
+    /// difference. Returns `None` if node numbers have run out, or if the address ranges that are
+    /// guarded against unencrypted traffic may change.
     fn compute_nodes(
         &mut self,
         nodes: &[NodeChange],
         actual: &MapContents,
         Difference {
             desired,
-            actual: part,
+            actual: actual_part,
         }: &mut Difference,
     ) -> Option<()> {
         if !self.last_pass.node_problems.is_empty() {
             return None;
         }
-        let before = || nodes.iter().filter_map(|change| change.before.as_ref());
-        let after = || nodes.iter().filter_map(|change| change.after.as_ref());
-        if after().any(|node| self.changes_guards(node)) {
+
+        let old_nodes = || nodes.iter().filter_map(|change| change.before.as_ref());
+        let new_nodes = || nodes.iter().filter_map(|change| change.after.as_ref());
+        if new_nodes().any(|node| self.changes_guards(node)) {
             return None;
         }
-        part.encrypted.extend(self.encrypted_entries(before()));
-        part.nodes.extend(
-            self.with_numbers(before())
+
+        actual_part
+            .encrypted
+            .extend(self.encrypted_entries(old_nodes()));
+        actual_part.nodes.extend(
+            self.with_numbers(old_nodes())
                 .map(|(number, node)| (number, self.node_entry(node))),
         );
-        // As in a computation of everything, the nodes of this cluster come first.
-        let (local, others): (Vec<_>, Vec<_>) =
-            after().partition(|node| node.name.cluster == self.local.cluster);
-        for node in local.into_iter().chain(others) {
+
+        // Number the nodes of this cluster first, as a full recomputation does.
+        let (local_nodes, peer_nodes): (Vec<_>, Vec<_>) =
+            new_nodes().partition(|node| node.name.cluster == self.local.cluster);
+        for node in local_nodes.into_iter().chain(peer_nodes) {
             desired
                 .nodes
                 .insert(self.numbers.add(node)?, self.node_entry(node));
         }
-        desired.encrypted.extend(self.encrypted_entries(after()));
-        for gone in nodes.iter().filter(|change| change.after.is_none()) {
-            self.numbers.release(&gone.name);
+        desired
+            .encrypted
+            .extend(self.encrypted_entries(new_nodes()));
+        for removed_node in nodes.iter().filter(|change| change.after.is_none()) {
+            self.numbers.release(&removed_node.name);
         }
+
         if nodes
             .iter()
             .any(|change| change.name.cluster == self.local.cluster)
         {
-            desired.services = self.node_marks(after(), &actual.services);
-            part.services = self.node_marks(before(), &actual.services);
+            desired.services = self.node_marks(new_nodes(), &actual.services);
+            actual_part.services = self.node_marks(old_nodes(), &actual.services);
         }
         Some(())
     }
@@ -186,6 +204,7 @@ impl Mesh {
             cidrs.extend(&node.pod_cidrs);
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
+
         // Pods may have addresses outside of the pod CIDRs of their node.
         let covered = ranges_of(&cidrs);
         for (cluster, hosts) in hosts {
@@ -197,6 +216,7 @@ impl Mesh {
                     .filter(|pod| !covered.contains(pod.network())),
             );
         }
+
         // A service at the address of a changed node may get or lose reserved ports.
         let ranges = ranges_of(&cidrs);
         changes.all_services |= self
@@ -208,16 +228,22 @@ impl Mesh {
     }
 
     fn add_services_with_moved_backends(&self, changes: &mut Changes) {
-        let moved = ranges_of(&changes.moved);
-        let local = self.services.iter();
-        let local =
-            local.filter(|(_, service)| service.all_backends().any(|(ip, _)| moved.contains(*ip)));
-        let remote = self
+        let moved_ranges = ranges_of(&changes.moved);
+        let local_services = self.services.iter();
+        let local_services = local_services.filter(|(_, service)| {
+            service
+                .all_backends()
+                .any(|(ip, _)| moved_ranges.contains(*ip))
+        });
+        let remote_services = self
             .peers
             .values()
-            .flat_map(|peer| peer.records.services_with_backends_in(&moved));
-        changes.services.extend(local.map(|(name, _)| name.clone()));
-        for name in remote {
+            .flat_map(|peer| peer.records.services_with_backends_in(&moved_ranges));
+
+        changes
+            .services
+            .extend(local_services.map(|(name, _)| name.clone()));
+        for name in remote_services {
             changes.policies |= self.policies.refer_to(name);
             changes
                 .services
@@ -227,6 +253,6 @@ impl Mesh {
 }
 
 fn ranges_of(cidrs: &BTreeSet<IpPrefix>) -> Ranges<()> {
-    // A CIDR is sorted before those within it.
+    // A CIDR sorts before the CIDRs that it contains.
     cidrs.iter().copied().map(Range::prefix).collect()
 }

@@ -16,7 +16,7 @@ use crate::nodes::numbers;
 use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::{EndpointRules, HOST, Policies, Subject};
 use crate::records::RemoteService;
-use crate::services::{host_ports, node_ports};
+use crate::services::{ServicesInMaps, host_ports, node_ports};
 use crate::{Mesh, OtherCni, Problem, ServiceSpec, policy};
 
 impl Mesh {
@@ -31,7 +31,7 @@ impl Mesh {
         }
     }
 
-    /// Leaves out this node, and others without a number.
+    /// Pairs each node with its number. Omits this node and any other node that has no number.
     pub(in crate::mesh) fn with_numbers<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -48,6 +48,7 @@ impl Mesh {
             limit: NODES_LEN - 1,
         };
         self.last_pass.node_problems = without_number.map(problem).collect();
+
         self.with_numbers(topology.nodes())
             .map(|(number, node)| (number, self.node_entry(node)))
             .collect()
@@ -70,6 +71,7 @@ impl Mesh {
         for (cluster, records) in self.clusters() {
             ipcache.add_records(cluster, records);
         }
+
         let Ipcache {
             addresses,
             cidrs,
@@ -77,12 +79,9 @@ impl Mesh {
             problems,
             ..
         } = ipcache;
-        let last = &mut self.last_pass;
-        (
-            last.cidr_records,
-            last.has_cidr_records,
-            last.address_problems,
-        ) = (cidrs, has_cidr_records, problems);
+        self.last_pass.cidr_records = cidrs;
+        self.last_pass.has_cidr_records = has_cidr_records;
+        self.last_pass.address_problems = problems;
         addresses
     }
 
@@ -92,46 +91,45 @@ impl Mesh {
         topology: &Topology,
     ) -> (BTreeMap<ServiceKey, ServiceSpec>, BTreeSet<SourceKey>) {
         if !self.serves() {
-            (
-                self.services_in_maps,
-                self.last_pass.service_problems,
-                self.last_pass.host_ports,
-            ) = Default::default();
+            self.services_in_maps = ServicesInMaps::default();
+            self.last_pass.service_problems = Vec::new();
+            self.last_pass.host_ports = Vec::new();
             return Default::default();
         }
+
         let mut slow_start = std::mem::take(&mut self.slow_start);
-        let remote = self
-            .peers
-            .iter()
-            .map(|(cluster, peer)| (cluster, &peer.records))
-            .collect();
-        let parts = self.service_parts(topology, &remote);
+        let peer_records = self.peer_records();
+        let parts = self.service_parts(topology, &peer_records);
         let (mut services, sources, mut problems, in_maps) =
             parts.frontends(&self.services, self.limits, &mut slow_start);
-        let is_outside = |key: &&ServiceKey| {
+
+        let is_out_of_range = |key: &&ServiceKey| {
             key.is_node_port() && !self.ports.node_ports.contains(u16::from_be_bytes(key.port))
         };
         let range = self.ports.node_ports;
         problems.extend(
             services
                 .keys()
-                .find(is_outside)
+                .find(is_out_of_range)
                 .map(|key| Problem::NodePortRange {
                     port: u16::from_be_bytes(key.port),
                     range,
                 }),
         );
+
         services.extend(self.node_marks(topology.local_nodes(), &services));
-        let own = topology
+
+        let this_node = topology
             .local_nodes()
             .filter(|node| self.local.is_this_node(&node.name));
-        let own = own
+        let node_ips = this_node
             .flat_map(MeshNode::underlay_addresses)
             .chain(self.node_addresses.iter().copied());
         // Other programs may have cluster IPs on an interface of the node, such as the IPVS mode of kube-proxy.
-        let own = own.filter(|ip| !self.service_cidrs.iter().any(|cidr| cidr.contains(*ip)));
+        let node_ips =
+            node_ips.filter(|ip| !self.service_cidrs.iter().any(|cidr| cidr.contains(*ip)));
         let node = host_ports::ThisNode {
-            addresses: own.collect(),
+            addresses: node_ips.collect(),
             reserved: parts.reserved,
             cluster: self.local.id.get(),
             limit: self.limits.services,
@@ -142,9 +140,11 @@ impl Mesh {
             &self.last_pods,
             node,
         ));
-        (self.slow_start, self.services_in_maps) = (slow_start, in_maps);
-        (self.last_pass.service_problems, self.last_pass.host_ports) =
-            (problems, self.host_ports());
+
+        self.slow_start = slow_start;
+        self.services_in_maps = in_maps;
+        self.last_pass.service_problems = problems;
+        self.last_pass.host_ports = self.host_ports();
         (services, sources)
     }
 
@@ -178,34 +178,33 @@ impl Mesh {
         service: &LocalService,
         topology: &Topology,
     ) -> BTreeSet<IpAddr> {
-        let remote = self
-            .peers
-            .iter()
-            .filter(|_| service.global)
-            .flat_map(|(cluster, peer)| {
-                let backends = peer
-                    .records
-                    .service(name)
-                    .into_iter()
-                    .flat_map(RemoteService::backends);
-                // Otherwise a peer could open the way to any address.
-                backends
-                    .map(|(address, _)| *address)
-                    .filter(|address| topology.may_have(cluster, *address))
-            });
-        service
+        let mut addresses: BTreeSet<IpAddr> = service
             .all_backends()
             .map(|(address, _)| *address)
-            .chain(remote)
-            .collect()
+            .collect();
+        if !service.global {
+            return addresses;
+        }
+
+        for (cluster, peer) in &self.peers {
+            let backends = peer
+                .records
+                .service(name)
+                .into_iter()
+                .flat_map(RemoteService::backends);
+            for (address, _) in backends {
+                // Without this check, a peer could make a policy allow traffic to any address.
+                if topology.may_have(cluster, *address) {
+                    addresses.insert(*address);
+                }
+            }
+        }
+        addresses
     }
 
-    /// Computes the `ENDPOINTS` and `POLICY` maps.
-    pub(super) fn endpoints_and_policy(
-        &mut self,
-        topology: &Topology,
-    ) -> (BTreeMap<Address, Endpoint>, policy::RuleMaps) {
-        // A set, because a pod with two addresses is only one problem.
+    /// Returns a problem for each pod on this node whose record or identity labels are unknown.
+    fn endpoint_problems(&self) -> Vec<Problem> {
+        // The set reports a pod with two addresses only once.
         let mut problems = BTreeSet::new();
         for endpoint in self.endpoints.values() {
             let Some(identity) = self
@@ -226,11 +225,23 @@ impl Mesh {
                 });
             }
         }
-        self.last_pass.endpoint_problems = problems.into_iter().collect();
+        problems.into_iter().collect()
+    }
+
+    /// Computes the `ENDPOINTS` and `POLICY` maps. Also updates the proxy rules and the host
+    /// firewall entries, which depend on them.
+    pub(super) fn endpoints_and_policy(
+        &mut self,
+        topology: &Topology,
+    ) -> (BTreeMap<Address, Endpoint>, policy::RuleMaps) {
+        self.last_pass.endpoint_problems = self.endpoint_problems();
+
         let mut policies = std::mem::take(&mut self.policies);
-        let (by_subject, policy) = self.rule_sets_of(&mut policies, &self.last_pods, topology);
+        let (rules_by_subject, policy) =
+            self.rule_sets_of(&mut policies, &self.last_pods, topology);
         self.policies = policies;
-        let with_rules = |name: &NamespacedName| {
+
+        let endpoint_with_rules = |name: &NamespacedName| {
             let subject = self.policies.subject(name)?;
             let EndpointRules {
                 ingress,
@@ -238,7 +249,7 @@ impl Mesh {
                 port_prefixes,
                 ingress_unused_forms,
                 egress_unused_forms,
-            } = *by_subject.get(subject)?;
+            } = *rules_by_subject.get(subject)?;
             let rules = Endpoint {
                 ingress,
                 egress,
@@ -252,6 +263,7 @@ impl Mesh {
                 ..rules
             })
         };
+
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         let pods = self.endpoints.iter().filter_map(|(ip, endpoint)| {
             let entry = Endpoint {
@@ -262,18 +274,20 @@ impl Mesh {
                 flags: flag(endpoint.is_audited, Endpoint::AUDIT)
                     | flag(self.other_cni == OtherCni::Migration, Endpoint::AUDIT_WORLD)
                     | flag(endpoint.is_rate_limited, Endpoint::RATE_LIMITED),
-                ..with_rules(&endpoint.pod)?
+                ..endpoint_with_rules(&endpoint.pod)?
             };
             Some((Address::from(*ip), entry))
         });
+
         let flags = flag(self.hosts.settings.is_audited, Endpoint::AUDIT);
-        let host = with_rules(&HOST).map(|rules| Endpoint {
+        let host = endpoint_with_rules(&HOST).map(|rules| Endpoint {
             interface: Endpoint::HOST_INTERFACE,
             flags,
             ..rules
         });
         let endpoints = pods.chain(host.map(|host| (Endpoint::HOST_KEY, host)));
         let endpoints = endpoints.collect();
+
         self.proxy_rules = Arc::new(self.policies.proxy_rules(
             &endpoints,
             self.identity_bits(),
@@ -293,13 +307,14 @@ impl Mesh {
         pods: &BTreeMap<NamespacedName, LocalPod>,
         topology: &Topology,
     ) -> (BTreeMap<Subject, EndpointRules>, policy::RuleMaps) {
-        let in_rules = self
+        let referenced_services = self
             .services
             .iter()
             .filter(|(name, _)| policies.refer_to(name));
-        let backends = in_rules
+        let backends = referenced_services
             .map(|(name, service)| (name, self.backends(name, service, topology)))
             .collect();
+
         let context = policy::PolicyContext {
             local: &self.local,
             pods: &self.pods,
@@ -312,7 +327,7 @@ impl Mesh {
             topology,
             backends,
             pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6]
-                .map(|is| self.endpoints.keys().any(is)),
+                .map(|is_in_family| self.endpoints.keys().any(is_in_family)),
             limits: self.limits,
         };
         policies.rule_sets_of(pods, &context)
