@@ -322,7 +322,7 @@ impl Mesh {
             protocol,
             port,
         };
-        if *subject == *HOST && packet.is_exempt((exemptions, self.ports), direction, peer) {
+        if *subject == *HOST && packet.is_exempt(exemptions, self.ports, direction, peer) {
             return (Effect::Allowed, Vec::new());
         }
 

@@ -1,4 +1,4 @@
-//! The receiver's part of a connection.
+//! Traces a connection on the receiver's node.
 
 use std::net::IpAddr;
 
@@ -17,12 +17,14 @@ impl Mesh {
         arrival: Arrival,
         request: Option<&Request>,
     ) -> Vec<Step> {
-        let (packet, mut steps) = (&to_host_port(maps, self.ports, *packet), Vec::new());
+        let mut steps = Vec::new();
+        let packet = &to_host_port(maps, self.ports, *packet);
         let FirstPacket {
             source,
             destination,
             ..
         } = *packet;
+
         let names = self.address_names(&[IpAddr::from(source)].into());
         let client = Named(names.values().next(), source);
         let sender = match packet.sender(maps, arrival, self.identity_bits()) {
@@ -38,12 +40,13 @@ impl Mesh {
                 format!("the sender {client} is genuine: it has the identity {sender}"),
             ));
         }
+
         let address = IpAddr::from(destination);
         let endpoint = maps.endpoint(&destination);
         let pod = self.endpoints.get(&address).map(|endpoint| &endpoint.pod);
         steps.push(match (endpoint, pod) {
             (Some(endpoint), Some(pod)) => {
-                self.policy_step(maps, (pod, &endpoint), Direction::Ingress, packet, sender)
+                self.policy_step(maps, pod, &endpoint, Direction::Ingress, packet, sender)
             }
             _ if identity_of(maps, &destination) == identity::HOST => {
                 let step = self.host_step(maps, Direction::Ingress, packet, sender);
@@ -62,8 +65,9 @@ impl Mesh {
                 )
             }
         });
+
         steps.extend(endpoint.iter().flat_map(|endpoint| {
-            self.proxy_steps((endpoint, Direction::Ingress), packet, sender, request)
+            self.proxy_steps(endpoint, Direction::Ingress, packet, sender, request)
         }));
         steps
     }
@@ -88,6 +92,7 @@ impl Mesh {
                 format!("{source} is an address of the node itself")
             }
         };
+
         let advice = format!(
             "check that the clusters are connected and synced: clusterctl status {}",
             self.local.cluster
@@ -96,7 +101,8 @@ impl Mesh {
     }
 }
 
-/// Returns the packet that a pod gets, if this one is for its host port. Host policies do not see it.
+/// Translates a packet for a host port into the packet that the pod receives. Other packets are
+/// returned unchanged. Host policies do not apply to host ports.
 fn to_host_port(
     maps: &impl LiveMaps,
     ports: crate::PortSettings,
@@ -104,14 +110,14 @@ fn to_host_port(
 ) -> FirstPacket {
     let is_for_node = identity_of(maps, &packet.destination) == identity::HOST;
     let service = service_at(
-        (maps, ports),
+        maps,
+        ports,
         packet.destination,
         packet.port,
         packet.protocol,
-    )
-    .filter(|_| is_for_node);
+    );
     match service.as_ref().map(|service| &service.backends[..]) {
-        Some([pod]) if maps.endpoint(&pod.address).is_some() => FirstPacket {
+        Some([pod]) if is_for_node && maps.endpoint(&pod.address).is_some() => FirstPacket {
             destination: pod.address,
             port: u16::from_be_bytes(pod.port),
             ..packet

@@ -1,9 +1,10 @@
-//! The sender's part of a connection.
+//! Traces a connection on the sender's node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{Address, Direction, Reason, identity};
+use landbridge_bpf_maps::{Address, Direction, Endpoint, Reason, identity};
+use landbridge_kvstore_schema::NamespacedName;
 
 use super::destination::Targets;
 use super::first_packet::{Route, identity_of};
@@ -14,9 +15,9 @@ use super::{
 use crate::policy::port_text;
 use crate::{AddressName, Mesh, NodeRef};
 
-/// Number of backends that are examined. Their nodes differ as much as possible.
+/// The maximum number of backends to trace. They are spread over as many nodes as possible.
 const MAX_WAYS: usize = 16;
-/// Number of backends among which these are selected.
+/// The maximum size of the sample from which the traced backends are selected.
 const SAMPLE_LEN: usize = 512;
 const ICMP: u8 = 1;
 const ICMP6: u8 = 58;
@@ -24,8 +25,8 @@ const ECHO_REQUEST: u16 = 8;
 const ECHO_REQUEST6: u16 = 128;
 
 impl Mesh {
-    /// Follows a connection from a sender on this node to the way out of the node. `is_direct` says whether packets to
-    /// other nodes use no tunnel.
+    /// Traces a connection from a sender on this node until it leaves the node. `is_direct` says
+    /// whether the node uses direct routing instead of tunnels.
     pub fn depart(&self, maps: &impl LiveMaps, is_direct: bool, question: &Question) -> Departure {
         if let Sender::Pod(pod) = &question.sender
             && !self.endpoints.values().any(|endpoint| endpoint.pod == *pod)
@@ -37,36 +38,39 @@ impl Mesh {
                 ..Departure::default()
             };
         }
+
         let (steps, targets) = self.resolve_destination(maps, question);
-        let all = targets.len();
-        let targets = self.most_different(targets);
+        let target_count = targets.len();
+        let targets = self.spread_over_nodes(targets);
         let ways: Vec<_> = targets
             .iter()
-            .map(|target| self.way(maps, is_direct, question, *target))
+            .map(|&(address, port)| self.way(maps, is_direct, question, address, port))
             .collect();
         Departure {
             steps,
-            omitted: all - ways.len(),
+            omitted: target_count - ways.len(),
             ways,
             next_hops: self.next_hops(question),
         }
     }
 
-    /// Selects the targets to examine: first one of each node, then another one of each, and so on.
-    fn most_different(&self, targets: Targets) -> Targets {
+    /// Selects at most [`MAX_WAYS`] targets to trace, taking one target from each node in turn.
+    fn spread_over_nodes(&self, targets: Targets) -> Targets {
         if targets.len() <= MAX_WAYS {
             return targets;
         }
-        let mut seen: BTreeMap<Option<NodeRef>, usize> = BTreeMap::new();
-        // Backends are sorted by address, so that those of a node follow each other.
+
+        let mut targets_per_node: BTreeMap<Option<NodeRef>, usize> = BTreeMap::new();
+        // Backends are sorted by address, so the backends of one node are adjacent.
         let interval = targets.len().div_ceil(SAMPLE_LEN);
         let numbered = targets.into_iter().step_by(interval).map(|target| {
-            let of_node = seen
+            let count = targets_per_node
                 .entry(self.node_of_address(target.0.into()))
                 .or_default();
-            *of_node += 1;
-            (*of_node, target)
+            *count += 1;
+            (*count, target)
         });
+
         let mut numbered: Vec<_> = numbered.collect();
         numbered.sort_unstable();
         numbered
@@ -76,12 +80,14 @@ impl Mesh {
             .collect()
     }
 
+    /// Traces the path to one target: its source address, the egress policies and the route.
     fn way(
         &self,
         maps: &impl LiveMaps,
         is_direct: bool,
         question: &Question,
-        (destination, port): (Address, u16),
+        destination: Address,
+        port: u16,
     ) -> Way {
         let address = IpAddr::from(destination);
         let (protocol, port) = match (question.protocol, port) {
@@ -100,16 +106,18 @@ impl Mesh {
             steps: Vec::new(),
             arrival: None,
         };
-        let (is_of_pod, is_encrypted) =
-            (question.sender != Sender::Node, self.is_encrypted(address));
+
+        let is_from_pod = question.sender != Sender::Node;
+        let is_encrypted = self.is_encrypted(address);
         let route = match way
             .packet
-            .route(maps, is_direct && !is_encrypted, is_of_pod)
+            .route(maps, is_direct && !is_encrypted, is_from_pod)
         {
-            Ok(Route::Outside) if is_encrypted && is_of_pod => Ok(Route::Tunnel(destination)),
+            Ok(Route::Outside) if is_encrypted && is_from_pod => Ok(Route::Tunnel(destination)),
             Ok(Route::Outside) if self.is_guarded(address) => Err(Reason::UNENCRYPTED),
             route => route,
         };
+
         let Some(source) = self.source_address(&question.sender, address, route.ok()) else {
             let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
             let text = format!("the sender has no {family} address, and {address} is one");
@@ -129,7 +137,8 @@ impl Mesh {
             ));
             return way;
         }
-        let mut own_identity = identity::REMOTE_NODE;
+
+        let mut sender_identity = identity::REMOTE_NODE;
         if let Sender::Pod(pod) = &question.sender {
             let Some(endpoint) = maps.endpoint(&way.packet.source) else {
                 let text = format!(
@@ -141,36 +150,12 @@ impl Mesh {
                     .push(Step::failed(StepKind::Source, reason, text, advice));
                 return way;
             };
-            own_identity = endpoint.identity;
+            sender_identity = endpoint.identity;
             if route != Err(Reason::NO_SERVICE_BACKEND) {
-                let peer = identity_of(maps, &destination);
-                let sender = (pod, &endpoint);
-                let (peer, query) = match &question.destination {
-                    Destination::Host(name, _) => {
-                        self.name_step(maps, sender, &way.packet, name, peer)
-                    }
-                    _ => (peer, None),
-                };
-                way.steps.extend(query);
-                let mut step = self.policy_step(maps, sender, Direction::Egress, &way.packet, peer);
-                if let (Destination::Host(name, _), Some(obstacle), None) =
-                    (&question.destination, &mut step.obstacle, &way.node)
-                    && obstacle.missing_rule.take().is_some()
-                {
-                    // Its address may change.
-                    obstacle.advice = format!(
-                        "allow {name} with toFQDNs in a CiliumNetworkPolicy, as in docs/dns-policies.md"
-                    );
-                }
-                way.steps.push(step);
-                way.steps.extend(self.proxy_steps(
-                    (&endpoint, Direction::Egress),
-                    &way.packet,
-                    peer,
-                    question.request.as_ref(),
-                ));
+                self.add_egress_steps(maps, question, pod, &endpoint, &mut way);
             }
         }
+
         if question.sender == Sender::Node && route != Ok(Route::SameNode) {
             way.steps.extend(self.host_step(
                 maps,
@@ -179,16 +164,18 @@ impl Mesh {
                 identity_of(maps, &destination),
             ));
         }
+
         let step = self.route_step(&way, route);
         let is_reachable = step.obstacle.is_none();
         way.steps.push(step);
         way.steps.extend(self.prefilter_step(address));
+
         way.arrival = match route {
             Ok(Route::SameNode) => Some(Arrival::SameNode),
             Ok(Route::Direct) => Some(Arrival::Underlay),
             Ok(Route::Tunnel(_)) => self.this_node().map(|node| Arrival::Tunnel {
                 source: Address::from(node.underlay),
-                identity: own_identity,
+                identity: sender_identity,
             }),
             Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
                 if !is_direct && way.steps.iter().all(|step| step.obstacle.is_none()) {
@@ -202,8 +189,50 @@ impl Mesh {
             }
             Ok(Route::Outside) | Err(_) => None,
         };
-        way.arrival = way.arrival.filter(|_| is_reachable);
+        if !is_reachable {
+            way.arrival = None;
+        }
         way
+    }
+
+    /// Adds the steps for the sending pod's DNS policies, egress policies and proxy to `way`.
+    fn add_egress_steps(
+        &self,
+        maps: &impl LiveMaps,
+        question: &Question,
+        pod: &NamespacedName,
+        endpoint: &Endpoint,
+        way: &mut Way,
+    ) {
+        let peer = identity_of(maps, &way.packet.destination);
+        let (peer, dns_step) = match &question.destination {
+            Destination::Host(name, _) => {
+                self.name_step(maps, pod, endpoint, &way.packet, name, peer)
+            }
+            _ => (peer, None),
+        };
+        way.steps.extend(dns_step);
+
+        let mut step = self.policy_step(maps, pod, endpoint, Direction::Egress, &way.packet, peer);
+        if let Destination::Host(name, _) = &question.destination
+            && way.node.is_none()
+            && let Some(obstacle) = &mut step.obstacle
+            && obstacle.missing_rule.take().is_some()
+        {
+            // The address of an external host may change, so do not suggest a rule for the address.
+            obstacle.advice = format!(
+                "allow {name} with toFQDNs in a CiliumNetworkPolicy, as in docs/dns-policies.md"
+            );
+        }
+        way.steps.push(step);
+
+        way.steps.extend(self.proxy_steps(
+            endpoint,
+            Direction::Egress,
+            &way.packet,
+            peer,
+            question.request.as_ref(),
+        ));
     }
 
     fn prefilter_step(&self, address: IpAddr) -> Option<Step> {
@@ -228,11 +257,11 @@ impl Mesh {
         let is_same_family = |address: &&IpAddr| address.is_ipv4() == to.is_ipv4();
         match sender {
             Sender::Pod(pod) => {
-                let of_pod = self
+                let pod_endpoints = self
                     .endpoints
                     .iter()
                     .filter(|(_, endpoint)| endpoint.pod == *pod);
-                of_pod
+                pod_endpoints
                     .map(|(address, _)| address)
                     .find(is_same_family)
                     .copied()
@@ -240,16 +269,18 @@ impl Mesh {
             Sender::Node => {
                 let node = self.this_node()?;
                 let is_to_pod = !matches!(route, Some(Route::Outside) | None);
-                let own = if is_to_pod && !node.routers.is_empty() {
+                let node_ips = if is_to_pod && !node.routers.is_empty() {
                     &node.routers
                 } else {
                     &node.internal
                 };
-                own.iter().find(is_same_family).copied()
+                node_ips.iter().find(is_same_family).copied()
             }
         }
     }
 
+    /// Describes the route of a packet. The step fails if there is no route, or if health probes
+    /// show that the receiver's node is unreachable or that its path is degraded.
     fn route_step(&self, way: &Way, route: Result<Route, Reason>) -> Step {
         let FirstPacket {
             destination,
@@ -261,6 +292,7 @@ impl Mesh {
         let receiver = Named(way.receiver.as_ref(), destination);
         let passed = |text: String| Step::passed(StepKind::Route, text);
         let is_encrypted = self.is_encrypted(address);
+
         if let Some(node) = &way.node
             && !self.local.is_this_node(node)
             && !self.reachability.is_reachable(node)
@@ -279,6 +311,7 @@ impl Mesh {
             );
             return Step::failed(StepKind::Route, None, text, advice);
         }
+
         if let Some(node) = way.node.as_ref()
             && let Some(fault) = self.quality.degraded.get(node)
         {
@@ -292,6 +325,7 @@ impl Mesh {
             );
             return Step::failed(StepKind::Route, None, text, advice);
         }
+
         let limit = way
             .node
             .as_ref()
@@ -309,6 +343,7 @@ impl Mesh {
             Some(device) => format!("encrypted with WireGuard ({})", device.name()),
             None => "encrypted with WireGuard".to_owned(),
         };
+
         match route {
             Ok(Route::SameNode) => passed(format!("{receiver} is on the same node")),
             Ok(Route::Tunnel(underlay)) => passed(format!(

@@ -12,10 +12,11 @@ use crate::nodes::ipcache::node_of;
 use crate::policy::port_text;
 use crate::{AddressName, Mesh, NodeRef};
 
-/// Addresses with their ports.
+/// The addresses and ports that a connection may go to.
 pub(super) type Targets = Vec<(Address, u16)>;
 
-/// Steps that lead to the targets. There are none if the last step fails.
+/// The steps that resolve a destination, and its targets. If the last step fails, there are no
+/// targets.
 pub(super) type Resolved = (Vec<Step>, Targets);
 
 fn fail(reason: Option<Reason>, text: String, advice: impl Into<String>) -> Resolved {
@@ -31,7 +32,7 @@ impl Mesh {
         maps: &impl LiveMaps,
         question: &Question,
     ) -> Resolved {
-        let own = &self.local.cluster;
+        let local = &self.local.cluster;
         match &question.destination {
             Destination::Address(address) | Destination::Host(_, address) => {
                 self.at_address(maps, question, *address, None)
@@ -41,14 +42,14 @@ impl Mesh {
             }
             Destination::Pod { cluster, pod } => match self.pod_address(cluster, pod) {
                 Some(address) => self.at_address(maps, question, address, None),
-                None if cluster != own && !self.peers.contains_key(cluster) => {
+                None if cluster != local && !self.peers.contains_key(cluster) => {
                     self.not_connected(cluster)
                 }
                 None => {
                     let text = format!("the node knows no address of pod {cluster}/{pod}");
                     let advice = format!(
-                        "check that the pod runs{}: clusterctl status {own}",
-                        if cluster == own {
+                        "check that the pod runs{}: clusterctl status {local}",
+                        if cluster == local {
                             ""
                         } else {
                             ", and that its cluster is synced"
@@ -63,8 +64,8 @@ impl Mesh {
                     .as_ref()
                     .and_then(|topology| topology.node(node))
                 {
-                    Some(found) => self.at_address(maps, question, found.underlay, None),
-                    None if node.cluster != *own && !self.peers.contains_key(&node.cluster) => {
+                    Some(mesh_node) => self.at_address(maps, question, mesh_node.underlay, None),
+                    None if node.cluster != *local && !self.peers.contains_key(&node.cluster) => {
                         self.not_connected(&node.cluster)
                     }
                     None => fail(
@@ -78,9 +79,9 @@ impl Mesh {
     }
 
     fn not_connected(&self, cluster: &ClusterName) -> Resolved {
-        let own = &self.local.cluster;
-        let text = format!("cluster {own} is not connected to cluster {cluster}");
-        fail(None, text, format!("clusterctl connect {own} {cluster}"))
+        let local = &self.local.cluster;
+        let text = format!("cluster {local} is not connected to cluster {cluster}");
+        fail(None, text, format!("clusterctl connect {local} {cluster}"))
     }
 
     /// Returns an address of a pod, IPv4 first.
@@ -90,20 +91,22 @@ impl Mesh {
         pod: &NamespacedName,
     ) -> Option<IpAddr> {
         if *cluster == self.local.cluster {
-            let here = self
+            let pod_endpoints = self
                 .endpoints
                 .iter()
                 .filter(|(_, endpoint)| endpoint.pod == *pod);
-            if let Some(address) = here.map(|(address, _)| *address).min() {
+            if let Some(address) = pod_endpoints.map(|(address, _)| *address).min() {
                 return Some(address);
             }
         }
+
         let (_, records) = self.clusters().find(|(name, _)| *name == cluster)?;
-        let of_pod = records.ips().iter().filter(|(_, owner)| owner.is_of(pod));
-        of_pod.map(|(ip, _)| ip.covered().network()).min()
+        let pod_ips = records.ips().iter().filter(|(_, owner)| owner.is_of(pod));
+        pod_ips.map(|(ip, _)| ip.covered().network()).min()
     }
 
-    /// Finds the service with an address, if there is one. `cluster` restricts the backends.
+    /// Resolves a service address to its backends, and any other address to itself. If `cluster` is
+    /// given, only the backends in that cluster are returned.
     fn at_address(
         &self,
         maps: &impl LiveMaps,
@@ -113,35 +116,38 @@ impl Mesh {
     ) -> Resolved {
         let Question { protocol, port, .. } = *question;
         let address = Address::from(address.to_canonical());
-        let Some(found) = service_at((maps, self.ports), address, port, protocol) else {
+        let Some(service) = service_at(maps, self.ports, address, port, protocol) else {
             return (Vec::new(), vec![(address, port)]);
         };
+
         let names = self.address_names(&[IpAddr::from(address)].into());
         let name = names.into_values().find_map(|name| match name {
             AddressName::Service(name) => Some(name),
             _ => None,
         });
-        let at = format!("{} {}", IpAddr::from(address), port_text(protocol, port));
-        let title = name
-            .as_ref()
-            .map_or_else(|| at.clone(), |name| format!("service {name} at {at}"));
+        let frontend = format!("{} {}", IpAddr::from(address), port_text(protocol, port));
+        let title = name.as_ref().map_or_else(
+            || frontend.clone(),
+            |name| format!("service {name} at {frontend}"),
+        );
+
         let id = cluster.and_then(|cluster| self.cluster_id(cluster));
         let is_wanted = |backend: &&Backend| cluster.is_none() || id == Some(backend.cluster);
         let standby = if question.uses_standby {
-            &found.standby[..]
+            &service.standby[..]
         } else {
             &[]
         };
         // The standby backends come first, because only the first backends are traced.
-        let wanted: Vec<&Backend> = standby
+        let backends: Vec<&Backend> = standby
             .iter()
-            .chain(&found.backends)
+            .chain(&service.backends)
             .filter(is_wanted)
             .collect();
-        if wanted.is_empty() {
+        if backends.is_empty() {
             let (text, advice) =
-                self.why_no_backends(name.as_ref(), cluster, !found.backends.is_empty());
-            let reason = found
+                self.why_no_backends(name.as_ref(), cluster, !service.backends.is_empty());
+            let reason = service
                 .backends
                 .is_empty()
                 .then_some(Reason::NO_SERVICE_BACKEND);
@@ -155,18 +161,21 @@ impl Mesh {
                 Targets::new(),
             );
         }
-        let targets = wanted
+
+        let targets = backends
             .iter()
             .map(|backend| (backend.address, u16::from_be_bytes(backend.port)));
-        let text = format!("{title} has {}", self.count_backends(&wanted));
+        let text = format!("{title} has {}", self.count_backends(&backends));
         let mut steps = vec![Step::passed(StepKind::Service, text)];
-        if found.settings.is_per_request && question.sender != Sender::Node {
+        if service.settings.is_per_request && question.sender != Sender::Node {
             let text = "the proxy of the node selects one of them for each request".to_owned();
             steps.push(Step::passed(StepKind::Service, text));
         }
         (steps, targets.collect())
     }
 
+    /// Resolves a service name to its backends, after checking that the service has the requested
+    /// port and can use backends in `cluster`.
     fn service(
         &self,
         maps: &impl LiveMaps,
@@ -174,19 +183,20 @@ impl Mesh {
         name: &NamespacedName,
         cluster: Option<&ClusterName>,
     ) -> Resolved {
-        let own = &self.local.cluster;
-        let cluster = cluster.filter(|cluster| *cluster != own);
+        let local = &self.local.cluster;
+        let cluster = cluster.filter(|cluster| *cluster != local);
         if let Some(other) = cluster
             && !self.peers.contains_key(other)
         {
             return self.not_connected(other);
         }
+
         let Some(service) = self.services.get(name) else {
             let text = format!(
-                "cluster {own} has no service {name}, by which its pods could call the backends"
+                "cluster {local} has no service {name}, by which its pods could call the backends"
             );
             let advice = format!(
-                "create Service {name} in cluster {own}, with the annotation service.cilium.io/global: \"true\""
+                "create Service {name} in cluster {local}, with the annotation service.cilium.io/global: \"true\""
             );
             return fail(None, text, advice);
         };
@@ -194,15 +204,15 @@ impl Mesh {
             && !service.global
         {
             let text = format!(
-                "service {name} of cluster {own} has no backends of cluster {other}: it is not global"
+                "service {name} of cluster {local} has no backends of cluster {other}: it is not global"
             );
-            return fail(None, text, global_advice(name, own));
+            return fail(None, text, global_advice(name, local));
         }
-        if let Some(other) = cluster.filter(|other| *other != own)
+        if let Some(other) = cluster.filter(|other| *other != local)
             && service.addresses.is_empty()
         {
             let text = format!(
-                "service {name} of cluster {own} has no backends of cluster {other}: it is headless"
+                "service {name} of cluster {local} has no backends of cluster {other}: it is headless"
             );
             return fail(
                 None,
@@ -210,21 +220,23 @@ impl Mesh {
                 format!("create Service {name} again, without `clusterIP: None`"),
             );
         }
+
         let is_asked = |port: &&LocalPort| {
             question.port == 0 || protocol_numbers(port.protocol).contains(&question.protocol)
         };
-        let of_protocol: Vec<&LocalPort> = service.ports.iter().filter(is_asked).collect();
-        let port = match (question.port, &of_protocol[..]) {
+        let matching_ports: Vec<&LocalPort> = service.ports.iter().filter(is_asked).collect();
+        let port = match (question.port, &matching_ports[..]) {
             (0, [only]) => *only,
             (0, _) => {
                 let text = format!("service {name} has several ports: {}", ports(service));
                 return fail(None, text, format!("name one of them, such as {name}:80"));
             }
-            (wanted, ports) => match ports.iter().find(|port| port.port.get() == wanted) {
+            (number, ports) => match ports.iter().find(|port| port.port.get() == number) {
                 Some(port) => *port,
                 None => return undeclared_port(name, service, question),
             },
         };
+
         let question = Question {
             port: port.port.get(),
             ..question.clone()
@@ -235,19 +247,19 @@ impl Mesh {
         let (steps, targets) = self.at_address(maps, &question, *address, cluster);
         if steps.is_empty() {
             // The port is declared, but the maps have no such service.
-            let is_about = |problem: &&crate::Problem| {
+            let mentions_service = |problem: &&crate::Problem| {
                 problem.to_string().contains(&format!("service {name} "))
             };
             let reason = self
                 .problems_of_maps()
-                .find(is_about)
+                .find(mentions_service)
                 .map(ToString::to_string);
             let reason = reason
                 .unwrap_or_else(|| format!("the node has not yet service {name} in its BPF maps"));
             return fail(
                 Some(Reason::NO_SERVICE_BACKEND),
                 reason,
-                format!("clusterctl status {own}"),
+                format!("clusterctl status {local}"),
             );
         }
         (steps, targets)
@@ -258,11 +270,11 @@ impl Mesh {
         let mut clusters: Vec<u16> = backends.iter().map(|backend| backend.cluster).collect();
         clusters.sort_unstable();
         let by_cluster = clusters.chunk_by(|a, b| a == b);
-        let parts = by_cluster.map(|same| {
+        let parts = by_cluster.map(|cluster_ids| {
             format!(
                 "{} in cluster {}",
-                same.len(),
-                self.cluster_name(u32::from(same[0]))
+                cluster_ids.len(),
+                self.cluster_name(u32::from(cluster_ids[0]))
             )
         });
         let number = if backends.len() == 1 {
@@ -281,12 +293,12 @@ impl Mesh {
     /// Returns the name of the cluster with an ID, or the ID if it is unknown.
     pub fn cluster_name(&self, id: u32) -> String {
         let mut clusters = self.clusters();
-        let found = clusters.find(|(_, records)| {
+        let cluster = clusters.find(|(_, records)| {
             records
                 .id()
                 .is_some_and(|known| u32::from(known.get()) == id)
         });
-        found.map_or_else(|| format!("with ID {id}"), |(name, _)| name.to_string())
+        cluster.map_or_else(|| format!("with ID {id}"), |(name, _)| name.to_string())
     }
 
     /// Number of identity bits below the cluster ID.
@@ -328,7 +340,7 @@ fn undeclared_port(name: &NamespacedName, service: &LocalService, question: &Que
     )
 }
 
-/// Clients of a headless service connect to its pods.
+/// Resolves a headless service to its ready pods, which clients connect to directly.
 fn headless(name: &NamespacedName, service: &LocalService, port: &LocalPort) -> Resolved {
     let ready = service.all_backends().filter(|(_, backend)| backend.ready);
     let targets = ready.filter_map(|(address, backend)| {

@@ -1,4 +1,4 @@
-//! Decides about the first packet of a new connection, with the functions of the BPF programs.
+//! Evaluates the first packet of a new connection with the same functions as the BPF programs.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use landbridge_bpf_verdict::{
 
 use crate::{PortSettings, ServiceSpec};
 
-/// The maps that decide about a connection: those of the kernel, or their contents in tests.
+/// The maps that determine the verdict on a connection: the kernel's maps, or a copy in tests.
 pub trait LiveMaps: Rules + Ipcache {
     /// Returns the pod of this node with an address.
     fn endpoint(&self, address: &Address) -> Option<Endpoint>;
@@ -48,7 +48,7 @@ pub enum Arrival {
     Underlay,
 }
 
-/// The way of a packet out of the sender's node.
+/// How a packet leaves the sender's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     /// To the node itself or one of its pods.
@@ -61,7 +61,8 @@ pub(super) enum Route {
     Outside,
 }
 
-/// The maps as they are for a new connection: it has no entry yet, and the table has room for one.
+/// A view of the maps in which the connection has no conntrack entry yet, and creating the entry
+/// always succeeds.
 struct ForNewConnection<'a, M>(&'a M);
 
 impl<M: LiveMaps> Rules for ForNewConnection<'_, M> {
@@ -131,6 +132,7 @@ impl FirstPacket {
         let port = port.to_be_bytes();
         let [_, kind] = port;
         let is_icmp = matches!(protocol, protocol::ICMP | protocol::ICMP6);
+
         Flow {
             source,
             destination,
@@ -163,7 +165,8 @@ impl FirstPacket {
     /// Whether no host policy applies to the packet. `peer` is the identity of the other side.
     pub(in crate::mesh) fn is_exempt(
         &self,
-        (exemptions, ports): (&BTreeSet<Exemption>, PortSettings),
+        exemptions: &BTreeSet<Exemption>,
+        ports: PortSettings,
         direction: Direction,
         peer: u32,
     ) -> bool {
@@ -176,7 +179,7 @@ impl FirstPacket {
     /// identity bits below the cluster ID. Returns whether only audit mode lets the packet through.
     ///
     /// # Errors
-    /// The reason of the BPF programs to drop it.
+    /// The reason for which the BPF programs would drop the packet.
     pub(super) fn check(
         &self,
         maps: &impl LiveMaps,
@@ -197,28 +200,31 @@ impl FirstPacket {
         Ok(status.contains(ConntrackStatus::AUDITED))
     }
 
-    /// Returns the way out of the sender's node.
+    /// Returns how the packet leaves the sender's node.
     ///
     /// # Errors
-    /// [`Reason::NO_SERVICE_BACKEND`] for an address of a service CIDR, [`Reason::NO_TUNNEL_ENDPOINT`].
+    /// [`Reason::NO_SERVICE_BACKEND`] for an unused address in a service CIDR, and
+    /// [`Reason::NO_TUNNEL_ENDPOINT`] if the underlay address of the receiver's node is unknown.
     pub(super) fn route(
         &self,
         maps: &impl LiveMaps,
         is_direct: bool,
-        is_of_pod: bool,
+        is_from_pod: bool,
     ) -> Result<Route, Reason> {
         if maps.endpoint(&self.destination).is_some() {
             return Ok(Route::SameNode);
         }
+
         let Some(mut entry) = ipcache_entry(maps, &self.destination) else {
             return Ok(Route::Outside);
         };
         if let Some(host) = maps
             .node_address(&self.destination)
-            .filter(|host| host.has_policy != 0 && is_of_pod && !is_direct)
+            .filter(|host| host.has_policy != 0 && is_from_pod && !is_direct)
         {
             entry.node = host.node;
         }
+
         match entry {
             IpcacheEntry {
                 identity: identity::UNKNOWN,
@@ -244,7 +250,7 @@ impl FirstPacket {
     /// Returns the identity of the sender, as the receiver's node sees it.
     ///
     /// # Errors
-    /// The reason of the BPF programs to drop a packet with a forged sender.
+    /// The reason for which the BPF programs would drop the packet if its source is spoofed.
     pub(super) fn sender(
         &self,
         maps: &impl LiveMaps,
@@ -260,15 +266,15 @@ impl FirstPacket {
             }
             Arrival::Underlay => Ok(match identity_of(maps, &self.source) {
                 identity::HOST => return Err(Reason::INVALID_SOURCE),
-                // A host with an address of a service CIDR.
+                // The sender is an external host whose address lies in a service CIDR.
                 identity::UNKNOWN => identity::WORLD,
-                found => found,
+                known_identity => known_identity,
             }),
         }
     }
 }
 
-/// Returns the identity of an address; that of the world if it is unknown.
+/// Returns the identity of an address, or the world identity if the address is unknown.
 pub(super) fn identity_of(maps: &impl LiveMaps, address: &Address) -> u32 {
     match maps.endpoint(address) {
         Some(endpoint) => endpoint.identity,
@@ -276,9 +282,11 @@ pub(super) fn identity_of(maps: &impl LiveMaps, address: &Address) -> u32 {
     }
 }
 
-/// Returns the service that a client in the mesh calls at an address, as `find_service` of the BPF programs.
+/// Returns the service that a client in the mesh reaches at an address. This mirrors
+/// `find_service` in the BPF programs.
 pub(super) fn service_at(
-    (maps, ports): (&impl LiveMaps, PortSettings),
+    maps: &impl LiveMaps,
+    ports: PortSettings,
     address: Address,
     port: u16,
     protocol: u8,
@@ -289,10 +297,11 @@ pub(super) fn service_at(
         protocol,
         scope: ServiceKey::INTERNAL,
     };
+
     match maps.service(&key) {
         // This address stands for all nodes. A client that uses it means its own host.
         Some(_) if key.is_node_port() => None,
-        Some(found) => Some(found),
+        Some(service) => Some(service),
         None if ports.node_ports.contains(port) => {
             let service = maps.service(&key.as_node_port())?;
             let is_for_this_node = service.settings.is_for_this_node;

@@ -1,4 +1,4 @@
-//! Says why a service has no backend.
+//! Explains why a service has no backend.
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, NamespacedName, Ramp};
 
@@ -6,21 +6,22 @@ use super::destination::global_advice;
 use crate::{Mesh, Problem};
 
 impl Mesh {
-    /// Returns why a service has no backend, in `cluster` or anywhere, and how to repair it. `has_others` says whether it
-    /// uses backends of other clusters.
+    /// Returns why a service has no backend, in `cluster` or anywhere, followed by advice on how to
+    /// fix it. `has_others` says whether the service uses backends in other clusters.
     pub(super) fn why_no_backends(
         &self,
         name: Option<&NamespacedName>,
         cluster: Option<&ClusterName>,
         has_others: bool,
     ) -> (String, String) {
-        let found = name.and_then(|name| Some((name, self.services.get(name)?)));
-        let Some((name, service)) = found else {
+        let named_service = name.and_then(|name| Some((name, self.services.get(name)?)));
+        let Some((name, service)) = named_service else {
             return (
                 "has no backend".to_owned(),
                 "look at the pods of the service".to_owned(),
             );
         };
+
         let other_ports = self.problems_of_maps().find(|problem| {
             matches!(problem, Problem::OtherPorts { service, cluster: other, .. }
                 if service == name && cluster.is_none_or(|cluster| cluster == other))
@@ -28,36 +29,40 @@ impl Mesh {
         if let Some(problem) = other_ports {
             return ("has no backend that fits".to_owned(), problem.to_string());
         }
+
         if let Some(cluster) = cluster {
             return self.why_none_of(name, cluster, has_others);
         }
-        let own = &self.local.cluster;
+
+        let local = &self.local.cluster;
         if let Some(cluster) = self.traffic.removed_in(name) {
             return (
                 format!(
                     "has no healthy backend: those in cluster {cluster} were drained with --force"
                 ),
                 format!(
-                    "clusterctl status {own} lists what is drained, with the command to undo it"
+                    "clusterctl status {local} lists what is drained, with the command to undo it"
                 ),
             );
         }
-        let text = format!("has no healthy backend: {}", local_backends(service, own));
-        let with_backends = self.peers.iter().find(|(_, peer)| {
+
+        let text = format!("has no healthy backend: {}", local_backends(service, local));
+        let peer_with_backends = self.peers.iter().find(|(_, peer)| {
             peer.records
                 .service(name)
                 .is_some_and(|service| service.backend_count() > 0)
         });
-        let advice = match with_backends {
+        let advice = match peer_with_backends {
             Some((other, _)) if !service.global => {
                 format!(
                     "{}, to use the backends of cluster {other}",
-                    global_advice(name, own)
+                    global_advice(name, local)
                 )
             }
             _ => format!("check the pods that Service {name} selects, and their readiness"),
         };
-        let others = if service.global && !self.peers.is_empty() {
+
+        let peers_text = if service.global && !self.peers.is_empty() {
             let clusters: Vec<_> = self.peers.keys().map(ToString::to_string).collect();
             format!(
                 ", and {} {} none",
@@ -71,16 +76,17 @@ impl Mesh {
         } else {
             String::new()
         };
-        (format!("{text}{others}"), advice)
+        (format!("{text}{peers_text}"), advice)
     }
 
+    /// Returns why a service uses no backend in the peer `cluster`, followed by advice.
     fn why_none_of(
         &self,
         name: &NamespacedName,
         cluster: &ClusterName,
         has_others: bool,
     ) -> (String, String) {
-        let there = self
+        let remote_service = self
             .peers
             .get(cluster)
             .and_then(|peer| peer.records.service(name));
@@ -89,7 +95,8 @@ impl Mesh {
         } else {
             ""
         };
-        match there {
+
+        match remote_service {
             None => (
                 format!(
                     "has no backend of cluster {cluster}, which shares no service with this name{elsewhere}"
@@ -99,7 +106,7 @@ impl Mesh {
                     global_advice(name, cluster)
                 ),
             ),
-            Some(there) if there.backend_count() == 0 => (
+            Some(remote_service) if remote_service.backend_count() == 0 => (
                 format!("has no backend of cluster {cluster}: none is ready there{elsewhere}"),
                 format!("check the pods that Service {name} selects in cluster {cluster}"),
             ),

@@ -10,7 +10,7 @@ use crate::{
     Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest, changed_path,
 };
 
-/// Number of backends of routes that are examined.
+/// The maximum number of route backends to trace.
 const MAX_HOPS: usize = 8;
 
 /// A backend of a route.
@@ -21,16 +21,18 @@ pub struct NextHop {
     pub gateway: Option<NamespacedName>,
     /// `None` if the traffic ends at the route.
     pub backend: Option<BackendPort>,
-    /// The request of the question as the backend gets it, such as `GET http://web/admin`.
+    /// The traced request as the backend receives it, such as `GET http://web/admin`.
     pub request: Option<String>,
 }
 
 impl Mesh {
-    /// With a request, only its route counts. It has no headers.
+    /// Returns the backends to which routes send a connection. If the question has an HTTP request,
+    /// only the route that matches the request is followed. The request is matched without headers.
     pub(super) fn next_hops(&self, question: &Question) -> Vec<NextHop> {
         let Some(called) = self.called_port(question) else {
             return Vec::new();
         };
+
         let tables = RouteTables::new(&self.routing);
         let (target, authority) = match &question.request {
             Some(Request::Http {
@@ -57,6 +59,8 @@ impl Mesh {
                 query,
             }
         });
+
+        // Use the routes of the Gateway behind the service, or else the routes of the service itself.
         let mut gateways = self.routing.gateways.iter();
         let gateway = gateways.find(|(name, gateway)| {
             name.namespace == called.service.namespace
@@ -65,14 +69,17 @@ impl Mesh {
         let port = (called.port, called.is_udp);
         let (owner, routes): (_, Vec<&RouteTable>) = match (gateway, &question.sender) {
             (Some((name, _)), _) => {
-                let only = request.and_then(|_| tables.listener(name, port, &host));
+                let host_listener = request.and_then(|_| tables.listener(name, port, &host));
                 let is_used = |protocol| request.is_none() || protocol == ListenerProtocol::Tcp;
-                let all = tables
+                let port_listeners = tables
                     .listeners(name, port)
-                    .filter(|one| is_used(one.listener.protocol));
+                    .filter(|routed| is_used(routed.listener.protocol));
                 (
                     format!("Gateway {name}"),
-                    all.chain(only).map(|listener| &listener.routes).collect(),
+                    port_listeners
+                        .chain(host_listener)
+                        .map(|listener| &listener.routes)
+                        .collect(),
                 )
             }
             (None, Sender::Pod(pod)) => match tables.of_service(&called, Some(&pod.namespace)) {
@@ -81,6 +88,7 @@ impl Mesh {
             },
             (None, Sender::Node) => return Vec::new(),
         };
+
         let entries: Vec<_> = match &request {
             Some(request) => routes
                 .iter()
@@ -88,6 +96,7 @@ impl Mesh {
                 .collect(),
             None => routes.iter().flat_map(|routes| routes.entries()).collect(),
         };
+
         let gateway = gateway.and_then(|(name, _)| Gateway::pod(name, &self.local.node));
         let advice = format!(
             "look at the status of the routes, or at: clusterctl status {}",
@@ -109,10 +118,11 @@ impl Mesh {
                 request: None,
             }];
         }
+
         let mut seen = BTreeSet::new();
         let hops = entries
             .into_iter()
-            .flat_map(|entry| steps(entry, &owner, &advice, (request.as_ref(), &authority)));
+            .flat_map(|entry| hops_of_rule(entry, &owner, &advice, request.as_ref(), &authority));
         let hops = hops
             .filter(|hop| seen.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone())));
         hops.take(MAX_HOPS)
@@ -135,9 +145,10 @@ impl Mesh {
             }
             Destination::Pod { .. } | Destination::Node(_) => return None,
         };
+
         let port = match (question.port, &service.ports[..]) {
             (0, [only]) => only.port.get(),
-            (port, all) => all
+            (port, ports) => ports
                 .iter()
                 .map(|port| port.port.get())
                 .find(|known| *known == port)?,
@@ -150,43 +161,44 @@ impl Mesh {
     }
 }
 
-/// `sent` is the request, and its `Host`.
-fn steps(
+/// Returns one hop for each backend of a route rule. `authority` is the request's `Host` header.
+fn hops_of_rule(
     entry: &RouteEntry,
     owner: &str,
     advice: &str,
-    sent: (Option<&RoutedRequest<'_>>, &str),
+    request: Option<&RoutedRequest<'_>>,
+    authority: &str,
 ) -> Vec<NextHop> {
-    let (rule, route) = (
-        entry.rule(),
-        format!("{} of {owner}", entry.name.replacen('/', " ", 1)),
-    );
-    let end = |step| NextHop {
+    let rule = entry.rule();
+    let route = format!("{} of {owner}", entry.name.replacen('/', " ", 1));
+    let final_hop = |step| NextHop {
         step,
         gateway: None,
         backend: None,
         request: None,
     };
-    let invalid = || {
-        end(Step::failed(
+    let invalid_hop = || {
+        final_hop(Step::failed(
             StepKind::Routing,
             None,
             format!("{route} has an invalid backend"),
             advice,
         ))
     };
+
     if rule
         .filters
         .as_ref()
         .is_some_and(|filters| filters.redirect.is_some())
     {
-        return vec![end(Step::passed(
+        return vec![final_hop(Step::passed(
             StepKind::Routing,
             format!("{route} redirects"),
         ))];
     }
+
     let rewrite = rule.filters.as_ref().map(|filters| &filters.rewrite);
-    let request = sent.0.map(
+    let request = request.map(
         |RoutedRequest {
              method,
              path,
@@ -195,31 +207,31 @@ fn steps(
          }| {
             let host = rewrite
                 .and_then(|rewrite| rewrite.hostname.as_deref())
-                .unwrap_or(sent.1);
+                .unwrap_or(authority);
             let path = changed_path(
                 path,
                 rewrite.and_then(|rewrite| rewrite.path.as_ref()),
                 &entry.condition().path.value,
             );
-            let (scheme, mark) = (
-                if host.is_empty() { "" } else { "http://" },
-                if query.is_empty() { "" } else { "?" },
-            );
-            format!("{method} {scheme}{host}{path}{mark}{query}")
+            let scheme = if host.is_empty() { "" } else { "http://" };
+            let separator = if query.is_empty() { "" } else { "?" };
+            format!("{method} {scheme}{host}{path}{separator}{query}")
         },
     );
-    let of_backends = rule.backends.iter().map(|backend| match &backend.port {
+
+    if rule.backends.is_empty() {
+        return vec![invalid_hop()];
+    }
+    let hops = rule.backends.iter().map(|backend| match &backend.port {
         Some(port) => NextHop {
             backend: Some(port.clone()),
             request: request.clone(),
-            ..end(Step::passed(
+            ..final_hop(Step::passed(
                 StepKind::Routing,
                 format!("{route} leads to service {port}"),
             ))
         },
-        None => invalid(),
+        None => invalid_hop(),
     });
-    of_backends
-        .chain(rule.backends.is_empty().then(invalid))
-        .collect()
+    hops.collect()
 }

@@ -5,14 +5,15 @@ use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, identity};
 use landbridge_bpf_verdict::identity::is_cluster_only;
+use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_kvstore_schema::{CLUSTER_LABEL, LabelExpression, Labels, NamespacedName};
 
 use super::{FirstPacket, LiveMaps, Obstacle, Step, StepKind};
 use crate::policy::{HOST, NAMESPACE_LABEL, is_of_namespace, port_text};
 use crate::{Mesh, PolicyLookup, PolicyName};
 
-/// A rule that would allow a connection. It applies only to pods that policies restrict already, so that it isolates no
-/// others.
+/// A rule that would allow a connection. It selects only pods that policies already restrict, so
+/// that adding it does not isolate any other pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingRule {
     /// The direction that the rule is about, from the perspective of its pods.
@@ -21,7 +22,7 @@ pub struct MissingRule {
     pub namespace: String,
     /// Labels of the pods that the rule applies to.
     pub labels: BTreeMap<String, String>,
-    /// Further conditions on them.
+    /// Additional label expressions that the pods must match.
     pub expressions: Vec<LabelExpression>,
     pub peer: MissingPeer,
     /// IP protocol number: TCP or UDP.
@@ -66,7 +67,7 @@ impl Mesh {
         ))
     }
 
-    /// Checks the host policies. `None` if the node has none.
+    /// Checks the host policies. Returns `None` if no host policy selects the node.
     pub(super) fn host_step(
         &self,
         maps: &impl LiveMaps,
@@ -75,7 +76,7 @@ impl Mesh {
         peer: u32,
     ) -> Option<Step> {
         let host = maps.endpoint(&Endpoint::HOST_KEY)?;
-        if packet.is_exempt((&self.hosts.exemptions, self.ports), direction, peer) {
+        if packet.is_exempt(&self.hosts.exemptions, self.ports, direction, peer) {
             let kind = if direction == Direction::Ingress {
                 StepKind::Ingress
             } else {
@@ -86,7 +87,7 @@ impl Mesh {
                 "no host policy can deny it, because the node needs it".to_owned(),
             ));
         }
-        Some(self.policy_step(maps, (&HOST, &host), direction, packet, peer))
+        Some(self.policy_step(maps, &HOST, &host, direction, packet, peer))
     }
 
     /// The name of a pod, or of the node.
@@ -102,7 +103,8 @@ impl Mesh {
     pub(super) fn policy_step(
         &self,
         maps: &impl LiveMaps,
-        (pod, endpoint): (&NamespacedName, &Endpoint),
+        pod: &NamespacedName,
+        endpoint: &Endpoint,
         direction: Direction,
         packet: &FirstPacket,
         peer: u32,
@@ -116,15 +118,15 @@ impl Mesh {
         } else {
             StepKind::Egress
         };
-        let (own, other) = match direction {
+        let (pod_ip, peer_ip) = match direction {
             Direction::Ingress => (packet.destination, packet.source),
             Direction::Egress => (packet.source, packet.destination),
         };
         let lookup = PolicyLookup {
-            pod: own,
+            pod: pod_ip,
             direction,
             peer,
-            peer_address: self.address_in_policies(other.into()).into(),
+            peer_address: self.address_in_policies(peer_ip.into()).into(),
             protocol: packet.protocol,
             port: packet.port.to_be_bytes(),
         };
@@ -132,6 +134,7 @@ impl Mesh {
         let policies = explanation
             .map(|explanation| explanation.policies)
             .unwrap_or_default();
+
         let names = list(&policies);
         let is_from_node = direction == Direction::Ingress && peer == identity::HOST;
         let subject = self.subject_name(pod);
@@ -160,11 +163,13 @@ impl Mesh {
         }
     }
 
-    /// Checks the rules of a pod for a DNS name. Returns the peer that its connection has then, instead of the identity `peer`.
+    /// Checks a pod's DNS policies for `name`. Also returns the peer to use in the egress check: a
+    /// `toFQDNs` selector if the connection is only allowed by name, and otherwise `peer`.
     pub(super) fn name_step(
         &self,
         maps: &impl LiveMaps,
-        (pod, endpoint): (&NamespacedName, &Endpoint),
+        pod: &NamespacedName,
+        endpoint: &Endpoint,
         packet: &FirstPacket,
         name: &str,
         peer: u32,
@@ -180,10 +185,12 @@ impl Mesh {
         };
         let (may_ask, selectors) = self.policies.about_name(endpoint.egress, name);
         let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
-        let is_needed = is_outside && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
+        let needs_selector =
+            is_outside && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
         let selector = selectors
             .into_iter()
-            .find(|selector| is_needed && check(*selector) == Ok(false));
+            .find(|selector| needs_selector && check(*selector) == Ok(false));
+
         let advice = format!("allow {name} in rules.dns of the egress rule for the DNS server");
         let step = match may_ask {
             Some(true) => Some(Step::passed(
@@ -210,6 +217,7 @@ impl Mesh {
         (selector.unwrap_or(peer), step)
     }
 
+    /// Explains why policies deny a connection. Returns the text of the step and its obstacle.
     fn denial(
         &self,
         pod: &NamespacedName,
@@ -217,7 +225,8 @@ impl Mesh {
         reason: Reason,
         policies: Vec<PolicyName>,
     ) -> (String, Obstacle) {
-        let (own, subject) = (&self.local.cluster, self.subject_name(pod));
+        let local = &self.local.cluster;
+        let subject = self.subject_name(pod);
         let direction = if lookup.direction == Direction::Ingress {
             "ingress"
         } else {
@@ -229,18 +238,20 @@ impl Mesh {
             advice,
             ..Obstacle::default()
         };
+
         if policies.is_empty() {
             let text =
                 format!("the node does not know the labels of {pod} yet, and blocks it until then");
-            return (text, obstacle(format!("clusterctl status {own}")));
+            return (text, obstacle(format!("clusterctl status {local}")));
         }
+
         let unusable = self.policies.unusable(pod);
         if !unusable.is_empty() {
             let text = format!(
                 "{} cannot be evaluated, and therefore blocks {subject}",
                 list(&unusable)
             );
-            let advice = format!("clusterctl status {own} lists the reason");
+            let advice = format!("clusterctl status {local} lists the reason");
             return (
                 text,
                 Obstacle {
@@ -255,7 +266,7 @@ impl Mesh {
         if let Some(policy) = refused.iter().find(|policy| policies.contains(policy)) {
             let text =
                 format!("{policy} exceeds a budget of its namespace, and therefore allows nothing");
-            let advice = format!("clusterctl status {own} names the budget");
+            let advice = format!("clusterctl status {local} names the budget");
             return (
                 text,
                 Obstacle {
@@ -267,7 +278,7 @@ impl Mesh {
 
         if reason == Reason::POLICY_DENIED_BY_DENYLIST {
             let advice =
-                format!("a deny rule wins over all others: change {names} in cluster {own}");
+                format!("a deny rule wins over all others: change {names} in cluster {local}");
             return (
                 format!("denied by {names}"),
                 Obstacle {
@@ -276,9 +287,10 @@ impl Mesh {
                 },
             );
         }
+
         if reason == Reason::AUTHENTICATION_REQUIRED {
             let advice =
-                format!("let the rules with authentication in cluster {own} select only pods");
+                format!("let the rules with authentication in cluster {local} select only pods");
             let text =
                 format!("{subject} requires mTLS at this port, and only pods have certificates");
             return (
@@ -289,6 +301,7 @@ impl Mesh {
                 },
             );
         }
+
         let labels = self.identity_labels(lookup.peer);
         let shift = self.identity_bits();
         let text = if is_cluster_only(lookup.peer, shift) {
@@ -307,27 +320,30 @@ impl Mesh {
                 }
             )
         };
+
         let missing_rule = self.missing_rule(pod, lookup, labels);
         let obstacle = Obstacle {
             policies,
-            nearest: self.policies.nearest_rule(pod, lookup, labels, own),
+            nearest: self.policies.nearest_rule(pod, lookup, labels, local),
             missing_rule,
             ..obstacle(format!(
-                "allow it in cluster {own}: {}",
+                "allow it in cluster {local}: {}",
                 port_text(lookup.protocol, port(lookup))
             ))
         };
         (text, obstacle)
     }
 
-    /// `None` if a Kubernetes policy cannot allow the connection alone.
+    /// Returns the rule that would allow a connection, or `None` if a Kubernetes policy alone
+    /// cannot allow it.
     fn missing_rule(
         &self,
         pod: &NamespacedName,
         lookup: &PolicyLookup,
         peer: Option<&Labels>,
     ) -> Option<MissingRule> {
-        const PORTS: [u8; 3] = [6, 17, 132];
+        const PROTOCOLS_WITH_PORTS: [u8; 3] = [TCP, UDP, SCTP];
+
         let record = self.last_pods.get(pod).or_else(|| self.pods.get(pod))?;
         let labels = self.identity_labels(record.identity)?;
         let value =
@@ -340,17 +356,20 @@ impl Mesh {
             },
             None => MissingPeer::Address(lookup.peer_address.into()),
         };
+
         let expressions = self.policies.restriction(pod, lookup.direction)?;
-        PORTS.contains(&lookup.protocol).then(|| MissingRule {
-            direction: lookup.direction,
-            cluster: self.local.cluster.to_string(),
-            namespace: pod.namespace.to_string(),
-            labels: own_labels(labels),
-            expressions,
-            peer,
-            protocol: lookup.protocol,
-            port: port(lookup),
-        })
+        PROTOCOLS_WITH_PORTS
+            .contains(&lookup.protocol)
+            .then(|| MissingRule {
+                direction: lookup.direction,
+                cluster: self.local.cluster.to_string(),
+                namespace: pod.namespace.to_string(),
+                labels: own_labels(labels),
+                expressions,
+                peer,
+                protocol: lookup.protocol,
+                port: port(lookup),
+            })
     }
 }
 
@@ -360,10 +379,11 @@ const fn port(lookup: &PolicyLookup) -> u16 {
 
 /// The labels that a pod has from its own manifest.
 fn own_labels(labels: &Labels) -> BTreeMap<String, String> {
-    let own = labels
+    let pod_labels = labels
         .iter()
         .filter(|label| label.source() == "k8s" && !is_of_namespace(label.key()));
-    own.map(|label| (label.key().to_owned(), label.value().to_owned()))
+    pod_labels
+        .map(|label| (label.key().to_owned(), label.value().to_owned()))
         .collect()
 }
 

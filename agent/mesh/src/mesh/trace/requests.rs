@@ -7,39 +7,43 @@ use landbridge_kvstore_schema::{Layer7Rules, SpiffeId};
 use super::{FirstPacket, Obstacle, Step, StepKind};
 use crate::{Allowed, Mesh, PolicyLookup, ProxyRuleSet, Request, RequestTarget, RuleList};
 
-/// Rules that a step lists.
+/// The maximum number of rules that the text of a step lists.
 const MAX_LISTED: usize = 5;
 
 impl Mesh {
-    /// Returns what the proxy does for a pod, if it gets the connection.
+    /// Returns the mTLS and L7 policy steps for a pod, if its connection goes through the proxy.
     pub(super) fn proxy_steps(
         &self,
-        (endpoint, direction): (&Endpoint, Direction),
+        endpoint: &Endpoint,
+        direction: Direction,
         packet: &FirstPacket,
         peer: u32,
         request: Option<&Request>,
     ) -> Vec<Step> {
-        let Some((set, allowed)) = self.proxy_rules_of((endpoint, direction), packet, peer) else {
+        let Some((set, allowed)) = self.proxy_rules_of(endpoint, direction, packet, peer) else {
             return Vec::new();
         };
-        let mtls = (allowed.is_authenticated && is_allocated(peer))
-            .then(|| self.mtls_step(endpoint.identity, peer));
-        let mut steps: Vec<_> = mtls
-            .into_iter()
-            .chain(self.request_step(endpoint, (set, &allowed), request))
-            .collect();
+
+        let mut steps = Vec::new();
+        if allowed.is_authenticated && is_allocated(peer) {
+            steps.push(self.mtls_step(endpoint.identity, peer));
+        }
+        steps.extend(self.request_step(endpoint, set, &allowed, request));
         if direction == Direction::Egress {
             steps.reverse();
         }
         steps
     }
 
-    fn mtls_step(&self, own: u32, peer: u32) -> Step {
-        let [own_id, peer_id] = [own, peer].map(|identity| {
+    fn mtls_step(&self, pod_identity: u32, peer: u32) -> Step {
+        let display_id = |identity: u32| {
             let id = self.identity_labels(identity).and_then(SpiffeId::of);
             id.map_or_else(|| format!("identity {identity}"), |id| id.to_string())
-        });
-        let Some(untrusted) = [own, peer]
+        };
+        let own_id = display_id(pod_identity);
+        let peer_id = display_id(peer);
+
+        let Some(untrusted) = [pod_identity, peer]
             .into_iter()
             .find(|identity| self.proxy_rules.trust_domain(*identity).is_none())
         else {
@@ -48,6 +52,7 @@ impl Mesh {
                 format!("the proxy presents {own_id}, and expects {peer_id}"),
             );
         };
+
         let cluster = self.cluster_name(cluster_of(untrusted, self.identity_bits()));
         let text =
             format!("a rule requires mTLS, but cluster {cluster} publishes no CA for its pods");
@@ -62,7 +67,8 @@ impl Mesh {
 
     fn proxy_rules_of(
         &self,
-        (endpoint, direction): (&Endpoint, Direction),
+        endpoint: &Endpoint,
+        direction: Direction,
         packet: &FirstPacket,
         peer: u32,
     ) -> Option<(&ProxyRuleSet, Allowed)> {
@@ -87,16 +93,20 @@ impl Mesh {
     fn request_step(
         &self,
         endpoint: &Endpoint,
-        (set, allowed): (&ProxyRuleSet, &Allowed),
+        set: &ProxyRuleSet,
+        allowed: &Allowed,
         request: Option<&Request>,
     ) -> Option<Step> {
         let lists: Vec<&RuleList> = allowed
             .lists
             .iter()
-            .map(|at| &set.lists[*at])
+            .map(|index| &set.lists[*index])
             .filter(|list| list.record.is_some())
             .collect();
-        lists.first()?;
+        if lists.is_empty() {
+            return None;
+        }
+
         let passed = |text| Some(Step::passed(StepKind::Proxy, text));
         if allowed.everything {
             return passed(
@@ -104,6 +114,7 @@ impl Mesh {
                     .to_owned(),
             );
         }
+
         let mut rules: Vec<String> = lists
             .iter()
             .flat_map(|list| describe(&list.rules))
@@ -117,6 +128,7 @@ impl Mesh {
         } else {
             format!("only: {}", rules.join("; "))
         };
+
         let Some(request) = request else {
             return passed(format!("the proxy allows {rules}"));
         };
@@ -131,6 +143,7 @@ impl Mesh {
                 "no rule allows {request}, but audit mode lets it through"
             ));
         }
+
         let advice = match request {
             Request::Http { target, .. } if RequestTarget::new(target).is_none() => {
                 "change the path: it is invalid or ambiguous, so that no rule can allow it"
