@@ -29,57 +29,66 @@ const _: () = assert!(WIREGUARD_PORT == landbridge_bpf_maps::WIREGUARD_PORT);
 
 /// Bytes that WireGuard adds to a packet over IPv6. Over IPv4 it needs 20 less, which leaves room for `PPPoE`.
 const OVERHEAD: u32 = 80;
-/// Other clusters may be behind the internet, whatever the uplinks carry.
+/// The MTU limit for other clusters, which may be reached over the internet even if the uplinks
+/// have a larger MTU.
 const INTERNET_MTU: u32 = 1500;
+/// The smallest MTU that IPv6 allows (RFC 8200, section 5).
+const MIN_IPV6_MTU: u32 = 1280;
+/// The bytes that the tunnel adds to a pod's packet over an IPv4 underlay.
+const IPV4_TUNNEL_OVERHEAD: u32 = 50;
+/// The bytes that the tunnel adds to a pod's packet over an IPv6 underlay.
+const IPV6_TUNNEL_OVERHEAD: u32 = 70;
 /// How long the pod CIDRs of a former peer get no packets, in milliseconds. Pods may still have connections there.
 const FORMER_PEER_MILLIS: i64 = 24 * 3600 * 1000;
 
-/// Returns the MTU of the WireGuard interface, for that of the uplinks.
+/// Returns the MTU of the WireGuard interface for the given uplink MTU.
 pub fn wireguard_mtu(link_mtu: u32) -> u32 {
-    // IPv6 needs it (RFC 8200, section 5).
-    link_mtu.saturating_sub(OVERHEAD).max(1280)
+    link_mtu.saturating_sub(OVERHEAD).max(MIN_IPV6_MTU)
 }
 
-/// The modes of all clusters.
+/// The encryption modes of all clusters, and the CIDRs that must not receive unencrypted packets.
 #[derive(Clone, Debug)]
 pub struct Encryption {
     own: ClusterName,
     /// The smallest MTU of the uplinks.
     pub(crate) link_mtu: u32,
     pub(crate) clusters: BTreeMap<ClusterName, ClusterEncryption>,
-    /// Pod CIDRs that get no plain packets. Those of former peers end at a time, in milliseconds since 1970.
+    /// The pod CIDRs that must not receive unencrypted packets. The CIDRs of former peers have an
+    /// expiry time, in milliseconds since the Unix epoch.
     guarded: BTreeMap<CidrKey, Option<i64>>,
     pub(crate) retired: RetiredKeys,
     pub(crate) device: Option<WireGuardKind>,
 }
 
-/// What the device of this node needs.
+/// The desired configuration of this node's WireGuard device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncryptionPlan {
-    /// Those with another mode than "off".
+    /// The clusters whose encryption mode is not "off".
     pub clusters: BTreeMap<ClusterName, EncryptionMode>,
-    /// Their nodes.
+    /// The nodes of the clusters in `clusters`, except this node.
     pub nodes: BTreeMap<NodeRef, EncryptedNode>,
     /// The keys in the record of this node.
     pub published: Option<NodeKeys>,
     pub retired: RetiredKeys,
 }
 
+/// A remote node that is a WireGuard peer of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncryptedNode {
-    /// Where its tunnels begin and end: the only address that it may use inside of WireGuard.
+    /// The remote node's tunnel address, which is the only address it may use inside WireGuard.
     pub underlay: IpAddr,
-    /// The address of this node in these tunnels. `None` without one of that family.
+    /// The local node's tunnel address, or `None` if it has no address in the same IP family.
     pub source: Option<IpAddr>,
-    /// Where its agent confirms keys. `None` if probes cannot reach it either.
+    /// The address at which the remote agent confirms keys. `None` if health probes cannot reach
+    /// the node either.
     pub router: Option<IpAddr>,
     pub keys: Option<NodeKeys>,
-    /// Where its WireGuard may be, in the order to try. At least one.
+    /// The node's possible WireGuard endpoints, in the order in which to try them. Never empty.
     pub endpoints: Vec<SocketAddr>,
 }
 
 impl EncryptionPlan {
-    /// The nodes that get no plain packets.
+    /// Returns the nodes to which all traffic must be encrypted.
     pub fn required(&self) -> impl Iterator<Item = (&NodeRef, &EncryptedNode)> {
         self.nodes
             .iter()
@@ -88,20 +97,20 @@ impl EncryptionPlan {
 }
 
 impl Encryption {
-    /// No cluster is encrypted. `actual` is the content of the `ENCRYPTED` map.
+    /// Creates a state in which no cluster is encrypted. The guarded pod CIDRs are restored from
+    /// `actual`, the contents of the `ENCRYPTED` map.
     pub fn new(own: ClusterName, actual: &BTreeMap<CidrKey, u32>) -> Self {
         let guarded = actual
             .iter()
             .filter(|(_, node)| **node == 0)
             .map(|(key, _)| (*key, None))
             .collect();
-        let (clusters, retired) = Default::default();
         Self {
             own,
             link_mtu: INTERNET_MTU,
-            clusters,
+            clusters: BTreeMap::new(),
             guarded,
-            retired,
+            retired: RetiredKeys::default(),
             device: None,
         }
     }
@@ -113,24 +122,29 @@ impl Encryption {
             .is_some_and(|settings| settings.mode == EncryptionMode::On)
     }
 
-    /// The largest packet of a pod that fits into WireGuard to a node. `None` unless that [is required](Self::is_required).
+    /// Returns the size of the largest pod packet that fits through WireGuard to a node, or `None`
+    /// unless encryption [is required](Self::is_required).
     pub fn mtu(&self, node: &MeshNode) -> Option<u16> {
-        let link = if node.name.cluster == self.own {
+        let link_mtu = if node.name.cluster == self.own {
             self.link_mtu
         } else {
             self.link_mtu.min(INTERNET_MTU)
         };
-        let tunnel = if node.underlay.is_ipv4() { 50 } else { 70 };
-        let mtu = || u16::try_from(wireguard_mtu(link) - tunnel).unwrap_or(u16::MAX);
+        let tunnel_overhead = if node.underlay.is_ipv4() {
+            IPV4_TUNNEL_OVERHEAD
+        } else {
+            IPV6_TUNNEL_OVERHEAD
+        };
+        let mtu = || u16::try_from(wireguard_mtu(link_mtu) - tunnel_overhead).unwrap_or(u16::MAX);
         self.is_required(&node.name.cluster).then(mtu)
     }
 
-    /// The pod CIDRs that get no plain packets.
+    /// Returns the pod CIDRs that must not receive unencrypted packets.
     pub(crate) fn guarded(&self) -> impl Iterator<Item = CidrKey> {
         self.guarded.keys().copied()
     }
 
-    /// Those that no cluster has any more.
+    /// Returns the guarded pod CIDRs that no longer belong to an encrypted cluster.
     pub(crate) fn former(&self) -> impl Iterator<Item = CidrKey> {
         self.guarded
             .iter()
@@ -141,7 +155,8 @@ impl Encryption {
         self.guarded.values().flatten().min().copied()
     }
 
-    /// Follows the modes. `is_needed`: whether plain packets have to reach a CIDR. `has_node`: whether a node uses a part of it.
+    /// Updates the guarded pod CIDRs from the encryption modes. `is_needed` says whether
+    /// unencrypted packets must reach a CIDR, and `has_node` whether a node uses part of a CIDR.
     pub(crate) fn update_guarded(
         &mut self,
         now: i64,
@@ -156,6 +171,7 @@ impl Encryption {
             .flat_map(|settings| &settings.pod_cidrs)
             .filter(|cidr| !is_needed(**cidr));
         let current: BTreeSet<CidrKey> = cidrs.copied().map(cidr_key).collect();
+
         self.guarded.retain(|key, until| {
             now < *until.get_or_insert(now + FORMER_PEER_MILLIS) && !has_node(*key)
         });

@@ -47,15 +47,15 @@ use self::notices::NoticeQueue;
 pub use self::path_mtu::PathMtus;
 pub use self::path_quality::PathQuality;
 use self::roles::Role;
-use self::target::{Change, Target};
+use self::target::{Change, SentProbe, Target};
 use self::targets::Targets;
 use crate::NodeRef;
 
-/// Time between two probes of the sweep: 30 a second.
+/// The time between two probes of the sweep, which gives 30 probes per second.
 const SWEEP_INTERVAL: Duration = Duration::from_micros(33_334);
 /// If two nodes of a cluster change within this time, all of its nodes are probed.
 const ESCALATION_WINDOW: Duration = Duration::from_secs(2);
-/// Number of other nodes of a cluster that are probed when one has changed.
+/// The number of additional nodes to probe in a cluster when one of its nodes fails or returns.
 const SAMPLES: usize = 4;
 
 /// Timing of health checks.
@@ -71,7 +71,8 @@ pub struct HealthOptions {
     pub loss_timeout: Duration,
     /// Size of the largest packet that each path should forward, in bytes. Default: 1450.
     pub packet_len: u16,
-    /// A path with a longer round trip is slow. Default: 400 ms, more than between any two places on cables.
+    /// The round-trip time above which a path is slow. The default of 400 ms exceeds the round trip
+    /// between any two places that are connected by cable.
     pub max_round_trip: Duration,
 }
 
@@ -151,7 +152,7 @@ pub struct NodePath {
     pub loss_percent: u8,
     /// Whether the path is lossy or slow, by its own probes alone.
     pub fault: Option<PathFault>,
-    /// Whether it is probed at every interval. Otherwise its loss and its fault may be old.
+    /// Whether the node is probed at every interval. If not, `loss_percent` and `fault` may be stale.
     pub is_watched: bool,
 }
 
@@ -184,10 +185,12 @@ impl Prober {
         }
     }
 
-    /// Adds targets, or removes those without an address. Existing targets keep their state, even if their address changes.
+    /// Adds or updates targets, and removes the targets whose address is `None`. An existing target
+    /// keeps its state, even if its address changes.
     pub fn change_targets(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
         self.last_changes
             .retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
+
         // Spreads the probes over an interval, so that a thousand targets are not probed at once.
         let times = spread(now, self.options.interval, changes.len());
         for ((node, address), first_probe) in changes.into_iter().zip(times) {
@@ -204,6 +207,7 @@ impl Prober {
                     .insert(node, Target::new(address, first_probe, &self.options));
             }
         }
+
         self.assign_roles(now);
     }
 
@@ -224,7 +228,7 @@ impl Prober {
                 target.check_timeout(now, &options);
                 Some((target.address(), target.send_if_due(now, &options)?))
             });
-            if let Some((address, (sequence, len))) = sent {
+            if let Some((address, SentProbe { sequence, len })) = sent {
                 probes.push(Probe {
                     target: node,
                     address,
@@ -233,6 +237,7 @@ impl Prober {
                 });
             }
         }
+
         for Probe { target: node, .. } in &probes {
             if self
                 .targets
@@ -242,6 +247,7 @@ impl Prober {
                 self.on_change(now, node, Change::Failed);
             }
         }
+
         if self.roles_stale_since.is_some() {
             self.assign_roles(now);
         }
@@ -263,11 +269,13 @@ impl Prober {
         }
     }
 
-    /// Handles a notice of a target. Nodes of other clusters may only send notices about their own cluster.
+    /// Handles a notice from a target. A node in another cluster may only send notices about its
+    /// own cluster.
     pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
         let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
-        if let Some(sender) = self.targets.get(sender).filter(|_| is_allowed) {
-            // To a node that was cut off itself, all others seem to have changed.
+        if is_allowed && let Some(sender) = self.targets.get(sender) {
+            // A sender that was itself cut off sees every node as changed, so its notice about a
+            // whole cluster only triggers probes of unreachable nodes.
             let only_unreachable = !sender.is_reachable() && matches!(notice, Notice::Cluster(_));
             self.check(now, notice, only_unreachable);
         }
@@ -345,6 +353,7 @@ impl Prober {
             .collect();
         let roles = roles::assign(&self.this_node, &nodes);
         let has_swept = roles.contains(&Role::Swept);
+
         let mut roles = roles.into_iter();
         self.targets.update_each(
             |_, _| true,
@@ -356,37 +365,42 @@ impl Prober {
                 );
             },
         );
-        // Each node begins at another place.
+
+        // Start the sweep after this node's name, so that nodes sweep different targets at a time.
         let start = || (self.this_node.clone(), now + SWEEP_INTERVAL);
         self.sweep = has_swept.then(|| self.sweep.take().unwrap_or_else(start));
     }
 
     fn advance_sweep(&mut self, now: Instant) {
-        let Some((last, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else {
+        let Some((last_target, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else {
             return;
         };
         *due = (*due + SWEEP_INTERVAL).max(now);
-        let in_turn = self
+
+        let mut next_targets = self
             .targets
-            .range((Excluded(&*last), Unbounded))
+            .range((Excluded(&*last_target), Unbounded))
             .chain(self.targets.iter());
-        let Some((node, _)) = { in_turn }.find(|(_, target)| target.role() == Role::Swept) else {
+        let Some((node, _)) = next_targets.find(|(_, target)| target.role() == Role::Swept) else {
             return;
         };
-        last.clone_from(node);
+        last_target.clone_from(node);
         self.targets
-            .update(last, |target| target.wake(now, &self.options));
+            .update(last_target, |target| target.wake(now, &self.options));
     }
 
-    /// Reacts to a change that no notice has announced: looks at other nodes of the cluster, and notifies others.
+    /// Handles a failure or return that no notice has announced. Probes more nodes in the same
+    /// cluster, and sends a notice to other nodes unless the target's role leaves that to others.
     fn on_change(&mut self, now: Instant, node: &NodeRef, change: Change) {
         let cluster = &node.cluster;
-        let last = self
+        let last_change = self
             .last_changes
             .insert(cluster.clone(), (node.clone(), now));
-        let is_second =
-            last.is_some_and(|(other, at)| other != *node && now < at + ESCALATION_WINDOW);
-        let notice = if is_second {
+        let is_second_change = last_change.is_some_and(|(other, changed_at)| {
+            other != *node && now < changed_at + ESCALATION_WINDOW
+        });
+
+        let notice = if is_second_change {
             let notice = Notice::Cluster(cluster.clone());
             self.check(now, &notice, false);
             notice
@@ -405,12 +419,13 @@ impl Prober {
             }
             Notice::Node(node.clone())
         };
+
         if self.targets[node].role() != Role::Watched {
-            let own = &self.this_node.cluster;
+            let local_cluster = &self.this_node.cluster;
             let receivers = self
                 .targets
                 .keys()
-                .filter(|receiver| cluster == own || receiver.cluster == *own);
+                .filter(|receiver| cluster == local_cluster || receiver.cluster == *local_cluster);
             self.notices.push(now, notice, receivers.cloned().collect());
         }
     }
@@ -422,7 +437,9 @@ impl Prober {
         match notice {
             Notice::Node(node) => {
                 self.targets.update(node, |target| {
-                    is_wanted(target).then(|| target.on_notice(now, &options))
+                    if is_wanted(target) {
+                        target.on_notice(now, &options);
+                    }
                 });
             }
             Notice::Cluster(cluster) => {

@@ -1,4 +1,5 @@
-//! Keeps the peers of the WireGuard device as the plan says, with as few changes as possible: each can cost packets.
+//! Reconciles the peers of the WireGuard device with the plan. It makes as few changes as possible,
+//! because every change can drop packets.
 //!
 //! - The next key of a node is a peer without an address. It gets the address with its first handshake.
 //! - WireGuard repeats a handshake after 5 s, when connections are closed already. A peer that is added again starts one at once.
@@ -19,24 +20,27 @@ use crate::{NodeRef, Reachability};
 pub const KEEPALIVE_SECONDS: u16 = 25;
 /// A session ends after this time (WireGuard paper, section 6.1: Reject-After-Time).
 const SESSION_LIFETIME: Duration = Duration::from_mins(3);
-/// The first wait for a handshake, for the node with the lower key and for the other. It doubles up to [`MAX_DELAY`].
-const FIRST_DELAYS: [Duration; 2] = [Duration::from_millis(400), Duration::from_millis(700)];
+/// The initial handshake timeout of the node with the lower key. It doubles up to [`MAX_DELAY`].
+const LOWER_KEY_DELAY: Duration = Duration::from_millis(400);
+/// The initial handshake timeout of the node with the higher key.
+const HIGHER_KEY_DELAY: Duration = Duration::from_millis(700);
 const MAX_DELAY: Duration = Duration::from_secs(6);
-/// Attempts that add the peer again. Later ones leave the handshake to WireGuard.
+/// The number of attempts that force a handshake by adding the peer again. Later attempts leave
+/// the handshake to WireGuard.
 const FAST_ATTEMPTS: u32 = 4;
-/// Peers that one step adds again. The kernel needs milliseconds to remove one.
+/// The maximum number of peers to add again in one step. Removing a peer takes milliseconds.
 const MAX_RESTARTS: usize = 32;
 /// Devices know the time of a handshake only roughly.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(300);
-/// Nodes and problems that a report names.
-const FEW: usize = 3;
+/// The maximum number of nodes or problems that a report lists.
+const MAX_REPORTED: usize = 3;
 
-/// A peer as the device has it.
+/// The state of a peer, as read from the WireGuard device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DevicePeer {
     pub key: PublicKey,
-    /// Its only allowed IP.
+    /// The only allowed IP of the peer.
     pub address: Option<IpAddr>,
     pub endpoint: Option<SocketAddr>,
     pub handshake_age: Option<Duration>,
@@ -45,7 +49,8 @@ pub struct DevicePeer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PeerChange {
-    /// Adds or changes a peer. It takes the address from another one. Without an endpoint, it keeps the one that it has.
+    /// Adds or updates a peer. The address is taken away from any other peer that has it. If
+    /// `endpoint` is `None`, the peer keeps its current endpoint.
     Set {
         key: PublicKey,
         address: Option<IpAddr>,
@@ -56,22 +61,30 @@ pub enum PeerChange {
     Remove(PublicKey),
 }
 
-/// What the device cannot tell.
+/// The state of the WireGuard peers that cannot be read back from the device.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
     nodes: BTreeMap<NodeRef, Session>,
-    /// The nodes of the keys that the device has.
+    /// The node that owns each key on the device.
     owners: BTreeMap<PublicKey, NodeRef>,
-    /// The endpoint of the last session, by underlay address. A node behind NAT has no other one that works.
+    /// The endpoint of the last session, by underlay address. For a node behind NAT, it is the only
+    /// endpoint that works.
     learned: BTreeMap<IpAddr, SocketAddr>,
-    /// When this node has changed its key, and whether all handshakes are started.
-    key_change: Option<(Instant, bool)>,
+    key_change: Option<KeyChange>,
     problems: BTreeSet<String>,
+}
+
+/// The last change of this node's private key.
+#[derive(Clone, Copy, Debug)]
+struct KeyChange {
+    changed_at: Instant,
+    /// Whether handshakes with all peers have been started since the change.
+    has_started_handshakes: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Session {
-    /// Or when the node was first wanted.
+    /// The time of the last handshake. Before the first, the time when the node entered the plan.
     last_handshake: Instant,
     is_valid: bool,
     attempt: Option<Attempt>,
@@ -99,30 +112,36 @@ impl Peers {
         &self.learned
     }
 
-    /// Notes that the device has got another private key, or is new. All sessions have ended then.
+    /// Records that the device is new or has a new private key, which ends all sessions.
     pub fn restart(&mut self, now: Instant) {
-        self.key_change = Some((now, false));
+        self.key_change = Some(KeyChange {
+            changed_at: now,
+            has_started_handshakes: false,
+        });
         self.nodes
             .values_mut()
             .for_each(|session| session.attempt = None);
     }
 
-    /// Returns the changes that the device needs now. `own` are the keys of the node `this`.
+    /// Returns the changes that the device needs now. `own_keys` are the keys of the node `this_node`.
     pub fn step(
         &mut self,
         now: Instant,
-        (this, own): (&NodeRef, NodeKeys),
+        (this_node, own_keys): (&NodeRef, NodeKeys),
         plan: &EncryptionPlan,
         actual: &[DevicePeer],
     ) -> Vec<PeerChange> {
         let actual: DevicePeers<'_> = actual.iter().map(|peer| (peer.key, peer)).collect();
-        let keys = self.accepted_keys((this, own), plan, &actual);
+        let keys = self.accepted_keys(this_node, own_keys, plan, &actual);
         self.nodes.retain(|name, _| plan.nodes.contains_key(name));
-        let (mut changes, mut restarts) = (Vec::new(), 0);
+
+        let mut changes = Vec::new();
+        let mut restarts = 0;
         let has_new_key = self
             .key_change
             .as_mut()
-            .is_some_and(|(_, is_done)| !std::mem::replace(is_done, true));
+            .is_some_and(|change| !std::mem::replace(&mut change.has_started_handshakes, true));
+
         for (name, node) in &plan.nodes {
             let session = Session {
                 last_handshake: now,
@@ -131,64 +150,82 @@ impl Peers {
             };
             let session = self.nodes.entry(name.clone()).or_insert(session);
             let Some(&keys) = keys.get(name) else {
-                (session.is_valid, session.attempt) = (false, None);
+                session.is_valid = false;
+                session.attempt = None;
                 continue;
             };
+
+            // A session is valid if its handshake is recent and happened after the last key change.
             let peer = actual.get(&keys.current);
-            let (age, seen) = (
-                peer.and_then(|peer| peer.handshake_age),
-                peer.and_then(|peer| peer.endpoint),
-            );
-            let limit = self
-                .key_change
-                .map_or(Duration::MAX, |(at, _)| now - at + CLOCK_TOLERANCE);
+            let age = peer.and_then(|peer| peer.handshake_age);
+            let device_endpoint = peer.and_then(|peer| peer.endpoint);
+            let max_age = self.key_change.map_or(Duration::MAX, |change| {
+                now - change.changed_at + CLOCK_TOLERANCE
+            });
             session.is_valid =
-                !has_new_key && age.is_some_and(|age| age < limit.min(SESSION_LIFETIME));
+                !has_new_key && age.is_some_and(|age| age < max_age.min(SESSION_LIFETIME));
             session.last_handshake = age
                 .and_then(|age| now.checked_sub(age))
                 .unwrap_or(session.last_handshake);
+
             let has_roamed = session
                 .attempt
-                .is_some_and(|attempt| Some(attempt.endpoint) != seen);
-            self.learned.extend(
-                seen.filter(|_| session.is_valid || has_roamed)
-                    .map(|seen| (node.underlay, seen)),
-            );
+                .is_some_and(|attempt| Some(attempt.endpoint) != device_endpoint);
+            if (session.is_valid || has_roamed)
+                && let Some(endpoint) = device_endpoint
+            {
+                self.learned.insert(node.underlay, endpoint);
+            }
 
+            // Without a valid session, start an attempt, or move on when an attempt has timed out.
             let learned = self.learned.get(&node.underlay).copied();
+            let first_delay = if own_keys.current > keys.current {
+                HIGHER_KEY_DELAY
+            } else {
+                LOWER_KEY_DELAY
+            };
             let attempt = |number: u32, endpoint| {
-                let delay = FIRST_DELAYS[usize::from(own.current > keys.current)]
-                    * (1 << number.min(FAST_ATTEMPTS));
+                let delay = first_delay * (1 << number.min(FAST_ATTEMPTS));
                 Attempt {
                     number,
                     endpoint,
                     deadline: now + delay.min(MAX_DELAY),
                 }
             };
-            let (mut endpoint, mut starts_again) =
-                (seen.unwrap_or(candidate(node, learned, 0)), false);
-            session.attempt = match session.attempt.filter(|_| peer.is_some()) {
+            let mut endpoint = device_endpoint.unwrap_or(candidate(node, learned, 0));
+            let mut starts_again = false;
+            let running_attempt = if peer.is_some() {
+                session.attempt
+            } else {
+                None
+            };
+            session.attempt = match running_attempt {
                 _ if session.is_valid => None,
                 None => Some(attempt(0, endpoint)),
-                // Its handshake has arrived, and needs a moment.
+                // The peer's handshake has arrived from another endpoint. Give it time to finish.
                 Some(Attempt { number, .. }) if has_roamed => Some(attempt(number, endpoint)),
                 Some(Attempt {
                     number, deadline, ..
                 }) if deadline <= now && restarts < MAX_RESTARTS => {
-                    (endpoint, starts_again) =
-                        (candidate(node, learned, number + 1), number < FAST_ATTEMPTS);
+                    endpoint = candidate(node, learned, number + 1);
+                    starts_again = number < FAST_ATTEMPTS;
                     restarts += usize::from(starts_again);
                     Some(attempt(number + 1, endpoint))
                 }
                 waiting => waiting,
             };
+
+            // Each key is a peer of the device, but only the current key has the node's address.
             for (key, address) in keys.all().zip([Some(node.underlay), None]) {
-                let peer = actual.get(&key).filter(|_| !starts_again);
-                changes.extend(
-                    (starts_again && actual.contains_key(&key)).then_some(PeerChange::Remove(key)),
-                );
-                // The other key may have just been used from elsewhere, and is about to become the current one.
-                let moves = address.is_some() && seen != Some(endpoint);
+                let mut peer = actual.get(&key);
+                if starts_again && peer.is_some() {
+                    changes.push(PeerChange::Remove(key));
+                    peer = None;
+                }
+
+                // Leave the endpoint of the next key alone. That key may have just been used from
+                // another endpoint, and be about to become the current key.
+                let moves = address.is_some() && device_endpoint != Some(endpoint);
                 let endpoint = (peer.is_none() || moves).then_some(endpoint);
                 if endpoint.is_some() || peer.is_some_and(|peer| peer.address != address) {
                     changes.push(PeerChange::Set {
@@ -197,10 +234,12 @@ impl Peers {
                         endpoint,
                     });
                 }
-                changes
-                    .extend((peer.is_none() || has_new_key).then_some(PeerChange::Handshake(key)));
+                if peer.is_none() || has_new_key {
+                    changes.push(PeerChange::Handshake(key));
+                }
             }
         }
+
         self.owners = keys
             .iter()
             .flat_map(|(name, keys)| keys.all().map(|key| (key, (*name).clone())))
@@ -208,7 +247,8 @@ impl Peers {
         let addresses: BTreeSet<IpAddr> = plan.nodes.values().map(|node| node.underlay).collect();
         self.learned
             .retain(|address, _| addresses.contains(address));
-        // Last, so that an address that moves always has a peer.
+
+        // Remove peers last, so that an address that moves between keys always has a peer.
         let unwanted = actual.keys().filter(|key| !self.owners.contains_key(key));
         changes
             .into_iter()
@@ -216,20 +256,25 @@ impl Peers {
             .collect()
     }
 
-    /// Returns the keys that each node may use. `current` is the one in use, which the record may still call the next one.
+    /// Returns the keys that each node may use. In the result, `current` is the key in use, even if
+    /// the node record still lists that key as `next`.
     fn accepted_keys<'a>(
         &mut self,
-        (this, own): (&NodeRef, NodeKeys),
+        this_node: &NodeRef,
+        own_keys: NodeKeys,
         plan: &'a EncryptionPlan,
         actual: &DevicePeers<'_>,
     ) -> BTreeMap<&'a NodeRef, NodeKeys> {
-        let mut claims: BTreeMap<PublicKey, BTreeSet<&NodeRef>> =
-            own.all().map(|key| (key, [this].into())).collect();
+        let mut claims: BTreeMap<PublicKey, BTreeSet<&NodeRef>> = own_keys
+            .all()
+            .map(|key| (key, [this_node].into()))
+            .collect();
         for (name, node) in &plan.nodes {
             for key in node.keys.into_iter().flat_map(NodeKeys::all) {
                 claims.entry(key).or_default().insert(name);
             }
         }
+
         let by_address: BTreeMap<_, _> = actual
             .values()
             .filter_map(|peer| Some((peer.address?, peer.key)))
@@ -241,37 +286,43 @@ impl Peers {
                 .get(name)
                 .is_some_and(|node| by_address.get(&node.underlay) == Some(&key)),
         };
-        // A peer must not take a node away by copying its key.
+
+        // A peer must not be able to disconnect a node by copying its key. A contested key goes to
+        // its current holder, or else to the only claimant in the local cluster.
         let owner = |key: PublicKey| {
-            let all = claims.get(&key)?;
-            let (own_cluster, others): (Vec<_>, Vec<_>) =
-                all.iter().partition(|name| name.cluster == this.cluster);
-            let holder = all
-                .get(this)
-                .or_else(|| all.iter().find(|name| holds(name, key)));
+            let claimants = claims.get(&key)?;
+            let (own_cluster, others): (Vec<_>, Vec<_>) = claimants
+                .iter()
+                .partition(|name| name.cluster == this_node.cluster);
+            let holder = claimants
+                .get(this_node)
+                .or_else(|| claimants.iter().find(|name| holds(name, key)));
             match (holder, &own_cluster[..], &others[..]) {
                 (Some(only), ..) | (_, [only], _) | (_, [], [only]) => Some(*only),
                 _ => None,
             }
         };
-        let (mut accepted, mut problems) = (BTreeMap::new(), BTreeSet::new());
+
+        let mut accepted = BTreeMap::new();
+        let mut problems = BTreeSet::new();
         for (name, node) in &plan.nodes {
-            // A store that was rebuilt has no keys for a moment.
-            let kept = by_address
+            // A rebuilt store briefly has no keys, so fall back to the key that is on the device.
+            let device_key = by_address
                 .get(&node.underlay)
                 .filter(|key| holds(name, **key) && !claims.contains_key(key));
             let Some(keys) = node.keys else {
-                accepted.extend(kept.map(|key| {
-                    (
+                if let Some(key) = device_key {
+                    accepted.insert(
                         name,
                         NodeKeys {
                             current: *key,
                             next: None,
                         },
-                    )
-                }));
+                    );
+                }
                 continue;
             };
+
             let mut check = |key: PublicKey| {
                 let other = owner(key)
                     .or_else(|| claims[&key].iter().copied().find(|other| *other != name))
@@ -281,28 +332,32 @@ impl Peers {
                 }));
                 other.is_none().then_some(key)
             };
-            let (current, next) = (
-                check(keys.current),
-                keys.next
-                    .filter(|next| *next != keys.current)
-                    .and_then(check),
-            );
+            let current = check(keys.current);
+            let next = keys
+                .next
+                .filter(|next| *next != keys.current)
+                .and_then(check);
+
             let is_used = |key: &PublicKey| {
                 actual
                     .get(key)
                     .is_some_and(|peer| peer.address.is_some() || peer.handshake_age.is_some())
             };
-            accepted.extend(match (current, next) {
-                (_, Some(next)) if current.is_none() || is_used(&next) => Some((
+            if let Some(next) = next
+                && (current.is_none() || is_used(&next))
+            {
+                accepted.insert(
                     name,
                     NodeKeys {
                         current: next,
                         next: None,
                     },
-                )),
-                _ => current.map(|current| (name, NodeKeys { current, next })),
-            });
+                );
+            } else if let Some(current) = current {
+                accepted.insert(name, NodeKeys { current, next });
+            }
         }
+
         self.problems = problems;
         accepted
     }
@@ -322,9 +377,9 @@ impl Peers {
         ))
     }
 
-    /// The first refused keys, one sentence each.
+    /// Returns a message for each of the first few refused keys.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        self.problems.iter().take(FEW).cloned()
+        self.problems.iter().take(MAX_REPORTED).cloned()
     }
 
     /// The sessions with each cluster, as of the last step.
@@ -338,17 +393,20 @@ impl Peers {
             mode: *mode,
             ..EncryptedPaths::default()
         };
-        let mut all: BTreeMap<_, _> = plan
+        let mut paths_by_cluster: BTreeMap<_, _> = plan
             .clusters
             .iter()
             .map(|(name, mode)| (name.clone(), empty(mode)))
             .collect();
+
         let mut nodes: Vec<_> = plan.nodes.iter().collect();
         nodes.sort_by_key(|(name, _)| !reachability.is_reachable(name));
         for (name, node) in nodes {
-            let (Some(paths), session) = (all.get_mut(&name.cluster), self.nodes.get(name)) else {
+            let Some(paths) = paths_by_cluster.get_mut(&name.cluster) else {
                 continue;
             };
+
+            let session = self.nodes.get(name);
             let age = session.map_or(0, |session| (now - session.last_handshake).as_secs());
             paths.oldest_handshake_seconds = paths
                 .oldest_handshake_seconds
@@ -358,8 +416,9 @@ impl Peers {
                 paths.sessions += 1;
                 continue;
             }
+
             paths.unready += u32::from(reachability.is_reachable(name));
-            if paths.missing.len() < FEW {
+            if paths.missing.len() < MAX_REPORTED {
                 let endpoints: Vec<_> = node.endpoints.iter().map(ToString::to_string).collect();
                 paths.missing.push(match node.keys {
                     Some(_) => format!("{} at {}", name.node, endpoints.join(" or ")),
@@ -367,17 +426,17 @@ impl Peers {
                 });
             }
         }
-        all
+        paths_by_cluster
     }
 }
 
-/// The endpoint for an attempt. One that has worked gets two.
+/// Returns the endpoint for an attempt. An endpoint that has worked before is tried first, twice.
 fn candidate(node: &EncryptedNode, learned: Option<SocketAddr>, attempt: u32) -> SocketAddr {
     let others = node
         .endpoints
         .iter()
         .copied()
         .filter(|endpoint| Some(*endpoint) != learned);
-    let all: Vec<_> = [learned; 2].into_iter().flatten().chain(others).collect();
-    all[attempt as usize % all.len()]
+    let endpoints: Vec<_> = [learned; 2].into_iter().flatten().chain(others).collect();
+    endpoints[attempt as usize % endpoints.len()]
 }

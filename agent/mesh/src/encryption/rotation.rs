@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use crate::NodeRef;
 
 const ANSWER_LIFETIME: Duration = Duration::from_secs(2);
-/// Questions are repeated quickly at first, while the key is on its way through the stores.
+/// For this long, agents are asked at the fast interval, while the key propagates through the stores.
 const FAST_TIME: Duration = Duration::from_secs(10);
 const FAST_INTERVAL: Duration = Duration::from_millis(200);
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The change to one key.
+/// The state of this node's rotation to its next key.
 #[derive(Clone, Debug)]
 pub struct Rotation {
     started: Instant,
@@ -28,7 +28,7 @@ pub struct Rotation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RotationStep {
-    /// Asks these nodes, which may be none.
+    /// Ask these nodes whether they have the next key. The set may be empty.
     Ask(BTreeSet<NodeRef>),
     Switch,
 }
@@ -47,7 +47,8 @@ impl Rotation {
         self.answers.insert(node, now);
     }
 
-    /// `reachable` are the nodes that would lose traffic without the key. Others learn it from their store.
+    /// Returns the next step of the rotation. `reachable` lists the nodes that would lose traffic
+    /// without the key. The other nodes learn the key from their store.
     pub fn step<'a>(
         &mut self,
         now: Instant,
@@ -55,10 +56,13 @@ impl Rotation {
     ) -> RotationStep {
         let reachable: Vec<_> = reachable.collect();
         if reachable.iter().all(|node| self.answers.contains_key(node)) {
-            // Only now, or a node that does not answer would keep all others busy.
-            self.answers.retain(|_, at| now - *at < ANSWER_LIFETIME);
+            // Expire answers only after every node has answered. Otherwise, a single silent node
+            // would cause all other nodes to be asked again and again.
+            self.answers
+                .retain(|_, answered_at| now - *answered_at < ANSWER_LIFETIME);
             self.next_question = now;
         }
+
         self.missing = reachable
             .into_iter()
             .filter(|node| !self.answers.contains_key(node))
@@ -67,6 +71,7 @@ impl Rotation {
         if self.missing.is_empty() {
             return RotationStep::Switch;
         }
+
         if now < self.next_question {
             return RotationStep::Ask(BTreeSet::new());
         }
@@ -83,10 +88,9 @@ impl Rotation {
         self.next_question
     }
 
-    /// The nodes without an answer, once they have had two seconds for it.
+    /// Returns the nodes that have not answered, once the rotation is at least two seconds old.
     pub fn waits_for(&self, now: Instant) -> impl Iterator<Item = &NodeRef> {
-        self.missing
-            .iter()
-            .filter(move |_| now - self.started >= ANSWER_LIFETIME)
+        let is_overdue = now - self.started >= ANSWER_LIFETIME;
+        is_overdue.then_some(&self.missing).into_iter().flatten()
     }
 }

@@ -11,19 +11,20 @@ use std::time::Duration;
 /// 10 s with 10 %.
 const GAPS: u32 = 4;
 const WINDOW: u32 = 32;
-/// It stays lossy until this many probes in a row are answered: 20 s.
+/// A lossy path recovers after this many consecutive probes are answered, which takes about 20 s.
 const CLEAN: u32 = 48;
-/// The shortest of this many round trips counts, because a busy agent reads some replies late.
+/// The number of round-trip samples to keep. Their minimum is used, because a busy agent reads some
+/// replies late.
 const ROUND_TRIPS: usize = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
     /// Number of probes so far.
     sent: u32,
-    /// A bit for each of the last probes that has no reply. The lowest is that of the newest.
+    /// A bitmap of the recent probes that have no reply. The lowest bit is the newest probe.
     unanswered: u64,
     is_lossy: bool,
-    /// The newest comes first.
+    /// The most recent round-trip times, newest first.
     round_trips: [Option<Duration>; ROUND_TRIPS],
     is_slow: bool,
 }
@@ -36,8 +37,8 @@ impl History {
         self.sent
     }
 
-    /// Handles the reply to a probe, with its number if it has one. A path is slow above `max_round_trip`, until it is a quarter
-    /// below.
+    /// Handles the reply to a probe. `number` is `None` for probes that are not in the history. A
+    /// path becomes slow above `max_round_trip`, and recovers at three quarters of that value.
     pub(super) fn on_reply(
         &mut self,
         number: Option<u32>,
@@ -54,6 +55,7 @@ impl History {
         } else {
             self.gaps(WINDOW) >= GAPS
         };
+
         self.round_trips.rotate_right(1);
         self.round_trips[0] = Some(round_trip);
         let limit = if self.is_slow {
@@ -89,7 +91,8 @@ impl History {
         u8::try_from(percent).unwrap_or(100)
     }
 
-    /// The lost ones of the last `count` probes. Those after the last answered one may still be on their way.
+    /// Returns a bitmap of the losses among the last `count` probes. Probes that are newer than the
+    /// last answered probe are skipped, because they may still be in flight.
     fn lost(&self, count: u32) -> u64 {
         self.unanswered
             .checked_shr(self.unanswered.trailing_ones())
@@ -97,6 +100,7 @@ impl History {
             & ((1 << count) - 1)
     }
 
+    /// Returns the number of runs of consecutive losses among the last `count` probes.
     fn gaps(&self, count: u32) -> u32 {
         let lost = self.lost(count);
         (lost & !(lost << 1)).count_ones()

@@ -8,10 +8,11 @@ use landbridge_kvstore_schema::{ClusterName, ObjectName};
 
 use crate::NodeRef;
 
-/// Number of notices that are sent at once, and the pause after them. More would overflow the socket's buffer.
+/// The maximum number of notices to send at once. A larger batch would overflow the socket buffer.
 const BATCH_LEN: usize = 128;
+/// The pause between two batches of notices.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// Each notice is sent this often, because packets get lost.
+/// How many times each notice is sent, in case packets are lost.
 const COPIES: u8 = 2;
 
 /// Asks other nodes to probe now. Its text is `CLUSTER/NODE` or `CLUSTER`.
@@ -19,12 +20,12 @@ const COPIES: u8 = 2;
 pub enum Notice {
     /// The node has stopped or started to reply.
     Node(NodeRef),
-    /// Several nodes of the cluster have.
+    /// Several nodes of the cluster have stopped or started to reply.
     Cluster(ClusterName),
 }
 
 impl Notice {
-    /// The reverse of `to_string`. `None` for invalid names.
+    /// Parses `CLUSTER/NODE` or `CLUSTER`. Returns `None` if a name is invalid.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text.split_once('/') {
             Some((cluster, node)) => Self::Node(NodeRef {
@@ -51,7 +52,8 @@ impl fmt::Display for Notice {
     }
 }
 
-/// Notices to send. It has each notice once, so the targets limit its length.
+/// The notices that wait to be sent. Each notice is queued at most once, so the number of targets
+/// bounds the length of the queue.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NoticeQueue {
     broadcasts: VecDeque<Broadcast>,
@@ -70,7 +72,7 @@ struct Broadcast {
 impl NoticeQueue {
     pub(super) fn push(&mut self, now: Instant, notice: Notice, receivers: Vec<NodeRef>) {
         self.broadcasts.retain(|queued| queued.notice != notice);
-        // Before second copies of other notices.
+        // A new notice goes ahead of the repetitions of older notices.
         let place = self
             .broadcasts
             .partition_point(|queued| queued.copies_left == COPIES);
@@ -95,28 +97,31 @@ impl NoticeQueue {
         if self.next_batch.is_none_or(|due| now < due) {
             return batch;
         }
+
         for _ in 0..self.broadcasts.len() {
-            let Some(mut first) = self.broadcasts.pop_front() else {
+            let Some(mut broadcast) = self.broadcasts.pop_front() else {
                 break;
             };
-            let before = batch.len();
-            let receivers = first.receivers[first.sent..]
+            let previous_len = batch.len();
+            let receivers = broadcast.receivers[broadcast.sent..]
                 .iter()
-                .take(BATCH_LEN - before);
-            batch.extend(receivers.map(|receiver| (receiver.clone(), first.notice.clone())));
-            first.sent += batch.len() - before;
-            if first.sent < first.receivers.len() {
-                self.broadcasts.push_front(first);
+                .take(BATCH_LEN - previous_len);
+            batch.extend(receivers.map(|receiver| (receiver.clone(), broadcast.notice.clone())));
+            broadcast.sent += batch.len() - previous_len;
+
+            if broadcast.sent < broadcast.receivers.len() {
+                self.broadcasts.push_front(broadcast);
                 break;
             }
-            if first.copies_left > 1 {
+            if broadcast.copies_left > 1 {
                 self.broadcasts.push_back(Broadcast {
                     sent: 0,
-                    copies_left: first.copies_left - 1,
-                    ..first
+                    copies_left: broadcast.copies_left - 1,
+                    ..broadcast
                 });
             }
         }
+
         self.next_batch = (!self.broadcasts.is_empty()).then_some(now + BATCH_INTERVAL);
         batch
     }

@@ -12,14 +12,15 @@ use crate::NodeRef;
 
 /// Every IPv4 host accepts packets of this size in bytes (RFC 791).
 const SMALLEST: u16 = 576;
-/// Lost probes in a row until packets of their size count as too big.
+/// The number of consecutive losses after which a probe size is considered too large.
 const LOST: u8 = 3;
-/// The search ends when it is as exact as this, in bytes.
+/// The precision at which the search ends, in bytes.
 const STEP: u16 = 8;
 
 /// The largest packet in bytes that all paths to a cluster forward, for clusters with a limit.
 ///
-/// In a large mesh, a node probes few nodes of each cluster often enough to find it. So it applies to the others, too.
+/// In a large mesh, only a few nodes of each cluster are probed often enough to discover the path
+/// MTU. Their result is therefore applied to the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathMtus(BTreeMap<ClusterName, u16>);
 
@@ -41,17 +42,18 @@ impl PathMtus {
     }
 }
 
-/// The search for the largest packet, by halving.
+/// A binary search for the largest packet that a path forwards.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathMtu {
     /// Size that the path should forward.
     full: u16,
     /// The largest size that was answered.
     works: u16,
-    /// The smallest size that was not. Larger than `full` if there is none.
+    /// The smallest size that was not answered. It is larger than `full` if no size has failed.
     fails: u16,
     lost: u8,
-    /// Whether packets of the full size were lost again after the search. On a lossy path, they were lost by chance.
+    /// Whether full-size probes were lost again after the search. Without this confirmation, random
+    /// loss could be mistaken for an MTU limit.
     is_confirmed: bool,
     /// Whether a packet of the full size was ever answered.
     has_passed: bool,
@@ -69,7 +71,8 @@ impl PathMtu {
         }
     }
 
-    /// Starts again if the path should forward another size. Returns whether it does.
+    /// Sets the size that the path should forward. If the size has changed, restarts the search and
+    /// returns `true`.
     pub(super) const fn set_full(&mut self, full: u16) -> bool {
         let is_new = self.full != full;
         if is_new {
@@ -102,7 +105,7 @@ impl PathMtu {
         }
     }
 
-    /// A probe of this size got no reply, although the node has replied to later ones.
+    /// Records that a probe of `len` bytes was lost, although the node answered later probes.
     pub(super) fn on_loss(&mut self, len: u16) {
         self.lost += 1;
         if self.lost >= LOST {

@@ -14,21 +14,22 @@ use landbridge_kvstore_schema::{ClusterName, PathFault};
 use super::NodePath;
 use crate::NodeRef;
 
-/// What the probes say about reachable nodes. The default avoids none.
+/// The measured quality of the paths to reachable nodes. With the default, no node is avoided.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathQuality {
     /// Nodes with a lossy or slow path.
     pub degraded: BTreeMap<NodeRef, PathFault>,
-    /// The clusters whose paths have been tested. `None` for all.
+    /// The clusters whose paths have been tested. `None` treats all clusters as tested.
     pub proven: Option<BTreeSet<ClusterName>>,
-    /// See [`ServiceSettings::timeout_shift`]. Near clusters have the largest, and are left out.
+    /// The [`ServiceSettings::timeout_shift`] of each cluster. Nearby clusters have the maximum
+    /// shift and are omitted.
     pub timeout_shifts: BTreeMap<ClusterName, u8>,
     /// Whether this node is the cause of its bad paths.
     pub is_own_fault: bool,
 }
 
 impl PathQuality {
-    /// Before the first probe.
+    /// Returns the state before the first probe, in which no cluster is proven.
     pub fn unproven() -> Self {
         Self {
             proven: Some(BTreeSet::new()),
@@ -36,9 +37,9 @@ impl PathQuality {
         }
     }
 
-    /// Returns the quality of `paths`, for a node of the cluster `own`. `self` is the last result.
+    /// Returns the quality of `paths`, for a node of the cluster `local_cluster`. `self` is the last result.
     #[must_use]
-    pub fn next(&self, own: &ClusterName, paths: &BTreeMap<NodeRef, NodePath>) -> Self {
+    pub fn next(&self, local_cluster: &ClusterName, paths: &BTreeMap<NodeRef, NodePath>) -> Self {
         let mut clusters: BTreeMap<&ClusterName, Vec<(&NodeRef, &NodePath)>> = BTreeMap::new();
         for (node, path) in paths {
             clusters
@@ -46,15 +47,18 @@ impl PathQuality {
                 .or_default()
                 .push((node, path));
         }
+
         let mut next = Self::unproven();
-        let (mut all, mut within) = (Faults::default(), Faults::default());
+        let mut total_faults = Faults::default();
+        let mut local_faults = Faults::default();
         for (cluster, paths) in clusters {
             let reachable = || paths.iter().filter(|(_, path)| path.reachable);
             let has_passed = reachable().any(|(_, path)| path.has_known_mtu)
                 && reachable().all(|(_, path)| path.round_trip.is_some());
-            if has_passed || cluster == own || self.is_proven(cluster) {
+            if has_passed || cluster == local_cluster || self.is_proven(cluster) {
                 next.proven.get_or_insert_default().insert(cluster.clone());
             }
+
             let watched = || {
                 reachable()
                     .filter(|(_, path)| path.is_watched)
@@ -64,34 +68,45 @@ impl PathQuality {
                 bad: watched().flatten().count(),
                 paths: watched().count(),
             };
-            let of_most = watched()
-                .flatten()
-                .min()
-                .filter(|_| faults.bad >= 2 && faults.bad * 2 > faults.paths);
-            let fault = |path: &NodePath| if path.is_watched { path.fault } else { of_most };
+            let most_are_bad = faults.bad >= 2 && faults.bad * 2 > faults.paths;
+            let cluster_fault = if most_are_bad {
+                watched().flatten().min()
+            } else {
+                None
+            };
+            let fault = |path: &NodePath| {
+                if path.is_watched {
+                    path.fault
+                } else {
+                    cluster_fault
+                }
+            };
             next.degraded.extend(
                 reachable().filter_map(|(node, path)| Some(((*node).clone(), fault(path)?))),
             );
-            all = Faults {
-                bad: all.bad + faults.bad,
-                paths: all.paths + faults.paths,
-            };
-            if cluster == own {
-                within = faults;
+            total_faults.bad += faults.bad;
+            total_faults.paths += faults.paths;
+            if cluster == local_cluster {
+                local_faults = faults;
             }
-            // One slow node does not delay the second tries of all.
+
+            // Use the median, so that one slow node does not delay all connection retries.
             let mut delays: Vec<Duration> =
                 reachable().filter_map(|(_, path)| path.delay).collect();
             delays.sort_unstable();
-            let before = self.timeout_shift(cluster);
+            let previous_shift = self.timeout_shift(cluster);
             let shift = delays
                 .get(delays.len() / 2)
-                .map_or(before, |delay| timeout_shift(*delay, before));
-            next.timeout_shifts.extend(
-                (shift < ServiceSettings::MAX_TIMEOUT_SHIFT).then(|| (cluster.clone(), shift)),
-            );
+                .map_or(previous_shift, |delay| {
+                    timeout_shift(*delay, previous_shift)
+                });
+            if shift < ServiceSettings::MAX_TIMEOUT_SHIFT {
+                next.timeout_shifts.insert(cluster.clone(), shift);
+            }
         }
-        next.is_own_fault = all.bad >= 2 && all.is_nearly_all() && within.is_nearly_all();
+
+        next.is_own_fault =
+            total_faults.bad >= 2 && total_faults.is_nearly_all() && local_faults.is_nearly_all();
         if next.is_own_fault {
             next.degraded.clear();
         }
@@ -133,12 +148,13 @@ impl Faults {
     }
 }
 
-/// Returns how often a second can be halved, so that two round trips and a little more still fit. A larger number than `before`
-/// needs a margin, because each change rewrites services.
-fn timeout_shift(delay: Duration, before: u8) -> u8 {
+/// Returns how many times a timeout of one second can be halved and still cover two round trips
+/// plus 25 ms. Exceeding `previous_shift` takes a further margin of 25%, because every change
+/// rewrites services.
+fn timeout_shift(delay: Duration, previous_shift: u8) -> u8 {
     let needed = delay * 2 + Duration::from_millis(25);
     let fits = |shift: &u8| {
-        let needed = if *shift > before {
+        let needed = if *shift > previous_shift {
             needed * 5 / 4
         } else {
             needed

@@ -5,44 +5,50 @@
 
 use crate::NodeRef;
 
-/// Up to this number of targets, all are watched. That is fewer than 100 probes a second.
+/// With at most this many targets, all are watched, which takes fewer than 100 probes per second.
 const WATCH_ALL: usize = 28;
-/// Number of next nodes in the own cluster. Unreachable ones among them are watched, too.
+/// The number of reachable successors by name that a node watches in its own cluster. As many
+/// immediate successors are watched even if they are unreachable.
 const SUCCESSORS: usize = 4;
-/// Slots of a node. It takes more if a cluster would have no watcher otherwise.
+/// The number of slots that a node takes. It takes more if a cluster would otherwise be unwatched.
 const SLOTS: usize = 12;
 /// Number of nodes that send notices about one node of another cluster.
 const REPORTERS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
-    /// Probed in turn with all others, and after a notice. A change that this finds is new to others, so they get one.
+    /// The target is probed by the sweep and after a notice. Other nodes are notified of a change
+    /// that these probes find, because they do not know of it yet.
     Swept,
-    /// Probed at every interval. Enough other nodes send notices about it.
+    /// The target is probed at every interval, and sending notices is left to other nodes.
     Watched,
-    /// Watched, and other nodes get a notice when it changes.
+    /// The target is probed at every interval, and other nodes are notified when it changes.
     Reported,
 }
 
-/// Returns the role of each target. `targets` are ordered by name, and say whether they are reachable.
+/// Returns the role of each target. `targets` is sorted by name, and pairs each node with whether
+/// it is reachable.
 pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<Role> {
-    let mut roles = vec![
-        if targets.len() <= WATCH_ALL {
-            Role::Watched
-        } else {
-            Role::Swept
-        };
-        targets.len()
-    ];
-    let is_reachable = |index: &&usize| targets[**index].1;
-    let all: Vec<usize> = (0..targets.len()).collect();
-    let clusters = all.chunk_by(|one, other| targets[*one].0.cluster == targets[*other].0.cluster);
-    let (own, others): (Vec<_>, Vec<_>) =
-        clusters.partition(|nodes| targets[nodes[0]].0.cluster == this_node.cluster);
-    let own = own.first().copied().unwrap_or_default();
+    let default_role = if targets.len() <= WATCH_ALL {
+        Role::Watched
+    } else {
+        Role::Swept
+    };
+    let mut roles = vec![default_role; targets.len()];
 
-    let (before, after) = own.split_at(own.partition_point(|index| targets[*index].0 < this_node));
-    let ring = after.iter().chain(before);
+    // Group the indexes of the targets by cluster.
+    let is_reachable = |index: &&usize| targets[**index].1;
+    let indexes: Vec<usize> = (0..targets.len()).collect();
+    let clusters =
+        indexes.chunk_by(|left, right| targets[*left].0.cluster == targets[*right].0.cluster);
+    let (local_nodes, peer_clusters): (Vec<_>, Vec<_>) =
+        clusters.partition(|nodes| targets[nodes[0]].0.cluster == this_node.cluster);
+    let local_nodes = local_nodes.first().copied().unwrap_or_default();
+
+    // In the local cluster, watch this node's successors on a ring that is ordered by name.
+    let (earlier_nodes, later_nodes) =
+        local_nodes.split_at(local_nodes.partition_point(|index| targets[*index].0 < this_node));
+    let ring = later_nodes.iter().chain(earlier_nodes);
     for index in ring
         .clone()
         .take(SUCCESSORS)
@@ -51,24 +57,28 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
         roles[*index] = Role::Reported;
     }
 
-    if others.is_empty() {
+    if peer_clusters.is_empty() {
         return roles;
     }
-    let rank = before.iter().filter(is_reachable).count();
+
+    // The position of this node among the reachable local nodes determines its slots.
+    let rank = earlier_nodes.iter().filter(is_reachable).count();
     let slots = SLOTS.max(
-        others
+        peer_clusters
             .len()
-            .div_ceil(1 + own.iter().filter(is_reachable).count()),
+            .div_ceil(1 + local_nodes.iter().filter(is_reachable).count()),
     );
     for slot in rank * slots..(rank + 1) * slots {
-        let (nodes, turn) = (others[slot % others.len()], slot / others.len());
-        let (before, after) = nodes.split_at(turn % nodes.len());
-        // A dead node cannot show that its cluster fails.
-        let index = *after
+        let nodes = peer_clusters[slot % peer_clusters.len()];
+        let turn = slot / peer_clusters.len();
+        let (earlier_nodes, later_nodes) = nodes.split_at(turn % nodes.len());
+
+        // Prefer a reachable node, because a dead node cannot reveal that its cluster is failing.
+        let index = *later_nodes
             .iter()
-            .chain(before)
+            .chain(earlier_nodes)
             .find(is_reachable)
-            .unwrap_or(&after[0]);
+            .unwrap_or(&later_nodes[0]);
         let role = if turn < nodes.len() * REPORTERS {
             Role::Reported
         } else {

@@ -10,7 +10,8 @@ use super::path_mtu::PathMtu;
 use super::roles::Role;
 use super::{HealthOptions, NodePath};
 
-/// Number of probes whose replies are accepted: those of the last 4.8 s, or 1.6 s at the fast rate.
+/// The number of recent probes whose replies are accepted. It covers 4.8 s, or 1.6 s at the fast
+/// probe rate.
 const MAX_PENDING: usize = 16;
 /// One of this many probes tests which packet size the path forwards.
 const SIZED_PROBES: u16 = 4;
@@ -26,27 +27,52 @@ pub(super) struct Target {
     next_probe: Option<Instant>,
     last_probe: Option<Instant>,
     next_sequence: u16,
-    /// Probes without a reply: sequence number, time and number in `history`, oldest first.
-    pending: Vec<(u16, Instant, Option<u32>)>,
+    /// The probes that have no reply yet, oldest first.
+    pending: Vec<PendingProbe>,
     history: History,
     last_reply: Option<Instant>,
-    /// Since when a reply is expected: the time of the last one, or of the first probe after a pause.
+    /// When the current silence began: at the last reply, or at the first probe after a pause.
     silent_since: Instant,
     /// Number of probes since the last reply.
     lost: u32,
-    /// When the first of them was sent.
+    /// When the first probe since the last reply was sent.
     first_lost: Option<Instant>,
     /// When `lost` reached [`HealthOptions::lost`].
     limit_reached: Option<Instant>,
     /// There is a sign that the node has failed, so it gets less time to reply.
     is_suspect: bool,
-    /// When a notice announced the change that the next probes may find. Others then need no second notice.
+    /// When a notice announced the change that the next probes may find. An announced change is not
+    /// reported to other nodes again.
     announced_at: Option<Instant>,
     round_trip: Option<Duration>,
     is_lost: bool,
     mtu: PathMtu,
-    /// The last probe with a size: its sequence number, size and time. `None` once it is answered or lost.
-    sized: Option<(u16, u16, Instant)>,
+    /// The last path MTU probe, or `None` once it is answered or lost.
+    sized: Option<SizedProbe>,
+}
+
+/// A probe that waits for its reply.
+#[derive(Clone, Copy, Debug)]
+struct PendingProbe {
+    sequence: u16,
+    sent_at: Instant,
+    /// The number of the probe in the [`History`], which does not track path MTU probes.
+    history_number: Option<u32>,
+}
+
+/// A probe that tests whether the path forwards packets of `len` bytes.
+#[derive(Clone, Copy, Debug)]
+struct SizedProbe {
+    sequence: u16,
+    len: u16,
+    sent_at: Instant,
+}
+
+/// A probe that the target counts as sent, and that the caller has to transmit.
+pub(super) struct SentProbe {
+    pub(super) sequence: u16,
+    /// The size of the IP packet in bytes, or `None` for the smallest size.
+    pub(super) len: Option<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +81,7 @@ enum State {
     New,
     Reachable,
     Unreachable,
-    /// Replies again since this time. Counts as unreachable.
+    /// The target has been replying again since this time, but still counts as unreachable.
     Recovering(Instant),
 }
 
@@ -113,10 +139,14 @@ impl Target {
     }
 
     pub(super) fn path(&self) -> NodePath {
-        let faults = [
-            (self.history.is_lossy(), PathFault::Lossy),
-            (self.history.is_slow(), PathFault::Slow),
-        ];
+        let fault = if self.history.is_lossy() {
+            Some(PathFault::Lossy)
+        } else if self.history.is_slow() {
+            Some(PathFault::Slow)
+        } else {
+            None
+        };
+
         NodePath {
             reachable: self.is_reachable(),
             round_trip: self.round_trip,
@@ -124,9 +154,7 @@ impl Target {
             has_known_mtu: self.mtu.is_known(),
             delay: self.history.delay(),
             loss_percent: self.history.loss_percent(),
-            fault: faults
-                .into_iter()
-                .find_map(|(has, fault)| has.then_some(fault)),
+            fault,
             is_watched: self.role != Role::Swept,
         }
     }
@@ -147,7 +175,8 @@ impl Target {
         }
     }
 
-    /// Changes the role. A target that may be failing keeps a higher one, because its notice may be due soon.
+    /// Changes the role. A target that may be failing keeps a higher role until its next reply,
+    /// because this node may soon have to send a notice about it.
     pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;
         self.next_role = role;
@@ -161,41 +190,42 @@ impl Target {
         }
     }
 
-    /// Plans a probe unless there is one: at `at`, but not within an interval of the last one.
-    pub(super) fn wake(&mut self, at: Instant, options: &HealthOptions) {
+    /// Schedules a probe for `probe_time` unless a probe is already scheduled. The probe is delayed
+    /// until at least one interval after the previous probe.
+    pub(super) fn wake(&mut self, probe_time: Instant, options: &HealthOptions) {
         if self.next_probe.is_none() {
-            let at = self
+            let probe_time = self
                 .last_probe
-                .map_or(at, |last| at.max(last + options.interval));
-            self.next_probe = Some(at);
+                .map_or(probe_time, |last| probe_time.max(last + options.interval));
+            self.next_probe = Some(probe_time);
             if self.is_reachable() {
-                self.silent_since = at;
+                self.silent_since = probe_time;
             }
         }
     }
 
     /// Whether the target is not watched, and a probe could find this change.
     pub(super) fn could_show(&self, change: Change) -> bool {
-        let before = if change == Change::Failed {
+        let prior_state = if change == Change::Failed {
             State::Reachable
         } else {
             State::Unreachable
         };
-        self.role == Role::Swept && self.state == before
+        self.role == Role::Swept && self.state == prior_state
     }
 
     /// Probes a target of the sweep out of turn, because it may have changed.
-    pub(super) fn suspect(&mut self, at: Instant, options: &HealthOptions) {
+    pub(super) fn suspect(&mut self, probe_time: Instant, options: &HealthOptions) {
         self.is_suspect |= self.could_show(Change::Failed);
-        self.wake(at, options);
+        self.wake(probe_time, options);
     }
 
-    pub(super) fn on_notice(&mut self, at: Instant, options: &HealthOptions) {
+    pub(super) fn on_notice(&mut self, probe_time: Instant, options: &HealthOptions) {
         // A watched target that still replies can only fail after others have probed it.
         if self.role == Role::Swept || self.lost >= 2 {
-            self.announced_at = Some(at);
+            self.announced_at = Some(probe_time);
         }
-        self.suspect(at, options);
+        self.suspect(probe_time, options);
     }
 
     /// Returns true once if the probes show [`Change::Failed`], unless a notice has announced it.
@@ -216,16 +246,28 @@ impl Target {
         &mut self,
         now: Instant,
         options: &HealthOptions,
-    ) -> Option<(u16, Option<u16>)> {
-        self.next_probe.filter(|due| *due <= now)?;
+    ) -> Option<SentProbe> {
+        if self.next_probe.is_none_or(|due| now < due) {
+            return None;
+        }
+
         let sequence = self.next_sequence;
         self.next_sequence = sequence.wrapping_add(1);
         if self.pending.len() == MAX_PENDING {
             self.pending.remove(0);
         }
         let is_sized = sequence.is_multiple_of(SIZED_PROBES);
-        self.pending
-            .push((sequence, now, (!is_sized).then(|| self.history.on_probe())));
+        let history_number = if is_sized {
+            None
+        } else {
+            Some(self.history.on_probe())
+        };
+        self.pending.push(PendingProbe {
+            sequence,
+            sent_at: now,
+            history_number,
+        });
+
         if self.last_probe.replace(now).is_none() {
             self.silent_since = now;
         }
@@ -234,6 +276,7 @@ impl Target {
         if self.lost >= options.lost {
             self.limit_reached.get_or_insert(now);
         }
+
         let is_in_doubt = (self.lost >= 2 || self.is_suspect) && self.state != State::Unreachable;
         let interval = if is_in_doubt {
             options.fast_interval()
@@ -241,7 +284,9 @@ impl Target {
             options.interval
         };
         self.next_probe = self.needs_probes(now, options).then_some(now + interval);
-        Some((sequence, is_sized.then(|| self.send_sized(now, sequence))))
+
+        let len = is_sized.then(|| self.send_sized(now, sequence));
+        Some(SentProbe { sequence, len })
     }
 
     /// Whether the target is watched, or its state is about to change.
@@ -249,30 +294,35 @@ impl Target {
         let is_stable = match self.state {
             State::New | State::Recovering(_) => false,
             State::Reachable => self.lost == 0,
-            // After a notice, one probe is too little: it may get lost, or the node may return a moment later.
+            // Keep probing for a while after a notice. A single probe may be lost, or the node may
+            // return a moment later.
             State::Unreachable => {
                 self.is_lost
                     && self
                         .announced_at
-                        .is_none_or(|at| now > at + options.timeout())
+                        .is_none_or(|announced_at| now > announced_at + options.timeout())
             }
         };
         self.role != Role::Swept || !is_stable
     }
 
-    /// Returns the size of a probe.
+    /// Starts a path MTU probe, and returns its size in bytes.
     fn send_sized(&mut self, now: Instant, sequence: u16) -> u16 {
-        if let Some((_, len, sent_at)) = self.sized
-            // Otherwise the node itself may be gone.
+        // Blame the loss of the previous MTU probe on its size only if the node has replied since,
+        // and the path does not lose small probes as well.
+        if let Some(SizedProbe { len, sent_at, .. }) = self.sized
             && self.last_reply.is_some_and(|reply| reply > sent_at)
-            // Otherwise its size may not be the reason.
             && self.history.loss_percent() == 0
             && !self.history.is_lossy()
         {
             self.mtu.on_loss(len);
         }
         let len = self.mtu.next_len();
-        self.sized = Some((sequence, len, now));
+        self.sized = Some(SizedProbe {
+            sequence,
+            len,
+            sent_at: now,
+        });
         len
     }
 
@@ -286,21 +336,26 @@ impl Target {
         let index = self
             .pending
             .iter()
-            .position(|(sent, ..)| *sent == sequence)?;
+            .position(|probe| probe.sequence == sequence)?;
         // Earlier probes stay pending, because their replies may still arrive.
-        let (_, sent_at, number) = self.pending.remove(index);
+        let PendingProbe {
+            sent_at,
+            history_number,
+            ..
+        } = self.pending.remove(index);
         self.history.on_reply(
-            number,
+            history_number,
             now.saturating_duration_since(sent_at),
             options.max_round_trip,
         );
-        if let Some((_, len, _)) = self.sized.take_if(|(sized, ..)| *sized == sequence) {
-            self.mtu.on_reply(len);
+        if let Some(probe) = self.sized.take_if(|probe| probe.sequence == sequence) {
+            self.mtu.on_reply(probe.len);
         }
+
         let is_announced = self
             .announced_at
             .take()
-            .is_some_and(|at| sent_at <= at + options.interval);
+            .is_some_and(|announced_at| sent_at <= announced_at + options.interval);
         let gap = now.saturating_duration_since(self.silent_since);
         if self.is_suspect && gap < options.timeout() {
             // The path has only become slower. A watched target would still be reachable.
@@ -308,11 +363,13 @@ impl Target {
         }
         let change =
             (self.state == State::Unreachable && !is_announced).then_some(Change::Returned);
+
         self.round_trip = Some(now.saturating_duration_since(sent_at));
         self.last_reply = Some(now);
         self.role = self.next_role;
         self.is_lost = false;
         self.reset_silence(now);
+
         self.state = match self.state {
             State::New | State::Reachable => State::Reachable,
             State::Unreachable => State::Recovering(now),
@@ -324,6 +381,7 @@ impl Target {
             }
             State::Recovering(since) => State::Recovering(since),
         };
+
         let next_probe = self
             .next_probe
             .unwrap_or(now)
@@ -340,8 +398,8 @@ impl Target {
         self.is_suspect = false;
     }
 
-    /// When the target becomes unreachable without another reply; `None` if it is, or if too few probes were
-    /// sent.
+    /// Returns when the target becomes unreachable unless it replies. Returns `None` if it is
+    /// already unreachable, or if too few probes have been sent.
     fn times_out_at(&self, options: &HealthOptions) -> Option<Instant> {
         match self.state {
             State::Unreachable => None,
@@ -370,7 +428,10 @@ impl Target {
     }
 
     pub(super) fn check_timeout(&mut self, now: Instant, options: &HealthOptions) {
-        if self.times_out_at(options).is_some_and(|at| at <= now) {
+        if self
+            .times_out_at(options)
+            .is_some_and(|deadline| deadline <= now)
+        {
             self.state = State::Unreachable;
         }
         let silence = now.saturating_duration_since(self.silent_since);

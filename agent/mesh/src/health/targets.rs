@@ -1,4 +1,4 @@
-//! All targets of a prober, with indexes. So the cost of a probe does not depend on the number of nodes.
+//! The targets of a prober, indexed so that handling a probe does not require a scan of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -26,7 +26,7 @@ struct Indexes {
     new: usize,
 }
 
-/// What the indexes contain about a target. The default is that of an unknown node.
+/// The indexed properties of a target. The default value describes an unknown node.
 #[derive(Clone, Copy, Default)]
 struct Indexed {
     deadline: Option<Instant>,
@@ -53,13 +53,13 @@ impl Targets {
     }
 
     pub(super) fn insert(&mut self, node: NodeRef, target: Target) {
-        let before = self
+        let old_entry = self
             .by_node
             .get(&node)
             .map(|known| Indexed::of(known, &self.options));
         self.indexes.replace(
             &node,
-            before.unwrap_or_default(),
+            old_entry.unwrap_or_default(),
             Indexed::of(&target, &self.options),
         );
         self.by_node.insert(node, target);
@@ -82,10 +82,10 @@ impl Targets {
         change: impl FnOnce(&mut Target) -> T,
     ) -> Option<T> {
         let target = self.by_node.get_mut(node)?;
-        let before = Indexed::of(target, &self.options);
+        let old_entry = Indexed::of(target, &self.options);
         let result = change(target);
         self.indexes
-            .replace(node, before, Indexed::of(target, &self.options));
+            .replace(node, old_entry, Indexed::of(target, &self.options));
         Some(result)
     }
 
@@ -100,10 +100,10 @@ impl Targets {
             .iter_mut()
             .filter(|(node, target)| is_selected(node, target))
         {
-            let before = Indexed::of(target, &self.options);
+            let old_entry = Indexed::of(target, &self.options);
             change(target);
             self.indexes
-                .replace(node, before, Indexed::of(target, &self.options));
+                .replace(node, old_entry, Indexed::of(target, &self.options));
         }
     }
 
@@ -148,23 +148,28 @@ impl Indexed {
 }
 
 impl Indexes {
-    fn replace(&mut self, node: &NodeRef, before: Indexed, after: Indexed) {
-        if before.deadline != after.deadline {
-            if let Some(deadline) = before.deadline {
+    fn replace(&mut self, node: &NodeRef, old_entry: Indexed, new_entry: Indexed) {
+        if old_entry.deadline != new_entry.deadline {
+            if let Some(deadline) = old_entry.deadline {
                 self.schedule.remove(&(deadline, node.clone()));
             }
             self.schedule
-                .extend(after.deadline.map(|deadline| (deadline, node.clone())));
+                .extend(new_entry.deadline.map(|deadline| (deadline, node.clone())));
         }
+
         let Reachability { unreachable, lost } = &mut self.reachability;
         let sets = [
-            (unreachable, before.is_unreachable, after.is_unreachable),
-            (lost, before.is_lost, after.is_lost),
+            (
+                unreachable,
+                old_entry.is_unreachable,
+                new_entry.is_unreachable,
+            ),
+            (lost, old_entry.is_lost, new_entry.is_lost),
         ];
-        for (nodes, _, is_member) in sets
-            .into_iter()
-            .filter(|(_, before, after)| before != after)
-        {
+        for (nodes, was_member, is_member) in sets {
+            if was_member == is_member {
+                continue;
+            }
             self.reachability_changes += 1;
             if is_member {
                 nodes.insert(node.clone());
@@ -172,7 +177,8 @@ impl Indexes {
                 nodes.remove(node);
             }
         }
-        self.new = self.new + usize::from(after.is_new) - usize::from(before.is_new);
+
+        self.new = self.new + usize::from(new_entry.is_new) - usize::from(old_entry.is_new);
     }
 }
 
@@ -187,7 +193,8 @@ mod tests {
 
     #[test]
     fn the_indexes_follow_a_target_until_it_is_removed() {
-        let (options, start) = (HealthOptions::default(), Instant::now());
+        let options = HealthOptions::default();
+        let start = Instant::now();
         let node = NodeRef {
             cluster: ClusterName::new("b").unwrap(),
             node: ObjectName::new("b1").unwrap(),
