@@ -89,7 +89,7 @@ impl Range {
         .any(|(first, last)| self.overlaps(Self { first, last }))
     }
 
-    /// The address at `offset` from the first one; `None` if the range is too short.
+    /// Returns the address at `offset` from the start, or `None` if the range is too short.
     pub(crate) fn nth(self, offset: u128) -> Option<IpAddr> {
         let bits = self
             .first
@@ -151,17 +151,16 @@ impl<T> Default for Ranges<T> {
 impl<T> Ranges<T> {
     /// Returns the owners of all ranges that overlap with `range`, sorted by address.
     pub(crate) fn overlapping(&self, range: Range) -> impl Iterator<Item = &T> {
-        // The ranges are disjoint. So of those that start before `range`, only the last one can overlap with
-        // it.
-        let before = self
+        // The ranges are disjoint, so at most one range that starts before `range` can overlap it.
+        let preceding_range = self
             .by_first
             .range(..range.first)
             .next_back()
             .filter(|(_, (last, _))| *last >= range.first);
-        let within = self.by_first.range(range.first..=range.last);
-        before
+        let inner_ranges = self.by_first.range(range.first..=range.last);
+        preceding_range
             .into_iter()
-            .chain(within)
+            .chain(inner_ranges)
             .map(|(_, (_, owner))| owner)
     }
 
@@ -190,7 +189,7 @@ impl<T> Ranges<T> {
     }
 }
 
-/// Leaves out each range that overlaps with an earlier one.
+/// Collects ranges, skipping any range that overlaps an earlier range.
 impl FromIterator<Range> for Ranges<()> {
     fn from_iter<I: IntoIterator<Item = Range>>(all: I) -> Self {
         let mut ranges = Self::default();
@@ -227,12 +226,12 @@ impl Blocks {
         self.0.keys().copied()
     }
 
-    /// `false` if the address was certainly not inserted.
+    /// Returns `false` only if the address was never inserted or has been removed.
     pub(crate) fn may_contain(&self, address: IpAddr) -> bool {
         self.0.contains_key(&Range::block(address))
     }
 
-    /// `false` if certainly no inserted address is in `ranges`.
+    /// Returns `false` only if none of the counted addresses is in `ranges`.
     pub(crate) fn may_overlap(&self, ranges: &Ranges<()>) -> bool {
         self.0.keys().any(|block| ranges.overlaps(*block))
     }

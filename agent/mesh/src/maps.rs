@@ -31,7 +31,7 @@ use crate::MapLimits;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapContents {
     pub ipcache: BTreeMap<Address, IpcacheEntry>,
-    /// For addresses that are not in `ipcache`.
+    /// Entries for the addresses that have no exact match in `ipcache`.
     pub cidrs: BTreeMap<CidrKey, IpcacheEntry>,
     /// CIDRs of all rule sets.
     pub ip_blocks: BTreeMap<BlockKey, BlockEntry>,
@@ -39,7 +39,8 @@ pub struct MapContents {
     pub routers: BTreeMap<Address, Address>,
     /// Other nodes, without free entries of the array.
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
-    /// Underlay addresses with the number of their node, and pod CIDRs with 0. They get no plain packets.
+    /// The destinations that must not receive unencrypted packets. The value is the node number
+    /// for an underlay address, and 0 for a pod CIDR.
     pub encrypted: BTreeMap<CidrKey, u32>,
     /// Ports that no host policy closes.
     pub exemptions: BTreeSet<Exemption>,
@@ -58,14 +59,15 @@ pub struct MapContents {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSpec {
     pub settings: ServiceSettings,
-    /// Sorted. Without backends, connections are refused.
+    /// The active backends, sorted. Connections are refused if the list is empty.
     pub backends: Vec<Backend>,
-    /// Sorted. They get only second tries, and the connections of ejected backends.
+    /// The standby backends, sorted. They receive only connection retries and the connections that
+    /// would have gone to ejected backends.
     pub standby: Vec<Backend>,
 }
 
 impl ServiceSpec {
-    /// A frontend as the maps have it, with its standby backends among the others.
+    /// Creates a frontend from the backend list in the maps, which includes the standby backends.
     pub fn new(settings: ServiceSettings, all: Vec<Backend>) -> Self {
         let (backends, standby) = all.into_iter().partition(|backend| backend.is_standby == 0);
         Self {
@@ -75,7 +77,7 @@ impl ServiceSpec {
         }
     }
 
-    /// The reverse of [`ServiceSpec::new`].
+    /// Returns the active backends followed by the standby backends, as the maps store them.
     pub fn all_backends(&self) -> Cow<'_, [Backend]> {
         if self.standby.is_empty() {
             (&self.backends).into()
@@ -149,14 +151,19 @@ impl MapContents {
                 .difference(&actual.exemptions)
                 .map(|key| MapWrite::InsertExemption(*key)),
         );
-        let used = self.policy_sets();
-        let (wrong, unused): (Vec<&PolicyKey>, Vec<&PolicyKey>) =
-            stale(&self.policy, &actual.policy)
-                .partition(|key| used.contains(&key.set) || key.set == PolicySet::NOT_ENFORCED);
+
+        // Stale rules in a rule set that stays in use are wrong, and are always deleted. The rules of
+        // unused sets are deleted only after no endpoint refers to them.
+        let used_sets = self.policy_sets();
+        let (wrong_rules, unused_rules): (Vec<&PolicyKey>, Vec<&PolicyKey>) =
+            stale(&self.policy, &actual.policy).partition(|key| {
+                used_sets.contains(&key.set) || key.set == PolicySet::NOT_ENFORCED
+            });
         let (wrong_blocks, unused_blocks): (Vec<&BlockKey>, Vec<&BlockKey>) =
-            stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used.contains(&key.set));
-        let (known, rules): (Vec<_>, Vec<_>) = changed(&self.policy, &actual.policy)
+            stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used_sets.contains(&key.set));
+        let (known_identities, rules): (Vec<_>, Vec<_>) = changed(&self.policy, &actual.policy)
             .partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
+
         let upsert_policy =
             |(key, value): (&PolicyKey, &PolicyEntry)| MapWrite::UpsertPolicy(*key, *value);
         writes.extend(rules.into_iter().map(upsert_policy));
@@ -164,17 +171,23 @@ impl MapContents {
             changed(&self.ip_blocks, &actual.ip_blocks)
                 .map(|(key, value)| MapWrite::UpsertIpBlock(*key, *value)),
         );
-        writes.extend(wrong.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
+        writes.extend(
+            wrong_rules
+                .into_iter()
+                .map(|key| MapWrite::DeletePolicy(*key)),
+        );
         writes.extend(
             wrong_blocks
                 .into_iter()
                 .map(|key| MapWrite::DeleteIpBlock(*key)),
         );
+
         writes.extend(
             changed(&self.endpoints, &actual.endpoints)
                 .map(|(key, value)| MapWrite::UpsertEndpoint(*key, *value)),
         );
-        writes.extend(known.into_iter().map(upsert_policy));
+        writes.extend(known_identities.into_iter().map(upsert_policy));
+
         writes.extend(
             self.sources
                 .difference(&actual.sources)
@@ -184,6 +197,7 @@ impl MapContents {
             changed(&self.services, &actual.services)
                 .map(|(key, spec)| MapWrite::SetService(*key, spec.clone())),
         );
+
         if deletions {
             writes.extend(
                 stale(&self.services, &actual.services).map(|key| MapWrite::RemoveService(*key)),
@@ -207,12 +221,18 @@ impl MapContents {
                 stale(&self.node_addresses, &actual.node_addresses)
                     .map(|key| MapWrite::DeleteNodeAddress(*key)),
             );
-            writes.extend(unused.into_iter().map(|key| MapWrite::DeletePolicy(*key)));
+
+            writes.extend(
+                unused_rules
+                    .into_iter()
+                    .map(|key| MapWrite::DeletePolicy(*key)),
+            );
             writes.extend(
                 unused_blocks
                     .into_iter()
                     .map(|key| MapWrite::DeleteIpBlock(*key)),
             );
+
             writes.extend(
                 stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)),
             );
@@ -246,11 +266,12 @@ impl MapContents {
             .filter(|write| matches!(write, MapWrite::UpsertPolicy(..)))
             .count();
         if actual.policy.len() + new_rules <= limits.policy
-            && together(&self.cidrs, &actual.cidrs) <= limits.cidrs
-            && together(&self.ip_blocks, &actual.ip_blocks) <= limits.cidrs
+            && union_len(&self.cidrs, &actual.cidrs) <= limits.cidrs
+            && union_len(&self.ip_blocks, &actual.ip_blocks) <= limits.cidrs
         {
             return writes;
         }
+
         let blocked = self.with_blocked_endpoints(actual, deletions);
         let mut writes = blocked.writes(actual, true);
         writes.extend(self.writes(&blocked, deletions));
@@ -268,26 +289,28 @@ impl MapContents {
                 continue;
             };
             if ![PolicySet::NOT_ENFORCED, desired.ingress].contains(&endpoint.ingress) {
-                (endpoint.ingress, endpoint.ingress_unused_forms) =
-                    (PolicySet::DENY_ALL, KeyForms::ALL);
+                endpoint.ingress = PolicySet::DENY_ALL;
+                endpoint.ingress_unused_forms = KeyForms::ALL;
             }
             if ![PolicySet::NOT_ENFORCED, desired.egress].contains(&endpoint.egress) {
-                (endpoint.egress, endpoint.egress_unused_forms) =
-                    (PolicySet::DENY_ALL, KeyForms::ALL);
+                endpoint.egress = PolicySet::DENY_ALL;
+                endpoint.egress_unused_forms = KeyForms::ALL;
             }
         }
-        let (staying, desired) = (blocked.policy_sets(), self.policy_sets());
+
+        let remaining_sets = blocked.policy_sets();
+        let desired_sets = self.policy_sets();
         blocked
             .policy
-            .retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
+            .retain(|key, _| remaining_sets.contains(&key.set) || desired_sets.contains(&key.set));
         blocked
             .ip_blocks
-            .retain(|key, _| staying.contains(&key.set) || desired.contains(&key.set));
+            .retain(|key, _| remaining_sets.contains(&key.set) || desired_sets.contains(&key.set));
         if deletions {
-            let is_of_policy = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
+            let is_policy_cidr = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
             blocked
                 .cidrs
-                .retain(|key, entry| !is_of_policy(entry) || self.cidrs.contains_key(key));
+                .retain(|key, entry| !is_policy_cidr(entry) || self.cidrs.contains_key(key));
         }
         blocked
     }
@@ -333,8 +356,8 @@ impl MapContents {
     }
 }
 
-/// Number of keys that are in one of the maps.
-fn together<K: Ord, V>(desired: &BTreeMap<K, V>, actual: &BTreeMap<K, V>) -> usize {
+/// Returns the number of distinct keys in the two maps together.
+fn union_len<K: Ord, V>(desired: &BTreeMap<K, V>, actual: &BTreeMap<K, V>) -> usize {
     actual.len() + stale(actual, desired).count()
 }
 

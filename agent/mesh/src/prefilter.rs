@@ -13,7 +13,7 @@ use crate::address_ranges::{Range, Ranges, cidr_key};
 /// The CIDRs of all `Prefilter` objects, by name.
 pub(crate) type PrefilterLists = BTreeMap<ObjectName, Arc<[IpPrefix]>>;
 
-/// What a node has to reach.
+/// A destination that the node must be able to reach, and that no prefilter may block.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Needed {
     #[error("node {0}")]
@@ -37,37 +37,39 @@ impl Prefilter {
         self.lists.is_empty()
     }
 
-    /// Returns the sorted keys of the map, and a sentence for each object that does not apply as a whole.
+    /// Returns the sorted keys of the map, and a message for each object that is not fully applied.
     pub fn keys(&self) -> (Vec<PrefilterKey>, Vec<String>) {
         self.keys_within(PREFILTER_LEN as usize)
     }
 
     fn keys_within(&self, room: usize) -> (Vec<PrefilterKey>, Vec<String>) {
         let cut_off = self.cut_off();
-        let (mut keys, mut problems) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut problems = Vec::new();
         for (name, cidrs) in &self.lists {
-            let before = keys.len();
-            if before + cidrs.len() > room {
+            let previous_len = keys.len();
+            if previous_len + cidrs.len() > room {
                 problems.push(format!(
                     "Prefilter {name} does not apply: all objects together may have {room} CIDRs"
                 ));
                 continue;
             }
+
             let accepted = cidrs.iter().filter(|cidr| cut_off(**cidr).is_none());
             keys.extend(accepted.map(|cidr| PrefilterKey::new(cidr_key(*cidr))));
-            let refused = before + cidrs.len() - keys.len();
-            if let Some((cidr, (at, needed))) = cidrs
-                .iter()
-                .filter(|_| refused > 0)
-                .find_map(|cidr| Some((cidr, cut_off(*cidr)?)))
+            let refused = previous_len + cidrs.len() - keys.len();
+            if refused > 0
+                && let Some((cidr, (prefix, needed))) =
+                    cidrs.iter().find_map(|cidr| Some((cidr, cut_off(*cidr)?)))
             {
                 problems.push(format!(
-                    "Prefilter {name}: refused {refused} of its CIDRs, such as {cidr}, which would cut off {needed} at {at}; use \
+                    "Prefilter {name}: refused {refused} of its CIDRs, such as {cidr}, which would cut off {needed} at {prefix}; use \
                      smaller CIDRs"
                 ));
             }
         }
-        // Lists are often sorted already, and this sort only merges them then.
+
+        // The lists are often already sorted, in which case the stable sort only has to merge them.
         keys.sort();
         keys.dedup();
         (keys, problems)
@@ -76,16 +78,16 @@ impl Prefilter {
     /// Returns the object and the CIDR that drop the packets from an address.
     pub(crate) fn find(&self, address: IpAddr) -> Option<(&ObjectName, IpPrefix)> {
         let cut_off = self.cut_off();
-        let mut all = self
+        let mut all_cidrs = self
             .lists
             .iter()
             .flat_map(|(name, cidrs)| cidrs.iter().map(move |cidr| (name, *cidr)));
-        all.find(|(_, cidr)| cidr.contains(address) && cut_off(*cidr).is_none())
+        all_cidrs.find(|(_, cidr)| cidr.contains(address) && cut_off(*cidr).is_none())
     }
 
     /// Returns a function that finds what a CIDR would cut off.
     fn cut_off<'a>(&'a self) -> impl Fn(IpPrefix) -> Option<&'a (IpPrefix, Needed)> {
-        // `::/8` contains the mapped addresses of IPv4, but drops none of them.
+        // Keep the IP families apart: `::/8` contains the IPv4-mapped addresses, but drops no IPv4.
         let family = |cidr: IpPrefix| usize::from(cidr_key(cidr).address.is_ipv4());
         let mut ranges: [Ranges<_>; 2] = Default::default();
         for needed @ (cidr, _) in &self.needed {

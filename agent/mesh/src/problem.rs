@@ -91,7 +91,7 @@ pub enum Problem {
         reason: &'static str,
         /// Number of rejected records.
         records: usize,
-        /// Key of the first one.
+        /// The key of the first rejected record.
         example: String,
     },
     #[error(
@@ -117,11 +117,11 @@ pub enum Problem {
         "{addresses} addresses of cluster {cluster} are ignored because they belong to others, for example {example}"
     )]
     AddressClaims {
-        /// The cluster that publishes them.
+        /// The cluster that publishes the addresses.
         cluster: ClusterName,
         /// Number of ignored addresses.
         addresses: usize,
-        /// The first one.
+        /// The first ignored address.
         example: String,
     },
     #[error(
@@ -175,7 +175,7 @@ pub enum Problem {
         /// The ports of the backends.
         ports: String,
     },
-    /// See `reserved_ports`.
+    /// A service uses a port that nodes need for themselves. See `reserved_ports`.
     #[error("service {service} is not reachable at {address}: nodes need this port themselves")]
     ReservedPort {
         service: NamespacedName,

@@ -32,11 +32,12 @@ pub(crate) struct Records {
     nodes: BTreeMap<ObjectName, Node>,
     identities: BTreeMap<NumericIdentity, Labels>,
     ips: BTreeMap<IpOrPrefix, IpOwner>,
-    /// The last details of each identity.
+    /// The most recent pod details of each identity, for sharing between its pods.
     details: BTreeMap<NumericIdentity, Arc<PodDetails>>,
     services: BTreeMap<NamespacedName, RemoteService>,
-    /// Where the keys of `ips` are, and where the backends of `services` are.
+    /// The address blocks that contain the keys of `ips`.
     ip_blocks: Blocks,
+    /// The address blocks that contain the backends of `services`.
     backend_blocks: Blocks,
     /// Values that are not decoded: with an error if they were rejected, without one while the cluster ID is
     /// unknown.
@@ -52,7 +53,7 @@ pub(crate) struct IpOwner {
     pub(crate) host: Option<IpAddr>,
     /// `namespace/name`. It is a `Box<str>` to save memory, because the mesh may have half a million pods.
     pod: Option<Box<str>>,
-    /// `None` without any. Pods with the same identity share them to save memory.
+    /// `None` if the pod has no details. Pods with the same identity share details to save memory.
     details: Option<Arc<PodDetails>>,
 }
 
@@ -96,7 +97,7 @@ impl Records {
         &self.ips
     }
 
-    /// `false` if there is certainly no record about this single address. It is faster than a lookup.
+    /// Returns `false` only if there is no record for the address. This is faster than a lookup.
     pub(crate) fn may_have(&self, address: IpAddr) -> bool {
         self.ip_blocks.may_contain(address)
     }
@@ -123,16 +124,17 @@ impl Records {
         self.services.get(&name.shared_name())
     }
 
-    /// The services with a backend in `ranges`. It looks at backends only if one is near them.
+    /// Returns the services with a backend in `ranges`. The backends are scanned only if one of
+    /// their address blocks overlaps `ranges`.
     pub(crate) fn services_with_backends_in(
         &self,
         ranges: &Ranges<()>,
     ) -> impl Iterator<Item = &NamespacedName> {
         let is_near = self.backend_blocks.may_overlap(ranges);
         let services = is_near.then_some(&self.services).into_iter().flatten();
-        let found =
+        let matching_services =
             services.filter(|(_, service)| service.backends().any(|(ip, _)| ranges.contains(*ip)));
-        found.map(|(name, _)| name)
+        matching_services.map(|(name, _)| name)
     }
 
     /// Errors of the rejected records.
@@ -178,6 +180,7 @@ impl Records {
             self.undecoded.insert(name, (value.to_vec(), None));
             return Ok(());
         };
+
         let origin = Origin {
             keyspace: self.keyspace.clone(),
             cluster_id,
@@ -193,6 +196,7 @@ impl Records {
         if self.id == id {
             return;
         }
+
         let values = self.take_values();
         self.id = id;
         for (name, value) in values {
@@ -224,7 +228,7 @@ impl Records {
                     named_ports: pair.named_ports,
                     pod_labels: pair.pod_labels,
                 };
-                let details = self.shared(pair.identity, details);
+                let details = self.share_details(pair.identity, details);
                 let owner = IpOwner {
                     identity: pair.identity,
                     host: pair.host_ip,
@@ -247,7 +251,8 @@ impl Records {
         Ok(())
     }
 
-    fn shared(
+    /// Wraps `details` in an `Arc`, reusing the identity's previous details if they are equal.
+    fn share_details(
         &mut self,
         identity: NumericIdentity,
         details: PodDetails,
@@ -255,6 +260,7 @@ impl Records {
         if details == PodDetails::default() {
             return None;
         }
+
         let last = self
             .details
             .get(&identity)
@@ -303,12 +309,14 @@ impl Records {
         let Some(cluster_id) = self.id else {
             return values;
         };
+
         let origin = Origin {
             keyspace: self.keyspace.clone(),
             cluster_id,
         };
         let nodes = std::mem::take(&mut self.nodes).into_values();
         values.extend(nodes.map(|node| (node.record_name(), node.encode(&origin))));
+
         let identities = std::mem::take(&mut self.identities).into_iter();
         values.extend(identities.map(|(number, labels)| {
             (
@@ -316,10 +324,13 @@ impl Records {
                 labels.to_string().into_bytes(),
             )
         }));
+
         self.details.clear();
         let ips = std::mem::take(&mut self.ips).into_iter();
         values.extend(ips.map(|(ip, owner)| (RecordName::Ip(ip), owner.pair(ip).encode())));
-        (self.ip_blocks, self.backend_blocks) = (Blocks::new(), Blocks::new());
+
+        self.ip_blocks = Blocks::new();
+        self.backend_blocks = Blocks::new();
         let services = std::mem::take(&mut self.services).into_iter();
         let services = services.map(|(name, service)| service.record(name));
         values.extend(services.map(|service| (service.record_name(), service.encode(&origin))));
@@ -376,7 +387,8 @@ impl IpOwner {
     }
 }
 
-/// Gives `set` a record, or `None` if it is deleted or invalid. So an invalid record does not leave its former value in use.
+/// Decodes a record and passes it to `set`. A deleted or invalid record is passed as `None`, so
+/// that its previous value does not stay in use.
 pub(crate) fn set_record<T: LandbridgeRecord>(
     key: &str,
     value: Option<&[u8]>,

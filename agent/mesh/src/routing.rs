@@ -31,7 +31,7 @@ pub struct Routing {
     pub routes: BTreeMap<Arc<str>, Arc<Route>>,
 }
 
-/// What the routes need of a node.
+/// The service ports that routes refer to.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RouteNeeds {
     pub(crate) backends: BTreeSet<BackendPort>,
@@ -42,9 +42,9 @@ pub(crate) struct RouteNeeds {
 /// [`Routing`], prepared for searches.
 #[derive(Debug, Default)]
 pub struct RouteTables {
-    /// By port and whether it is for UDP.
+    /// The listeners of each Gateway, by port number and by whether the port is a UDP port.
     gateways: BTreeMap<NamespacedName, BTreeMap<(u16, bool), ByHost<RoutedListener>>>,
-    /// By the namespace of the clients, `None` for all others.
+    /// The routes of each service port, by client namespace. The key `None` covers all other clients.
     services: BTreeMap<BackendPort, BTreeMap<Option<ObjectName>, RouteTable>>,
 }
 
@@ -62,35 +62,38 @@ pub struct RouteTable(ByHost<Paths>);
 #[derive(Clone, Copy, Debug)]
 pub struct RoutedRequest<'a> {
     pub method: &'a str,
-    /// Lower case, without a port.
+    /// The host name in lower case, without a port.
     pub host: &'a str,
-    /// In its normal form.
+    /// The normalized path.
     pub path: &'a str,
     pub query: &'a str,
 }
 
-/// A match of a rule.
+/// One match condition of a route rule.
 #[derive(Debug)]
 pub struct RouteEntry {
-    /// Such as `HTTPRoute/shop/cart`.
+    /// The kind, namespace and name of the route, such as `HTTPRoute/shop/cart`.
     pub name: Arc<str>,
     route: Arc<Route>,
-    /// The number of the rule, and of its match.
-    at: (usize, usize),
-    /// For the path, then each header and parameter. They are compiled at their first use.
+    rule_index: usize,
+    /// The index of the match within its rule.
+    match_index: usize,
+    /// The regular expressions for the path, each header and each query parameter, in that order.
+    /// They are compiled on first use.
     patterns: OnceLock<Box<[Option<Regex>]>>,
 }
 
-/// The key is a name, the end of a wildcard from its dot, or empty for all.
+/// Values by host name. A key is an exact name, a wildcard suffix such as `.example.com`, or the
+/// empty string, which matches every host.
 #[derive(Debug)]
 struct ByHost<T>(BTreeMap<Box<str>, T>);
 
-/// Each list has the best match first.
+/// The route entries of one host name, by path. Each list is sorted with the best match first.
 #[derive(Debug, Default)]
 struct Paths {
     exact: BTreeMap<Box<str>, Vec<RouteEntry>>,
     patterns: Vec<RouteEntry>,
-    /// Without the final `/`.
+    /// The entries by path prefix. The keys have no trailing `/`.
     prefixes: BTreeMap<Box<str>, Vec<RouteEntry>>,
 }
 
@@ -110,23 +113,22 @@ impl Routing {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         fn set<K: Ord, T: LandbridgeRecord>(
-            all: &mut BTreeMap<K, Arc<T>>,
+            records: &mut BTreeMap<K, Arc<T>>,
             name: K,
-            (key, value): (&str, Option<&[u8]>),
+            key: &str,
+            value: Option<&[u8]>,
         ) -> Result<(), RecordError> {
-            all.remove(&name);
-            all.extend(
-                value
-                    .map(|value| T::decode(key, value))
-                    .transpose()?
-                    .map(|record| (name, Arc::new(record))),
-            );
+            records.remove(&name);
+            if let Some(value) = value {
+                records.insert(name, Arc::new(T::decode(key, value)?));
+            }
             Ok(())
         }
+
         match name {
-            RoutingKey::Certificates(name) => set(&mut self.certificates, name, (key, value)),
-            RoutingKey::Gateway(name) => set(&mut self.gateways, name, (key, value)),
-            RoutingKey::Route(name) => set(&mut self.routes, name.into(), (key, value)),
+            RoutingKey::Certificates(name) => set(&mut self.certificates, name, key, value),
+            RoutingKey::Gateway(name) => set(&mut self.gateways, name, key, value),
+            RoutingKey::Route(name) => set(&mut self.routes, name.into(), key, value),
         }
     }
 
@@ -168,6 +170,7 @@ impl Routing {
 
 impl RouteTables {
     pub fn new(routing: &Routing) -> Self {
+        // Among equally specific matches, the oldest route wins, and then the first by name.
         let mut routes: Vec<_> = routing.routes.iter().collect();
         routes.sort_by_key(|(name, route)| {
             (
@@ -175,7 +178,9 @@ impl RouteTables {
                 name.split_once('/').map(|(_kind, rest)| rest),
             )
         });
-        let (mut tables, mut of_listeners) = (Self::default(), BTreeMap::<_, RouteTable>::new());
+
+        let mut tables = Self::default();
+        let mut listener_routes = BTreeMap::<_, RouteTable>::new();
         for (name, route) in routes {
             for parent in &route.parents {
                 match parent {
@@ -184,7 +189,7 @@ impl RouteTables {
                         listener,
                         hostnames,
                     } => {
-                        let table = of_listeners.entry((gateway, listener)).or_default();
+                        let table = listener_routes.entry((gateway, listener)).or_default();
                         for hostname in hostnames {
                             table.add(hostname, name, route);
                         }
@@ -212,16 +217,17 @@ impl RouteTables {
                 }
             }
         }
+
         for (name, gateway) in &routing.gateways {
             let ports = tables.gateways.entry(name.clone()).or_default();
             for listener in &gateway.listeners {
-                let routes = of_listeners
+                let routes = listener_routes
                     .remove(&(name, &listener.name))
                     .unwrap_or_default();
-                let of_port = ports
+                let port_listeners = ports
                     .entry((listener.port, listener.protocol == ListenerProtocol::Udp))
                     .or_default();
-                of_port.0.insert(
+                port_listeners.0.insert(
                     host_key(&listener.hostname),
                     RoutedListener {
                         listener: listener.clone(),
@@ -233,25 +239,27 @@ impl RouteTables {
         tables
     }
 
-    /// Returns the listeners at a port, given with whether it is for UDP. All or none of them have TLS.
+    /// Returns a Gateway's listeners on `port`, which is a port number and whether it is a UDP port.
+    /// Either all or none of these listeners use TLS.
     pub fn listeners(
         &self,
         gateway: &NamespacedName,
         port: (u16, bool),
     ) -> impl Iterator<Item = &RoutedListener> {
-        self.at(gateway, port)
+        self.listeners_by_host(gateway, port)
             .into_iter()
-            .flat_map(|all| all.0.values())
+            .flat_map(|listeners| listeners.0.values())
     }
 
-    /// Returns the one with the most specific host name that fits. No other gets such requests.
+    /// Returns the listener whose host name is the most specific match for `host`. No other
+    /// listener receives requests for that host.
     pub fn listener(
         &self,
         gateway: &NamespacedName,
         port: (u16, bool),
         host: &str,
     ) -> Option<&RoutedListener> {
-        self.at(gateway, port)?.fitting(host).next()
+        self.listeners_by_host(gateway, port)?.fitting(host).next()
     }
 
     /// Returns the routes for the clients in a namespace. `None` if the service gets all their requests.
@@ -260,11 +268,15 @@ impl RouteTables {
         port: &BackendPort,
         clients: Option<&ObjectName>,
     ) -> Option<&RouteTable> {
-        let all = self.services.get(port)?;
-        all.get(&clients.cloned()).or_else(|| all.get(&None))
+        let tables = self.services.get(port)?;
+        tables.get(&clients.cloned()).or_else(|| tables.get(&None))
     }
 
-    fn at(&self, gateway: &NamespacedName, port: (u16, bool)) -> Option<&ByHost<RoutedListener>> {
+    fn listeners_by_host(
+        &self,
+        gateway: &NamespacedName,
+        port: (u16, bool),
+    ) -> Option<&ByHost<RoutedListener>> {
         self.gateways.get(gateway)?.get(&port)
     }
 }
@@ -325,16 +337,20 @@ impl RouteTable {
             .flatten()
     }
 
-    /// Routes have to come in their order.
+    /// Adds the matches of a route. Routes must be added in order of precedence.
     fn add(&mut self, hostname: &str, name: &Arc<str>, route: &Arc<Route>) {
         let paths = self.0.0.entry(host_key(hostname)).or_default();
-        let rank = |of: &RouteMatch| {
-            Reverse((of.method.is_some(), of.headers.len(), of.query_params.len()))
+        let rank = |condition: &RouteMatch| {
+            Reverse((
+                condition.method.is_some(),
+                condition.headers.len(),
+                condition.query_params.len(),
+            ))
         };
-        for (rule, RouteRule { matches, .. }) in route.rules.iter().enumerate() {
-            for (at, new) in matches.iter().enumerate() {
-                let path = new.path.value.as_str();
-                let list = match new.path.kind {
+        for (rule_index, RouteRule { matches, .. }) in route.rules.iter().enumerate() {
+            for (match_index, condition) in matches.iter().enumerate() {
+                let path = condition.path.value.as_str();
+                let list = match condition.path.kind {
                     MatchKind::Exact => paths.exact.entry(path.into()).or_default(),
                     MatchKind::PathPrefix => paths
                         .prefixes
@@ -345,13 +361,14 @@ impl RouteTable {
                 let entry = RouteEntry {
                     name: Arc::clone(name),
                     route: Arc::clone(route),
-                    at: (rule, at),
+                    rule_index,
+                    match_index,
                     patterns: OnceLock::new(),
                 };
-                // Most lists have one.
+                // Most lists hold a single entry, so do not allocate room for more at first.
                 list.reserve_exact(usize::from(list.is_empty()));
                 list.insert(
-                    list.partition_point(|known| rank(known.condition()) <= rank(new)),
+                    list.partition_point(|known| rank(known.condition()) <= rank(condition)),
                     entry,
                 );
             }
@@ -387,20 +404,22 @@ impl RouteEntry {
         Self {
             name: Arc::clone(&self.name),
             route: Arc::clone(&self.route),
-            at: self.at,
+            rule_index: self.rule_index,
+            match_index: self.match_index,
             patterns: OnceLock::new(),
         }
     }
 
     pub fn rule(&self) -> &RouteRule {
-        &self.route.rules[self.at.0]
+        &self.route.rules[self.rule_index]
     }
 
     pub fn condition(&self) -> &RouteMatch {
-        &self.rule().matches[self.at.1]
+        &self.rule().matches[self.match_index]
     }
 
-    /// An exact path or a prefix fits already.
+    /// Whether a request matches the method, path pattern, headers and query parameters. Exact paths
+    /// and prefixes are not checked, because the table lookup has already matched them.
     fn fits<'h>(
         &self,
         request: &RoutedRequest<'_>,
@@ -412,44 +431,51 @@ impl RouteEntry {
             headers,
             query_params,
         } = self.condition();
-        let has_pattern = |at: usize, found: &[u8]| {
+
+        let matches_pattern = |index: usize, value: &[u8]| {
             let patterns = self.patterns.get_or_init(|| {
                 let values = headers
                     .iter()
                     .chain(query_params)
-                    .map(|one| (one.kind, &one.value));
-                let all = [(path.kind, &path.value)].into_iter().chain(values);
-                all.map(|(kind, text)| {
-                    (kind == MatchKind::RegularExpression)
-                        .then(|| RouteMatch::pattern(text).ok())?
-                })
-                .collect()
+                    .map(|condition| (condition.kind, &condition.value));
+                let conditions = [(path.kind, &path.value)].into_iter().chain(values);
+                conditions
+                    .map(|(kind, text)| {
+                        (kind == MatchKind::RegularExpression)
+                            .then(|| RouteMatch::pattern(text).ok())?
+                    })
+                    .collect()
             });
-            patterns[at]
+            patterns[index]
                 .as_ref()
-                .is_some_and(|pattern| pattern.is_match(found))
+                .is_some_and(|pattern| pattern.is_match(value))
         };
-        let has = |at: usize, wanted: &ValueMatch, found: &[u8]| {
-            if wanted.kind == MatchKind::RegularExpression {
-                has_pattern(at, found)
+
+        let matches_value = |index: usize, condition: &ValueMatch, value: &[u8]| {
+            if condition.kind == MatchKind::RegularExpression {
+                matches_pattern(index, value)
             } else {
-                wanted.value.as_bytes() == found
+                condition.value.as_bytes() == value
             }
         };
         let parameter = |name: &str| {
-            form_urlencoded::parse(request.query.as_bytes()).find(|(found, _)| found == name)
+            form_urlencoded::parse(request.query.as_bytes()).find(|(key, _)| key == name)
         };
+
         method
             .as_ref()
             .is_none_or(|method| method == request.method)
             && (path.kind != MatchKind::RegularExpression
-                || has_pattern(0, request.path.as_bytes()))
-            && (1..).zip(headers).all(|(at, wanted)| {
-                header(&wanted.name).is_some_and(|found| has(at, wanted, &found))
+                || matches_pattern(0, request.path.as_bytes()))
+            && (1..).zip(headers).all(|(index, condition)| {
+                header(&condition.name).is_some_and(|value| matches_value(index, condition, &value))
             })
-            && (1 + headers.len()..).zip(query_params).all(|(at, wanted)| {
-                parameter(&wanted.name).is_some_and(|(_, found)| has(at, wanted, found.as_bytes()))
-            })
+            && (1 + headers.len()..)
+                .zip(query_params)
+                .all(|(index, condition)| {
+                    parameter(&condition.name)
+                        .is_some_and(|(_, value)| matches_value(index, condition, value.as_bytes()))
+                })
     }
 }
 
@@ -464,9 +490,9 @@ impl<T> Default for ByHost<T> {
 }
 
 impl<T> ByHost<T> {
-    /// The most specific one comes first.
+    /// Returns the values whose host name matches `host`, the most specific first.
     fn fitting<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a T> {
-        let wildcards = host.match_indices('.').map(|(at, _)| &host[at..]);
+        let wildcards = host.match_indices('.').map(|(index, _)| &host[index..]);
         [host]
             .into_iter()
             .chain(wildcards)

@@ -22,19 +22,20 @@ use std::time::{Duration, Instant};
 
 pub type MacAddress = [u8; 6];
 
-/// Number of questions without an answer until an address is free.
+/// The number of unanswered ARP or NDP requests after which an address is considered free.
 const QUESTIONS: u8 = 3;
-/// Time for the answer to a question.
+/// How long to wait for the reply to an ARP or NDP request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
-/// Pause after an answer of another machine.
+/// How long to wait before asking again after another machine has replied.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// How often a node asks for an address that it has.
+/// How often a node checks that no other machine uses an address that the node holds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// How long another machine may answer until this is reported. Another node needs less to release it.
+/// How long another machine may keep replying before a conflict is reported. Another node of the
+/// cluster releases an address sooner than this.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shortest time between two announcements because of another machine.
+/// The minimum time between two announcements that defend an address against another machine.
 const DEFENCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Announcements of a new address, one after each question, in case one of them is lost.
+/// How many times a newly taken address is announced, in case an announcement is lost.
 const ANNOUNCEMENTS: u8 = 3;
 
 /// Why a node wants an address.
@@ -53,13 +54,13 @@ pub enum ClaimKind {
 pub enum ClaimAction {
     /// Ask the network who has the address.
     Ask(IpAddr),
-    /// Answer questions for the address from now on.
+    /// Start answering ARP and NDP requests for the address.
     Take(IpAddr),
     /// Make sure that this node still answers: another program may have changed the kernel's settings.
     Confirm(IpAddr),
     /// Tell the network that this node has the address.
     Announce(IpAddr),
-    /// Do not answer any more.
+    /// Stop answering ARP and NDP requests for the address.
     Release(IpAddr),
 }
 
@@ -75,23 +76,24 @@ pub struct AddressClaims {
 struct Claim {
     kind: ClaimKind,
     state: State,
-    /// When the next question is due.
+    /// When the next ARP or NDP request is due.
     next: Instant,
-    other: Option<Other>,
+    other: Option<OtherHolder>,
 }
 
 /// Another machine that has the address.
 #[derive(Clone, Copy, Debug)]
-struct Other {
+struct OtherHolder {
     mac: MacAddress,
-    /// Times of its first and last answer.
+    /// When the machine first replied for the address.
     since: Instant,
+    /// When the machine last replied for the address.
     last: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// After this number of questions without an answer, the node takes the address.
+    /// The node takes the address after `left` more unanswered requests.
     Asking {
         left: u8,
     },
@@ -101,7 +103,8 @@ enum State {
 }
 
 impl AddressClaims {
-    /// `own` are the MAC addresses of this node, `held` the addresses that it answers for already.
+    /// Creates the claims of a node with the MAC addresses `own`. `held` lists the addresses that
+    /// the node already answers for.
     pub fn new(now: Instant, own: BTreeSet<MacAddress>, held: BTreeSet<IpAddr>) -> Self {
         let claim = Claim {
             kind: ClaimKind::Service,
@@ -140,6 +143,7 @@ impl AddressClaims {
         let released = released
             .map(|(address, _)| ClaimAction::Release(address))
             .collect();
+
         for (address, kind) in wanted {
             let claim = self.claims.entry(*address).or_insert(Claim::asking(now));
             claim.set_kind(*kind);
@@ -147,7 +151,7 @@ impl AddressClaims {
         released
     }
 
-    /// Returns what is due.
+    /// Advances the claims whose timer has expired, and returns the actions to take now.
     pub fn due(&mut self, now: Instant) -> Vec<ClaimAction> {
         let mut actions = Vec::new();
         for (address, claim) in self
@@ -204,23 +208,26 @@ impl AddressClaims {
         }
 
         let claim = self.claims.get_mut(&address)?;
-        let known = claim.other;
-        let since = known.map_or(now, |known| known.since);
-        claim.other = Some(Other {
+        let last_holder = claim.other;
+        let since = last_holder.map_or(now, |last_holder| last_holder.since);
+        claim.other = Some(OtherHolder {
             mac: owner,
             since,
             last: now,
         });
+
         let is_held = matches!(claim.state, State::Held { .. });
         // A node with an agent would have given up after the first announcement.
         let must_yield = claim.kind == ClaimKind::GatewayStandby
             && now.duration_since(since) >= DEFENCE_INTERVAL;
         if is_held && !must_yield && self.own.first().is_some_and(|own| *own < owner) {
-            // The other machine hears it, too, and gives up if it is a node. Others may answer each time.
-            let is_due =
-                known.is_none_or(|known| now.duration_since(known.last) >= DEFENCE_INTERVAL);
+            // Defend the address: another node gives it up when it sees the announcement. Other
+            // machines may reply to every announcement, so announcements are rate limited.
+            let is_due = last_holder
+                .is_none_or(|last_holder| now.duration_since(last_holder.last) >= DEFENCE_INTERVAL);
             return is_due.then_some(ClaimAction::Announce(address));
         }
+
         claim.state = State::Asking { left: QUESTIONS };
         claim.next = now + RETRY_INTERVAL;
         is_held.then_some(ClaimAction::Release(address))
@@ -249,14 +256,14 @@ impl AddressClaims {
 
     /// Returns the wanted addresses that other machines have had for some time. For a standby, that is not a conflict.
     pub fn conflicts(&self, now: Instant) -> BTreeMap<IpAddr, MacAddress> {
-        let lasting = self
+        let conflicts = self
             .claims
             .iter()
             .filter(|(_, claim)| claim.kind != ClaimKind::GatewayStandby)
             .filter_map(|(address, claim)| Some((*address, claim.other?)));
-        let lasting =
-            lasting.filter(|(_, other)| now.duration_since(other.since) >= CONFLICT_TIMEOUT);
-        lasting
+        let conflicts =
+            conflicts.filter(|(_, other)| now.duration_since(other.since) >= CONFLICT_TIMEOUT);
+        conflicts
             .map(|(address, other)| (address, other.mac))
             .collect()
     }

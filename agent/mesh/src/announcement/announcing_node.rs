@@ -3,11 +3,11 @@
 //! All agents have the same records, so they choose the same node. Only their views of which nodes are reachable may
 //! differ: [`AddressClaims`](crate::AddressClaims) keeps two nodes from answering at the same time.
 //!
-//! The first difference decides:
+//! Nodes are ranked by these criteria, from the most to the least important:
 //!
 //! 1. reachable nodes
-//! 2. nodes with a ready backend, if only these get the traffic (`externalTrafficPolicy: Local`); then those with a draining
-//!    one, and never others
+//! 2. with `externalTrafficPolicy: Local`, nodes with a ready backend, then nodes with a draining
+//!    backend. Nodes without a backend are not eligible
 //! 3. nodes that no operator has drained
 //! 4. nodes without the label `node.kubernetes.io/exclude-from-external-load-balancers` (KEP-1143). kubeadm sets it on nodes
 //!    of the control plane, which may be the only ones
@@ -38,6 +38,20 @@ pub(crate) struct Gateways<'a> {
     pub(crate) nodes_with_agent: &'a BTreeSet<ObjectName>,
     /// The endpoints of this node.
     pub(crate) endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
+}
+
+/// How well a node is suited to announce an address. The lowest rank wins, and the fields are
+/// compared in the order in which they are declared.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent criteria"
+)]
+struct Rank {
+    is_unreachable: bool,
+    has_no_ready_backend: bool,
+    is_drained: bool,
+    is_excluded: bool,
 }
 
 impl Services<'_> {
@@ -90,7 +104,7 @@ impl Services<'_> {
         &self,
         name: &NamespacedName,
         service: &LocalService,
-    ) -> Vec<(&NodeRef, [bool; 4])> {
+    ) -> Vec<(&NodeRef, Rank)> {
         let backends =
             (service.external.traffic == TrafficPolicy::Local).then(|| self.backend_nodes(service));
         let cluster = &self.local.cluster;
@@ -99,7 +113,7 @@ impl Services<'_> {
             .local_nodes()
             .map(|MeshNode { name, .. }| name);
         let rank = |node: &NodeRef| {
-            let has_no_ready = match &backends {
+            let has_no_ready_backend = match &backends {
                 None => false,
                 Some(backends) => !*backends.get(node)?,
             };
@@ -108,20 +122,22 @@ impl Services<'_> {
             let is_drained = self.traffic.share(name, cluster, Some(&node.node)) == 0;
             let record = self.own.nodes().get(&node.node);
             let is_excluded = record.is_some_and(|record| record.labels.contains_key(EXCLUDED));
-            Some([is_unreachable, has_no_ready, is_drained, is_excluded])
+            Some(Rank {
+                is_unreachable,
+                has_no_ready_backend,
+                is_drained,
+                is_excluded,
+            })
         };
         nodes.filter_map(|node| Some((node, rank(node)?))).collect()
     }
 
-    /// Returns the nodes with backends of a service, and whether one of these is ready.
+    /// Returns the nodes with backends of a service, and whether each node has a ready backend.
     fn backend_nodes(&self, service: &LocalService) -> BTreeMap<NodeRef, bool> {
         let mut nodes = BTreeMap::new();
         for (address, backend) in service.all_backends() {
             let is_used = backend.ready || (backend.serving && backend.terminating);
-            if let Some(node) = self
-                .node_of_backend(address.to_canonical(), backend)
-                .filter(|_| is_used)
-            {
+            if is_used && let Some(node) = self.node_of_backend(address.to_canonical(), backend) {
                 *nodes.entry(node).or_default() |= backend.ready;
             }
         }
@@ -129,7 +145,7 @@ impl Services<'_> {
     }
 }
 
-/// The node with the highest number gets the address.
+/// Hashes a node and an address. Among nodes of equal rank, the highest hash gets the address.
 fn preference(node: &NodeRef, address: IpAddr) -> u32 {
     // Names differ in their last characters, which change few bits of a hash. The multiplication spreads them.
     let spread = |number: u32| (number ^ (number >> 16)).wrapping_mul(0x7feb_352d);

@@ -6,12 +6,14 @@
 //! - A policy that is left out blocks the pods that it selects.
 //! - A service that is left out cannot be reached.
 //!
-//! [`Mesh::problems`](crate::Mesh::problems) names both. They return when there is room again.
+//! [`Mesh::problems`](crate::Mesh::problems) reports the omitted policies and services. They are
+//! restored when the maps have room again.
 
-/// Maximum number of entries in the maps that users can fill. The names are those of the agent's `--map-size`.
+/// The maximum number of entries in the maps that users can fill. The field names match the
+/// names in the agent's `--map-size` flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapLimits {
-    /// CIDRs in policies, and those of the nodes.
+    /// The CIDRs of policies and of nodes.
     pub cidrs: usize,
     /// Policy rules.
     pub policy: usize,

@@ -40,9 +40,9 @@ pub(crate) struct Ipcache<'a> {
     /// Whether another CNI connects pods to this node.
     has_other_cni: bool,
     pub(crate) addresses: BTreeMap<Address, IpcacheEntry>,
-    /// The entries of records about several addresses.
+    /// The entries of the records that cover a CIDR instead of a single address.
     pub(crate) cidrs: BTreeMap<CidrKey, IpcacheEntry>,
-    /// Whether a record is about several addresses. Landbridge publishes no such records, Cilium may.
+    /// Whether any record covers a CIDR. Landbridge publishes no such records, but Cilium may.
     pub(crate) has_cidr_records: bool,
     pub(crate) problems: Vec<Problem>,
 }
@@ -54,47 +54,51 @@ impl<'a> Ipcache<'a> {
         numbers: &'a NodeNumbers,
         has_other_cni: bool,
     ) -> Self {
-        let (addresses, cidrs, problems) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
         Self {
             local,
             topology,
             numbers,
             has_other_cni,
-            addresses,
-            cidrs,
+            addresses: BTreeMap::new(),
+            cidrs: BTreeMap::new(),
             has_cidr_records: false,
-            problems,
+            problems: Vec::new(),
         }
     }
 
-    /// Adds the addresses of all nodes. `own` are further addresses of this node.
-    pub(crate) fn add_nodes(&mut self, own: &BTreeSet<IpAddr>) {
-        let of_nodes: Vec<_> = self
+    /// Adds the addresses of all nodes. `local_ips` are further addresses of this node.
+    pub(crate) fn add_nodes(&mut self, local_ips: &BTreeSet<IpAddr>) {
+        let node_entries: Vec<_> = self
             .topology
             .nodes()
             .flat_map(|node| self.addresses_of(node))
             .collect();
-        for (address, entry) in of_nodes
+        for (address, entry) in node_entries
             .into_iter()
-            .chain(own.iter().map(|ip| (Address::from(*ip), HOST)))
+            .chain(local_ips.iter().map(|ip| (Address::from(*ip), HOST)))
         {
             self.addresses.entry(address).or_insert(entry);
         }
     }
 
     /// The entry that [`Ipcache::add_nodes`] adds for an address.
-    pub(crate) fn entry_of_node(&self, ip: IpAddr, own: &BTreeSet<IpAddr>) -> Option<IpcacheEntry> {
+    pub(crate) fn entry_of_node(
+        &self,
+        ip: IpAddr,
+        local_ips: &BTreeSet<IpAddr>,
+    ) -> Option<IpcacheEntry> {
         let address = Address::from(ip);
-        let mut of_node = self
+        let mut node_entries = self
             .topology
             .node_with(ip)
             .into_iter()
             .flat_map(|node| self.addresses_of(node));
-        let of_node = of_node.find_map(|(other, entry)| (other == address).then_some(entry));
-        of_node.or_else(|| own.contains(&ip.to_canonical()).then_some(HOST))
+        let node_entry =
+            node_entries.find_map(|(other, entry)| (other == address).then_some(entry));
+        node_entry.or_else(|| local_ips.contains(&ip.to_canonical()).then_some(HOST))
     }
 
-    /// The addresses of a node itself. If one is there twice, the first entry counts.
+    /// Returns the entries for a node's own addresses. For a duplicate address, the first entry wins.
     fn addresses_of(
         &self,
         node: &'a MeshNode,
@@ -109,7 +113,11 @@ impl<'a> Ipcache<'a> {
         let internal = node.internal.iter().map(move |ip| {
             (
                 *ip,
-                number.filter(|_| *ip != node.underlay).unwrap_or_default(),
+                if *ip == node.underlay {
+                    NodeNumber::default()
+                } else {
+                    number.unwrap_or_default()
+                },
             )
         });
         let overlay = node
@@ -122,15 +130,16 @@ impl<'a> Ipcache<'a> {
 
     /// Adds the IP records of a cluster.
     pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records) {
-        let mut taken = Vec::new();
+        let mut conflicting_ips = Vec::new();
         for (ip, owner) in records.ips() {
             self.has_cidr_records |= !is_single(*ip);
             let Ok(Some(entry)) = self
                 .entry(cluster, *ip, owner)
-                .inspect_err(|()| taken.push(ip))
+                .inspect_err(|()| conflicting_ips.push(ip))
             else {
                 continue;
             };
+
             let existing = if is_single(*ip) {
                 *self
                     .addresses
@@ -139,21 +148,22 @@ impl<'a> Ipcache<'a> {
             } else {
                 *self.cidrs.entry(cidr_key(ip.covered())).or_insert(entry)
             };
-            let is_of_another = existing.identity >= identity::FIRST_ALLOCATED
+
+            let belongs_to_other_cluster = existing.identity >= identity::FIRST_ALLOCATED
                 && records.id().is_some_and(|id| {
                     !id.identities()
                         .contains(&NumericIdentity(existing.identity))
                 });
-            if is_of_another {
-                taken.push(ip);
+            if belongs_to_other_cluster {
+                conflicting_ips.push(ip);
             }
         }
-        if let Some(example) = taken.first() {
-            let (cluster, example) = (cluster.clone(), example.to_string());
+
+        if let Some(example) = conflicting_ips.first() {
             self.problems.push(Problem::AddressClaims {
-                cluster,
-                addresses: taken.len(),
-                example,
+                cluster: cluster.clone(),
+                addresses: conflicting_ips.len(),
+                example: example.to_string(),
             });
         }
     }
@@ -168,24 +178,25 @@ impl<'a> Ipcache<'a> {
         ip: IpOrPrefix,
         owner: &IpOwner,
     ) -> Result<Option<IpcacheEntry>, ()> {
-        let by_range = match self.topology.claim(cluster, Range::prefix(ip.covered())) {
+        let node_by_range = match self.topology.claim(cluster, Range::prefix(ip.covered())) {
             Claim::Foreign(_) => return Err(()),
             // A range can include addresses of several nodes.
             Claim::Own(node) => is_single(ip).then_some(node),
             Claim::Free => None,
         };
-        let by_host = owner
+        let node_by_host = owner
             .host
             .and_then(|host| self.topology.node_at(cluster, host));
-        let node = match (by_host.or(by_range), owner.host) {
+
+        let node = match (node_by_host.or(node_by_range), owner.host) {
             (Some(node), _)
                 if self.has_other_cni
-                    && by_range.is_none()
+                    && node_by_range.is_none()
                     && self.local.is_this_node(&node.name) =>
             {
                 Some(NodeNumber::NONE)
             }
-            // This node has no number, so that the result is `None`: its pods have entries already.
+            // The local node has no number, so its pods yield `None`. They already have entries.
             (Some(node), _) => self.numbers.get(&node.name),
             // Without a host, the underlay routes the address.
             (None, None) => Some(NodeNumber::NONE),
@@ -221,7 +232,7 @@ pub(crate) fn pod_cidrs(
         .map(move |cidr| (cidr_key(*cidr), entry))
 }
 
-/// The entry of addresses that only services have.
+/// The entry for addresses that are reserved for services.
 pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry {
     identity: identity::UNKNOWN,
     node: NodeNumber::NONE,
@@ -233,18 +244,17 @@ pub(crate) fn add_service_cidrs(
     services: &[IpPrefix],
 ) {
     for service_cidr in services.iter().map(|cidr| cidr_key(*cidr)) {
-        let is_of_policy = |entry: &IpcacheEntry| entry.identity >= identity::FIRST_LOCAL;
-        let within = cidrs
-            .iter_mut()
-            .filter(|(cidr, _)| covers(service_cidr, **cidr));
-        within
-            .filter(|(_, entry)| is_of_policy(entry))
-            .for_each(|(_, entry)| *entry = UNUSED);
+        for (cidr, entry) in &mut *cidrs {
+            let is_policy_cidr = entry.identity >= identity::FIRST_LOCAL;
+            if is_policy_cidr && covers(service_cidr, *cidr) {
+                *entry = UNUSED;
+            }
+        }
         cidrs.insert(service_cidr, UNUSED);
     }
 }
 
-/// Whether it is a single address, either plain or as a CIDR.
+/// Whether `ip` is a single address, written either as an address or as a host prefix.
 pub(crate) fn is_single(ip: IpOrPrefix) -> bool {
     ip.covered() == IpPrefix::host(ip.covered().network())
 }
@@ -259,7 +269,7 @@ pub(crate) fn node_of<'a>(
     records: &Records,
     ip: IpAddr,
 ) -> Result<Option<&'a NodeRef>, ()> {
-    let by_range = match topology.claim(cluster, Range::address(ip)) {
+    let node_by_range = match topology.claim(cluster, Range::address(ip)) {
         Claim::Foreign(_) => return Err(()),
         Claim::Own(node) => Some(node),
         Claim::Free => None,
@@ -268,6 +278,6 @@ pub(crate) fn node_of<'a>(
         .ips()
         .get(&IpOrPrefix::address(ip))
         .and_then(|owner| owner.host);
-    let by_host = host.and_then(|host| topology.node_at(cluster, host));
-    Ok(by_host.or(by_range).map(|node| &node.name))
+    let node_by_host = host.and_then(|host| topology.node_at(cluster, host));
+    Ok(node_by_host.or(node_by_range).map(|node| &node.name))
 }

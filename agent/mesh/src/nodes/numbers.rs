@@ -21,7 +21,7 @@ pub(crate) struct NodeNumbers {
     used: BTreeMap<NodeRef, NodeNumber>,
     /// Numbers from the maps whose node is not known yet, because maps have no node names.
     found: BTreeSet<(NodeEntry, NodeNumber)>,
-    /// The free numbers are these, and all from `end` on.
+    /// The free numbers below `end`. All numbers from `end` upwards are free as well.
     gaps: BTreeSet<NodeNumber>,
     end: u32,
 }
@@ -50,39 +50,46 @@ impl NodeNumbers {
     ///
     /// With `keep`, it releases no numbers. Use it while `nodes` may be incomplete.
     pub(crate) fn assign<'a>(&mut self, nodes: &[&'a MeshNode], keep: bool) -> Vec<&'a MeshNode> {
-        let without = nodes
+        let unnumbered_nodes = nodes
             .iter()
             .copied()
             .filter(|node| self.add(node).is_none())
             .collect();
+
         if !keep {
-            let present: BTreeSet<_> = nodes.iter().map(|node| &node.name).collect();
+            let current_names: BTreeSet<_> = nodes.iter().map(|node| &node.name).collect();
             self.gaps.extend(
                 std::mem::take(&mut self.found)
                     .into_iter()
                     .map(|(_, number)| number),
             );
-            let gone = self.used.extract_if(.., |name, _| !present.contains(name));
-            self.gaps.extend(gone.map(|(_, number)| number));
+            let removed_nodes = self
+                .used
+                .extract_if(.., |name, _| !current_names.contains(name));
+            self.gaps.extend(removed_nodes.map(|(_, number)| number));
         }
-        without
+        unnumbered_nodes
     }
 
-    /// Returns the number of a node, and assigns one if it is new. `None` if none is free.
+    /// Returns the number of a node, assigning a number to a new node. Returns `None` if no number
+    /// is free.
     pub(crate) fn add(&mut self, node: &MeshNode) -> Option<NodeNumber> {
         if let Some(number) = self.get(&node.name) {
             return Some(number);
         }
+
         let number = self.take_found(entry(node)).or_else(|| self.take_free())?;
         self.used.insert(node.name.clone(), number);
         Some(number)
     }
 
-    /// Releases the number of a node. In one update, [add](Self::add) all new nodes before.
+    /// Releases the number of a node. Within one update, [add](Self::add) all new nodes first, so
+    /// that the number is not reused too early.
     pub(crate) fn release(&mut self, node: &NodeRef) {
         self.gaps.extend(self.used.remove(node));
     }
 
+    /// Takes the number that a node with this entry had in the maps when the agent started.
     fn take_found(&mut self, entry: NodeEntry) -> Option<NodeNumber> {
         let found = *self
             .found

@@ -22,6 +22,11 @@ use crate::Problem;
 use crate::address_ranges::{Range, Ranges};
 use crate::names::{AddressOwner, NodeRef};
 
+/// The offset of a node's router address in its pod CIDR.
+const ROUTER_OFFSET: u128 = 1;
+/// The offset of a node's health address in its pod CIDR.
+const HEALTH_OFFSET: u128 = 2;
+
 /// A node with its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshNode {
@@ -33,14 +38,15 @@ pub struct MeshNode {
     /// All internal addresses.
     pub internal: Vec<IpAddr>,
     pub pod_cidrs: Vec<IpPrefix>,
-    /// Gateway addresses of its pods, one for each IP family with a pod CIDR.
+    /// The gateway addresses of the node's pods, one for each IP family with a pod CIDR.
     pub routers: Vec<IpAddr>,
     /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first. Without any pod CIDR,
     /// these are internal addresses.
     pub health: Vec<IpAddr>,
-    /// Whether the node has its router and health addresses elsewhere than Landbridge puts them. Cilium takes any free ones.
+    /// Whether the node appears to run Cilium, which allocates arbitrary router and health
+    /// addresses. Landbridge uses fixed offsets in the pod CIDR.
     pub is_cilium: bool,
-    /// For WireGuard.
+    /// The node's public WireGuard keys.
     pub keys: Option<NodeKeys>,
     /// See [`Node::wireguard_endpoints`].
     pub endpoints: Vec<SocketAddr>,
@@ -49,16 +55,14 @@ pub struct MeshNode {
 impl MeshNode {
     /// Converts a record; `None` if the node has no usable address.
     pub(crate) fn new(cluster: &ClusterName, cluster_id: ClusterId, node: &Node) -> Option<Self> {
-        let of_type = |wanted: AddressType| {
-            let wanted = node
-                .addresses
+        let ips_of_type = |address_type: AddressType| {
+            node.addresses
                 .iter()
-                .filter(move |address| address.address_type == wanted);
-            wanted
+                .filter(move |address| address.address_type == address_type)
                 .map(|address| address.ip)
                 .filter(|ip| is_unicast(*ip))
         };
-        let internal: Vec<_> = of_type(AddressType::InternalIp).collect();
+        let internal: Vec<_> = ips_of_type(AddressType::InternalIp).collect();
         let underlay = internal
             .iter()
             .find(|ip| ip.is_ipv4())
@@ -68,7 +72,7 @@ impl MeshNode {
         // An address from the record counts only within the node's own pod CIDRs. Otherwise the address has a
         // fixed offset there (DESIGN, node addresses).
         let in_pod_cidrs = |declared: &[IpAddr], offset| -> Vec<IpAddr> {
-            let of_family = |is_v4: bool| {
+            let address_in_family = |is_v4: bool| {
                 let cidrs = || {
                     pod_cidrs
                         .iter()
@@ -84,33 +88,39 @@ impl MeshNode {
                         .and_then(|cidr| Range::prefix(*cidr).nth(offset))
                 })
             };
-            [true, false].into_iter().filter_map(of_family).collect()
+            [true, false]
+                .into_iter()
+                .filter_map(address_in_family)
+                .collect()
         };
+
         let routers = in_pod_cidrs(
-            &of_type(AddressType::CiliumInternalIp).collect::<Vec<_>>(),
-            1,
+            &ips_of_type(AddressType::CiliumInternalIp).collect::<Vec<_>>(),
+            ROUTER_OFFSET,
         );
         let health =
             (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
         let mut health: Vec<_> = health.collect();
-        let is_cilium =
-            routers != in_pod_cidrs(&[], 1) || in_pod_cidrs(&health, 2) != in_pod_cidrs(&[], 2);
+        let is_cilium = routers != in_pod_cidrs(&[], ROUTER_OFFSET)
+            || in_pod_cidrs(&health, HEALTH_OFFSET) != in_pod_cidrs(&[], HEALTH_OFFSET);
         if pod_cidrs.is_empty() {
-            // Behind another CNI.
+            // The node runs behind another CNI, so it answers probes at an internal address.
             health.retain(|ip| internal.contains(ip));
         } else if is_cilium {
-            // Its health endpoint ends with its agent, while pods go on. The kernel answers at the router address.
+            // Cilium's health endpoint stops with its agent, although pods keep running. Probe the
+            // router address instead, where the kernel answers.
             health.clone_from(&routers);
         } else {
-            health = in_pod_cidrs(&health, 2);
+            health = in_pod_cidrs(&health, HEALTH_OFFSET);
         }
+
         Some(Self {
             name: NodeRef {
                 cluster: cluster.clone(),
                 node: node.name.clone(),
             },
             cluster_id,
-            underlay: underlay.or_else(|| of_type(AddressType::ExternalIp).next())?,
+            underlay: underlay.or_else(|| ips_of_type(AddressType::ExternalIp).next())?,
             routers,
             health,
             is_cilium,
@@ -123,22 +133,20 @@ impl MeshNode {
 
     /// Addresses of the node in its pod CIDRs.
     pub(crate) fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.routers
-            .iter()
-            .chain(self.health.iter().filter(|_| !self.is_cilium))
-            .copied()
+        let health: &[IpAddr] = if self.is_cilium { &[] } else { &self.health };
+        self.routers.iter().chain(health).copied()
     }
 
-    /// The gateway addresses of its pods, each with the node's own address of the same IP family.
+    /// Returns each router address of the node, paired with the node IP of the same IP family.
     ///
-    /// In tunnels, packets of the node have the first one. Policies name the node by the second one.
+    /// The node sends tunneled packets from the router address, but policies match the node IP.
     pub(crate) fn routers_with_own_address(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         self.routers.iter().map(|router| {
-            let own = self
+            let node_ip = self
                 .internal
                 .iter()
-                .find(|own| own.is_ipv4() == router.is_ipv4());
-            (*router, own.copied().unwrap_or(self.underlay))
+                .find(|node_ip| node_ip.is_ipv4() == router.is_ipv4());
+            (*router, node_ip.copied().unwrap_or(self.underlay))
         })
     }
 
@@ -147,7 +155,7 @@ impl MeshNode {
         self.internal.iter().copied().chain(external)
     }
 
-    /// The ranges of its [claims](Self::claims).
+    /// Returns the node's [claims](Self::claims) as address ranges.
     fn ranges(&self) -> impl Iterator<Item = Range> {
         self.claims().map(|claim| Range::prefix(claim.covered()))
     }
@@ -156,7 +164,7 @@ impl MeshNode {
     pub(crate) fn has(&self, ip: IpAddr) -> bool {
         self.overlay_addresses()
             .chain(self.underlay_addresses())
-            .any(|own| own == ip)
+            .any(|node_ip| node_ip == ip)
     }
 
     /// Pod CIDRs and underlay addresses of the node.
@@ -222,6 +230,7 @@ impl Topology {
             ignored_claims: Ranges::default(),
             problems: Vec::new(),
         };
+
         let mut ignored_claims = Vec::new();
         for (cluster, cluster_id, record) in nodes {
             let name = || NodeRef {
@@ -247,20 +256,21 @@ impl Topology {
                 topology.insert(node);
             }
         }
+
         topology.ignored_claims = largest_first(ignored_claims).collect();
         topology
     }
 
     /// Replaces single nodes by their present records, which are `None` for nodes that are gone.
     ///
-    /// Returns `None` if the precedence of nodes matters, because one of these is ignored before or after the change, or
-    /// has an address that an ignored one claims. The topology has to be [built again](Self::new) then. All other nodes are
-    /// as before.
+    /// Returns `None` if the precedence of nodes matters: a changed node is ignored before or after
+    /// the change, or has an address that an ignored node claims. The caller must then
+    /// [rebuild](Self::new) the topology. Nodes that are not in `records` are never modified.
     pub(crate) fn replace_nodes(
         &mut self,
         records: &[(&NodeRef, Option<(ClusterId, &Node)>)],
     ) -> Option<()> {
-        // A node may get the addresses of another one that has changed.
+        // Remove all changed nodes first, because addresses may have moved between them.
         for (name, _) in records {
             if self.ignored.contains(name) {
                 return None;
@@ -272,6 +282,7 @@ impl Topology {
                 return None;
             }
         }
+
         for (name, record) in records {
             let Some((cluster_id, record)) = record else {
                 continue;
@@ -287,7 +298,8 @@ impl Topology {
 
     /// Replaces the addresses of services, of which only `changed` are new or gone.
     ///
-    /// Returns `None` if a node claims one of those. The topology has to be [built again](Self::new) then.
+    /// Returns `None` if a node claims a changed address. The caller must then
+    /// [rebuild](Self::new) the topology.
     pub(crate) fn replace_services(
         &mut self,
         changed: &BTreeSet<IpPrefix>,
@@ -303,12 +315,13 @@ impl Topology {
         Some(())
     }
 
+    /// Whether an ignored node claims any address of `node`.
     fn is_contested(&self, node: &MeshNode) -> bool {
         node.ranges()
             .any(|range| self.ignored_claims.overlaps(range))
     }
 
-    /// The first claim of a new node that it cannot have, with the owner.
+    /// Returns the first address or pod CIDR of a new node that is already taken, and its owner.
     fn taken_claim(&self, node: &MeshNode) -> Option<(String, AddressOwner)> {
         node.claims().find_map(|claim| {
             let owner = self.owner(&node.name.cluster, Range::prefix(claim.covered()))?;
@@ -325,6 +338,7 @@ impl Topology {
                 .find(IpAddr::is_ipv6)
                 .unwrap_or(node.underlay);
         }
+
         let node = Arc::new(node);
         // A record may have an address twice, or one range within another.
         for range in largest_first(node.ranges().collect()) {
@@ -338,7 +352,7 @@ impl Topology {
 
     fn remove(&mut self, name: &NodeRef) -> Option<Arc<MeshNode>> {
         let node = self.nodes.get_mut(&name.cluster)?.remove(&name.node)?;
-        // No other node has an address in these ranges, also in those that were not inserted.
+        // No other node has an address in these ranges, including the ranges that `insert` skipped.
         for range in node.ranges() {
             self.ranges.remove(range);
         }
@@ -391,7 +405,7 @@ impl Topology {
             .map(Arc::as_ref)
     }
 
-    /// The nodes with an address or a pod CIDR in `range`, once for each.
+    /// Returns the nodes with an address or a pod CIDR in `range`. A node appears once per match.
     pub(crate) fn nodes_in(&self, range: Range) -> impl Iterator<Item = &MeshNode> {
         self.ranges.overlapping(range).map(Arc::as_ref)
     }
@@ -404,7 +418,7 @@ impl Topology {
     /// The node of `cluster` with the underlay address `ip`.
     pub(crate) fn node_at(&self, cluster: &ClusterName, ip: IpAddr) -> Option<&MeshNode> {
         self.node_with(ip).filter(|node| {
-            node.name.cluster == *cluster && node.underlay_addresses().any(|own| own == ip)
+            node.name.cluster == *cluster && node.underlay_addresses().any(|node_ip| node_ip == ip)
         })
     }
 
@@ -437,7 +451,7 @@ impl Topology {
     }
 }
 
-/// Sorts the ranges of prefixes, so that [`Ranges`] leaves out only those within others.
+/// Sorts ranges by descending size, so that [`Ranges`] skips only ranges nested in a larger range.
 fn largest_first(mut ranges: Vec<Range>) -> impl Iterator<Item = Range> {
     ranges.sort_unstable_by_key(|range| Reverse(range.span()));
     ranges.into_iter()

@@ -1,4 +1,4 @@
-//! A service of another cluster, in little memory: a mesh may have half a million backends.
+//! A compact form of another cluster's service, since a mesh may have half a million backends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub(crate) struct BackendSettings {
     pub(crate) for_zones: Box<[String]>,
 }
 
-/// Ports with their names. As [`Ports`], a single one would need 300 bytes.
+/// A list of named ports. The [`Ports`] type would need 300 bytes for a single port.
 type PortList = Box<[(String, ServicePort)]>;
 
 impl From<ClusterService> for RemoteService {
@@ -42,6 +42,7 @@ impl From<ClusterService> for RemoteService {
                 .or_default()
                 .push(address);
         }
+
         let frontend = service.frontends.into_iter().next();
         Self {
             groups: groups
@@ -75,49 +76,54 @@ impl RemoteService {
             .sum()
     }
 
-    /// Returns the names of the ports in `there` that send connections to a port of this service.
+    /// Returns the names of the `local_ports` that send connections to this service's port `name`.
     ///
-    /// As in Cilium, a port without a name matches all names. Here it does so only if both services have a single port, or if
-    /// this one has no numbers to compare.
+    /// As in Cilium, an unnamed port matches every name. Landbridge applies that rule only if both
+    /// services have a single port, or if the remote service has no port numbers to compare.
     pub(crate) fn port_names<'a>(
         &self,
         name: &'a str,
-        there: &'a [LocalPort],
+        local_ports: &'a [LocalPort],
     ) -> impl Iterator<Item = &'a str> + use<'a> {
-        let name = self.port_name(name, there);
+        let name = self.port_name(name, local_ports);
         let is_loose = self
             .frontend
             .as_deref()
-            .is_none_or(|(_, ports)| ports.len() == 1 && there.len() == 1);
-        let names = there.iter().map(|port| port.name.as_str());
+            .is_none_or(|(_, ports)| ports.len() == 1 && local_ports.len() == 1);
+        let names = local_ports.iter().map(|port| port.name.as_str());
         names.filter(move |other| {
             *other == name || is_loose && (other.is_empty() || name.is_empty())
         })
     }
 
-    /// Returns the name that a port of this service has in another cluster.
+    /// Returns the name that this service's port `name` has among `local_ports`.
     ///
-    /// That is its own name. If the other cluster has no port with this name, it is the name of the port with the same number
-    /// there.
-    fn port_name<'a>(&self, name: &'a str, there: &'a [LocalPort]) -> &'a str {
+    /// A local port with the same name takes precedence over a local port with the same number.
+    fn port_name<'a>(&self, name: &'a str, local_ports: &'a [LocalPort]) -> &'a str {
         let Some((_, ports)) = self.frontend.as_deref() else {
             return name;
         };
         let find = |name: &str| {
             ports
                 .iter()
-                .find(|(own, _)| own == name)
+                .find(|(port_name, _)| port_name == name)
                 .map(|(_, port)| *port)
         };
-        let Some(port) = find(name).filter(|_| !there.iter().any(|other| other.name == name))
-        else {
+        if local_ports.iter().any(|other| other.name == name) {
+            return name;
+        }
+        let Some(port) = find(name) else {
             return name;
         };
+
         let is_same = |other: &&LocalPort| {
             (other.protocol, other.port) == (port.protocol, port.port)
                 && find(&other.name).is_none()
         };
-        there.iter().find(is_same).map_or(name, |other| &other.name)
+        local_ports
+            .iter()
+            .find(is_same)
+            .map_or(name, |other| &other.name)
     }
 
     pub(super) fn record(&self, name: NamespacedName) -> ClusterService {
