@@ -74,81 +74,167 @@ pub use trace::{
 
 /// Collects the records of all clusters and computes the map contents of this node.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub struct Mesh {
     local: LocalNode,
-    limits: MapLimits,
-    ports: PortSettings,
-    other_cni: OtherCni,
-    unmanaged: UnmanagedPods,
-    /// Whether all keys of the store are known now.
-    complete: bool,
-    /// Whether all keys were known at some time.
-    was_complete: bool,
-    /// Records of this cluster.
-    own: Records,
-    private_keys: PrivateKeys,
-    /// The other clusters.
-    peers: BTreeMap<ClusterName, Peer>,
-    /// Those that have an ID and all canaries.
-    synced_clusters: Arc<[ClusterName]>,
-    block_users: BlockUsers,
-    pods: BTreeMap<NamespacedName, LocalPod>,
-    services: BTreeMap<NamespacedName, LocalService>,
+    settings: Settings,
+    records: StoreRecords,
+    observed: Observations,
+    caches: Caches,
+
+    /// The network policies and the rule sets that result from them.
     policies: Policies,
+    /// The settings and map entries of the host firewall.
     hosts: Hosts,
-    dsr: DsrSettings,
-    prefilters: PrefilterLists,
-    routing: Arc<Routing>,
-    /// Cache for `routing`.
-    route_needs: OnceLock<RouteNeeds>,
-    /// The last known servers of the Kubernetes API.
-    api_servers: Vec<IpAddr>,
+    /// The encryption modes of all clusters.
     encryption: Encryption,
-    /// As of the last pass.
-    proxy_rules: Arc<ProxyRules>,
-    /// CIDRs of this cluster's services.
-    service_cidrs: Vec<IpPrefix>,
-    load_balancer_pool: Vec<IpPrefix>,
+    /// The epochs that protect reused pod addresses.
+    epochs: Epochs,
+    /// The drains and traffic shares that operators have set.
+    traffic: Traffic,
+    /// The backends that have recently become healthy.
+    slow_start: SlowStart,
+    /// The numbers of the other nodes in the `NODES` map.
+    numbers: NodeNumbers,
+    /// What has changed since the last pass, or `None` if everything has to be recomputed.
+    changes: Option<Changes>,
     /// See [`Mesh::take_external_change`].
     are_external_ranges_changed: bool,
-    /// All addresses of this node's interfaces, except those for this node alone.
-    node_addresses: BTreeSet<IpAddr>,
-    /// Where this agent reaches the store.
+    /// Whether the reported problems may be outdated until everything is recomputed.
+    has_old_problems: bool,
+}
+
+/// The settings of the agent, which the `with_…` methods of the mesh set at startup.
+#[derive(Clone, Debug)]
+struct Settings {
+    /// The sizes of the BPF maps.
+    limits: MapLimits,
+    /// The node port range and the ports that nodes use themselves.
+    ports: PortSettings,
+    /// The role of another CNI plugin on this node.
+    other_cni: OtherCni,
+    /// The settings for direct server return.
+    dsr: DsrSettings,
+    /// The addresses at which this agent connects to the store.
     store: BTreeSet<SocketAddr>,
-    /// Loopback addresses where node ports are served.
+    /// The loopback addresses at which node ports are served.
     localhosts: &'static [IpAddr],
-    /// Keys with rejected values, except those in [`Records`].
-    rejected: BTreeMap<String, ApplyError>,
-    endpoints: BTreeMap<IpAddr, LocalEndpoint>,
-    /// Last known records of the pods in `endpoints`. The record of a pod may be deleted before the pod has ended.
-    last_pods: BTreeMap<NamespacedName, LocalPod>,
-    reachability: Reachability,
-    quality: PathQuality,
-    /// IDs of the clusters that had traffic when the agent started. Their paths need no new proof.
-    in_use_at_start: BTreeSet<u16>,
-    path_mtus: PathMtus,
-    /// Load balancer addresses of this node that other machines have.
-    address_conflicts: BTreeMap<IpAddr, MacAddress>,
-    /// The nodes whose agents run and serve Gateways.
-    gateway_leases: BTreeSet<ObjectName>,
-    epochs: Epochs,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            limits: MapLimits::NONE,
+            ports: PortSettings::default(),
+            other_cni: OtherCni::None,
+            dsr: DsrSettings::default(),
+            store: BTreeSet::new(),
+            localhosts: &[],
+        }
+    }
+}
+
+/// The records that have been read from this cluster's store.
+#[derive(Clone, Debug)]
+struct StoreRecords {
+    /// Whether all keys of the store are currently known.
+    complete: bool,
+    /// Whether all keys have been known at least once.
+    was_complete: bool,
+    /// The nodes, identities, IPs and shared services of this cluster.
+    own: Records,
+    /// Which records in `own` are hidden from other clusters.
+    private_keys: PrivateKeys,
+    /// The configuration and records of the other clusters.
+    peers: BTreeMap<ClusterName, Peer>,
     /// The peers whose records may be outdated.
     stale_peers: BTreeSet<ClusterName>,
-    traffic: Traffic,
-    slow_start: SlowStart,
-    numbers: NodeNumbers,
-    /// Cache: the topology of this cluster alone, to check records of other clusters.
+    /// The pods of this cluster.
+    pods: BTreeMap<NamespacedName, LocalPod>,
+    /// The last known records of the pods on this node. The record of a pod may be deleted before
+    /// the pod has terminated.
+    last_pods: BTreeMap<NamespacedName, LocalPod>,
+    /// The services of this cluster.
+    services: BTreeMap<NamespacedName, LocalService>,
+    /// The CIDRs of this cluster's services.
+    service_cidrs: Vec<IpPrefix>,
+    /// The CIDRs from which load balancer addresses are allocated.
+    load_balancer_pool: Vec<IpPrefix>,
+    /// The last known addresses of the Kubernetes API servers.
+    api_servers: Vec<IpAddr>,
+    /// The CIDRs of all `Prefilter` objects.
+    prefilters: PrefilterLists,
+    /// The Gateways, routes and certificates.
+    routing: Arc<Routing>,
+    /// The nodes whose agents are running and serve Gateways.
+    gateway_leases: BTreeSet<ObjectName>,
+    /// The keys with rejected values, except for the keys that [`Records`] tracks itself.
+    rejected: BTreeMap<String, ApplyError>,
+}
+
+impl StoreRecords {
+    fn new(local: &LocalNode) -> Self {
+        Self {
+            complete: false,
+            was_complete: false,
+            own: Records::new(Keyspace::state(local.cluster.clone()), Some(local.id)),
+            private_keys: PrivateKeys::default(),
+            peers: BTreeMap::new(),
+            stale_peers: BTreeSet::new(),
+            pods: BTreeMap::new(),
+            last_pods: BTreeMap::new(),
+            services: BTreeMap::new(),
+            service_cidrs: Vec::new(),
+            load_balancer_pool: Vec::new(),
+            api_servers: Vec::new(),
+            prefilters: PrefilterLists::new(),
+            routing: Arc::default(),
+            gateway_leases: BTreeSet::new(),
+            rejected: BTreeMap::new(),
+        }
+    }
+}
+
+/// What the agent has observed on this node and in the network.
+#[derive(Clone, Debug, Default)]
+struct Observations {
+    /// The addresses of this node's interfaces, except for host-local addresses.
+    node_addresses: BTreeSet<IpAddr>,
+    /// The pods of this node, by address.
+    endpoints: BTreeMap<IpAddr, LocalEndpoint>,
+    /// The pods on this node that have no endpoint.
+    unmanaged: UnmanagedPods,
+    /// Which nodes answer health probes.
+    reachability: Reachability,
+    /// The quality of the paths to reachable nodes.
+    quality: PathQuality,
+    /// The IDs of the clusters that had backends in the maps when the agent started. Their paths do
+    /// not have to be tested again before they are used.
+    in_use_at_start: BTreeSet<u16>,
+    /// The path MTUs that probes have discovered.
+    path_mtus: PathMtus,
+    /// The load balancer addresses of this node that another machine already uses.
+    address_conflicts: BTreeMap<IpAddr, MacAddress>,
+}
+
+/// Indexes over the records, and results of the last pass.
+#[derive(Clone, Debug, Default)]
+struct Caches {
+    /// The peers that have a cluster ID and all sync canaries.
+    synced_clusters: Arc<[ClusterName]>,
+    /// The peers that have records in each address block.
+    block_users: BlockUsers,
+    /// The service ports that routes refer to, computed on first use.
+    route_needs: OnceLock<RouteNeeds>,
+    /// The topology of this cluster alone, against which other clusters' records are checked.
     own_topology: Option<Topology>,
     /// The topology at the last pass.
     last_topology: Option<Topology>,
+    /// The results that incremental passes reuse.
     last_pass: LastPass,
-    /// What has changed since the last pass. `None` if everything has to be computed.
-    changes: Option<Changes>,
     /// The services at the last pass.
     services_in_maps: ServicesInMaps,
-    /// Whether there may be other problems than those of the last pass.
-    has_old_problems: bool,
+    /// The rules for the proxy at the last pass.
+    proxy_rules: Arc<ProxyRules>,
 }
 
 /// Configuration and records of another cluster.
@@ -164,89 +250,60 @@ impl Mesh {
     /// Nodes in the `actual` maps keep their numbers, so that a restart of the agent changes
     /// nothing.
     pub fn new(local: LocalNode, actual: &MapContents) -> Self {
+        let in_use_at_start = actual
+            .services
+            .values()
+            .flat_map(|spec| &spec.backends)
+            .map(|backend| backend.cluster)
+            .collect();
+
         Self {
-            own: Records::new(Keyspace::state(local.cluster.clone()), Some(local.id)),
-            private_keys: PrivateKeys::default(),
-            encryption: Encryption::new(local.cluster.clone(), &actual.encrypted),
-            local,
-            limits: MapLimits::NONE,
-            ports: PortSettings::default(),
-            other_cni: OtherCni::None,
-            unmanaged: UnmanagedPods::default(),
-            complete: false,
-            was_complete: false,
-            peers: BTreeMap::new(),
-            synced_clusters: Arc::default(),
-            block_users: BlockUsers::default(),
-            pods: BTreeMap::new(),
-            services: BTreeMap::new(),
+            settings: Settings::default(),
+            records: StoreRecords::new(&local),
+            observed: Observations {
+                in_use_at_start,
+                ..Observations::default()
+            },
+            caches: Caches::default(),
             policies: Policies::default(),
             hosts: Hosts::new(actual),
-            dsr: DsrSettings::default(),
-            prefilters: PrefilterLists::new(),
-            routing: Arc::default(),
-            route_needs: OnceLock::new(),
-            api_servers: Vec::new(),
-            proxy_rules: Arc::default(),
-            service_cidrs: Vec::new(),
-            load_balancer_pool: Vec::new(),
-            are_external_ranges_changed: false,
-            node_addresses: BTreeSet::new(),
-            store: BTreeSet::new(),
-            localhosts: &[],
-            rejected: BTreeMap::new(),
-            endpoints: BTreeMap::new(),
-            last_pods: BTreeMap::new(),
-            reachability: Reachability::default(),
-            quality: PathQuality::default(),
-            in_use_at_start: actual
-                .services
-                .values()
-                .flat_map(|spec| &spec.backends)
-                .map(|backend| backend.cluster)
-                .collect(),
-            path_mtus: PathMtus::default(),
-            address_conflicts: BTreeMap::new(),
-            gateway_leases: BTreeSet::new(),
+            encryption: Encryption::new(local.cluster.clone(), &actual.encrypted),
             epochs: Epochs::default(),
-            stale_peers: BTreeSet::new(),
             traffic: Traffic::default(),
             slow_start: SlowStart::default(),
             numbers: NodeNumbers::new(&actual.nodes),
-            own_topology: None,
-            last_topology: None,
-            last_pass: LastPass::default(),
             changes: None,
-            services_in_maps: ServicesInMaps::default(),
+            are_external_ranges_changed: false,
             has_old_problems: false,
+            local,
         }
     }
 
     /// Sets the sizes of the maps. The contents that [`Mesh::desired`] returns fit into them.
     #[must_use]
     pub const fn with_limits(mut self, limits: MapLimits) -> Self {
-        self.limits = limits;
+        self.settings.limits = limits;
         self
     }
 
     /// Sets the port settings of the node, which determine the ports that services cannot use.
     #[must_use]
     pub const fn with_ports(mut self, ports: PortSettings) -> Self {
-        self.ports = ports;
+        self.settings.ports = ports;
         self
     }
 
     /// Sets the addresses at which this agent connects to the store. Services cannot use them.
     #[must_use]
     pub fn with_store(mut self, store: BTreeSet<SocketAddr>) -> Self {
-        self.store = store;
+        self.settings.store = store;
         self
     }
 
     /// Sets whether node ports are served at the loopback addresses, too.
     #[must_use]
     pub const fn with_localhost_node_ports(mut self, are_served: bool) -> Self {
-        self.localhosts = if are_served {
+        self.settings.localhosts = if are_served {
             &node_ports::LOCALHOSTS
         } else {
             &[]
@@ -269,9 +326,9 @@ impl Mesh {
     /// Sets the addresses of this node's interfaces. They may include addresses that are missing
     /// from the node record, such as a virtual IP of keepalived.
     pub fn set_node_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
-        if addresses != self.node_addresses {
+        if addresses != self.observed.node_addresses {
             self.recompute();
-            self.node_addresses = addresses;
+            self.observed.node_addresses = addresses;
         }
     }
 
@@ -279,13 +336,13 @@ impl Mesh {
     /// `true`.
     pub fn set_complete(&mut self, complete: bool) {
         self.recompute();
-        self.complete = complete;
-        self.was_complete |= complete;
+        self.records.complete = complete;
+        self.records.was_complete |= complete;
     }
 
     /// Whether all keys of the store are known, so that map entries without a record can be deleted.
     pub const fn is_complete(&self) -> bool {
-        self.complete
+        self.records.complete
     }
 
     /// Sets the pods of this node by address.
@@ -295,7 +352,7 @@ impl Mesh {
             .map(|(ip, endpoint)| (ip.to_canonical(), endpoint))
             .collect();
         let served_before = self.serves();
-        let old_endpoints = std::mem::replace(&mut self.endpoints, endpoints);
+        let old_endpoints = std::mem::replace(&mut self.observed.endpoints, endpoints);
         if served_before != self.serves() {
             self.recompute();
         }
@@ -304,21 +361,22 @@ impl Mesh {
             changes.policies = true;
             let changed_endpoints = old_endpoints
                 .iter()
-                .filter(|(ip, endpoint)| self.endpoints.get(ip) != Some(endpoint));
+                .filter(|(ip, endpoint)| self.observed.endpoints.get(ip) != Some(endpoint));
             changes
                 .addresses
                 .extend(changed_endpoints.map(|(ip, _)| ip));
         }
 
         let pods: BTreeSet<_> = self
+            .observed
             .endpoints
             .values()
             .map(|endpoint| &endpoint.pod)
             .collect();
-        self.last_pods.retain(|pod, _| pods.contains(pod));
+        self.records.last_pods.retain(|pod, _| pods.contains(pod));
         for pod in pods {
-            if let Some(record) = self.pods.get(pod) {
-                self.last_pods.insert(pod.clone(), record.clone());
+            if let Some(record) = self.records.pods.get(pod) {
+                self.records.last_pods.insert(pod.clone(), record.clone());
             }
         }
     }
@@ -326,7 +384,7 @@ impl Mesh {
     /// Sets which nodes answer health probes.
     pub fn set_reachability(&mut self, reachability: &Reachability) {
         self.note_reachability(reachability);
-        self.reachability.clone_from(reachability);
+        self.observed.reachability.clone_from(reachability);
     }
 
     /// Sets the measured quality of the paths to reachable nodes. Returns whether it has changed.
@@ -335,57 +393,59 @@ impl Mesh {
         let was_in_use = |peer: &Peer| {
             peer.records
                 .id()
-                .is_some_and(|id| self.in_use_at_start.contains(&id.get()))
+                .is_some_and(|id| self.observed.in_use_at_start.contains(&id.get()))
         };
         if let Some(proven) = &mut quality.proven {
             proven.extend(
-                self.peers
+                self.records
+                    .peers
                     .iter()
                     .filter(|(_, peer)| was_in_use(peer))
                     .map(|(cluster, _)| cluster.clone()),
             );
         }
 
-        if self.complete {
+        if self.records.complete {
             // Forget disconnected clusters, so that a cluster that reconnects counts as a new peer.
             let ids: BTreeSet<u16> = self
+                .records
                 .peers
                 .values()
                 .filter_map(|peer| Some(peer.records.id()?.get()))
                 .collect();
-            self.in_use_at_start.retain(|id| ids.contains(id));
+            self.observed.in_use_at_start.retain(|id| ids.contains(id));
         }
 
-        let has_changed = quality != self.quality;
+        let has_changed = quality != self.observed.quality;
         if has_changed {
             self.note_quality(&quality);
-            self.quality = quality;
+            self.observed.quality = quality;
         }
         has_changed
     }
 
     pub const fn path_quality(&self) -> &PathQuality {
-        &self.quality
+        &self.observed.quality
     }
 
     /// Sets the path MTUs that probes have discovered. Returns whether they have changed.
     pub fn set_path_mtus(&mut self, mtus: &PathMtus) -> bool {
-        let has_changed = self.path_mtus != *mtus;
+        let has_changed = self.observed.path_mtus != *mtus;
         if has_changed {
-            self.path_mtus.clone_from(mtus);
+            self.observed.path_mtus.clone_from(mtus);
             self.recompute();
         }
         has_changed
     }
 
     pub const fn path_mtus(&self) -> &PathMtus {
-        &self.path_mtus
+        &self.observed.path_mtus
     }
 
     /// Sets the load balancer addresses that this node should announce, but that another machine
     /// already uses.
     pub fn set_address_conflicts(&mut self, conflicts: BTreeMap<IpAddr, MacAddress>) {
-        self.address_conflicts = conflicts;
+        self.observed.address_conflicts = conflicts;
     }
 
     /// Sets the time in milliseconds since 1970. Shares of traffic depend on it while an operator shifts traffic,
@@ -425,12 +485,12 @@ impl Mesh {
 
     /// Global services whose preferred clusters do not get all new connections from this node.
     pub const fn failovers(&self) -> &BTreeMap<NamespacedName, FailoverReport> {
-        &self.services_in_maps.failovers
+        &self.caches.services_in_maps.failovers
     }
 
     /// Global services that refuse connections, because no cluster has a backend.
     pub const fn services_without_backends(&self) -> &BTreeSet<NamespacedName> {
-        &self.services_in_maps.without_backends
+        &self.caches.services_in_maps.without_backends
     }
 
     /// Returns one problem for each cluster and reason for which records were rejected.
@@ -442,7 +502,7 @@ impl Mesh {
                 .or_insert_with(|| (0, key.to_owned()));
             entry.0 += 1;
         };
-        for (key, reason) in &self.rejected {
+        for (key, reason) in &self.records.rejected {
             let cluster = cluster_of_config_key(key.as_bytes());
             count(
                 cluster.as_ref().unwrap_or(&self.local.cluster),
@@ -472,6 +532,7 @@ impl Mesh {
     /// ignore.
     pub fn problems(&self) -> Vec<Problem> {
         let id_conflicts = self
+            .records
             .peers
             .iter()
             .filter(|(_, peer)| peer.records.id().is_none())
@@ -488,13 +549,14 @@ impl Mesh {
                 })
             });
 
-        let address_conflicts =
-            self.address_conflicts
-                .iter()
-                .map(|(address, mac)| Problem::AddressInUse {
-                    address: *address,
-                    mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
-                });
+        let address_conflicts = self
+            .observed
+            .address_conflicts
+            .iter()
+            .map(|(address, mac)| Problem::AddressInUse {
+                address: *address,
+                mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
+            });
 
         self.rejected_record_problems()
             .chain(address_conflicts)
@@ -509,8 +571,9 @@ impl Mesh {
     /// Returns the record of a pod in this cluster. Returns `None` until the labels of the pod's
     /// identity are known as well, because policies need them.
     pub fn pod(&self, pod: &NamespacedName) -> Option<&LocalPod> {
-        let record = self.pods.get(pod)?;
-        self.own
+        let record = self.records.pods.get(pod)?;
+        self.records
+            .own
             .identities()
             .contains_key(&NumericIdentity(record.identity))
             .then_some(record)
@@ -519,7 +582,7 @@ impl Mesh {
     /// Returns the rules for the proxy, as of the last pass. The proxy must receive them before the
     /// writes of that pass are applied to the maps.
     pub const fn proxy_rules(&self) -> &Arc<ProxyRules> {
-        &self.proxy_rules
+        &self.caches.proxy_rules
     }
 
     /// Returns the `toFQDNs` selector that is a peer in a rule set.
@@ -531,7 +594,7 @@ impl Mesh {
 
     /// The record of this node.
     pub fn own_node(&self) -> Option<&Node> {
-        self.own.nodes().get(&self.local.node)
+        self.records.own.nodes().get(&self.local.node)
     }
 
     /// This node with its addresses.
@@ -556,7 +619,8 @@ impl Mesh {
 
     /// Numbers of the [lost](Reachability::lost) nodes.
     pub fn lost_nodes(&self) -> BTreeSet<NodeNumber> {
-        self.reachability
+        self.observed
+            .reachability
             .lost
             .iter()
             .filter_map(|node| self.numbers.get(node))
@@ -565,8 +629,8 @@ impl Mesh {
 
     /// Other clusters whose nodes, identities, IPs and services are all known.
     pub fn synced_clusters(&self) -> Arc<[ClusterName]> {
-        if self.complete {
-            Arc::clone(&self.synced_clusters)
+        if self.records.complete {
+            Arc::clone(&self.caches.synced_clusters)
         } else {
             Arc::default()
         }
@@ -577,7 +641,8 @@ impl Mesh {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
         let services = self.service_parts(&topology, &peer_records);
-        self.services
+        self.records
+            .services
             .iter()
             .map(|(name, service)| services.summary(name, service))
             .collect()
@@ -590,12 +655,17 @@ impl Mesh {
         let peer_records = self.peer_records();
         let parts = self.service_parts(&topology, &peer_records);
 
-        let called = self.services_in_maps.ids().iter().filter_map(|(name, id)| {
-            let service = self.services.get(name)?;
-            let has_limit = service.balance.failover.passive_health.max_connections > 0;
-            (has_limit || ids.is_none_or(|ids| ids.contains(id)))
-                .then(|| (*id, parts.called(name, service)))
-        });
+        let called = self
+            .caches
+            .services_in_maps
+            .ids()
+            .iter()
+            .filter_map(|(name, id)| {
+                let service = self.records.services.get(name)?;
+                let has_limit = service.balance.failover.passive_health.max_connections > 0;
+                (has_limit || ids.is_none_or(|ids| ids.contains(id)))
+                    .then(|| (*id, parts.called(name, service)))
+            });
         called.collect()
     }
 
@@ -605,27 +675,27 @@ impl Mesh {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
         self.service_parts(&topology, &peer_records)
-            .applied_drains(&self.services, &actual.services)
+            .applied_drains(&self.records.services, &actual.services)
     }
 
     /// Returns the generation of this cluster's drains and the affected backends on this node, or
     /// `None` if there are no drains.
     pub fn drained_backends(&self) -> Option<(i64, Vec<DrainedBackend>)> {
-        let topology = self.last_topology.as_ref()?;
+        let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
         self.service_parts(topology, &no_peers)
-            .drained_backends(&self.services)
+            .drained_backends(&self.records.services)
     }
 
     /// Health checks for external load balancers by `healthCheckNodePort`, as of the last pass.
     pub fn health_checks(&self) -> BTreeMap<NonZeroU16, HealthCheck> {
-        let Some(topology) = &self.last_topology else {
+        let Some(topology) = &self.caches.last_topology else {
             return BTreeMap::new();
         };
 
         let no_peers = BTreeMap::new();
         let services = self.service_parts(topology, &no_peers);
-        let checks = self.services.iter().filter_map(|(name, service)| {
+        let checks = self.records.services.iter().filter_map(|(name, service)| {
             let port = service.external.health_check_port?;
             Some((
                 port,
@@ -641,31 +711,33 @@ impl Mesh {
     /// Returns the load balancer addresses that this node should announce, as of the last pass.
     /// Returns `None` before the first pass.
     pub fn announced_here(&self) -> Option<BTreeMap<IpAddr, ClaimKind>> {
-        let topology = self.last_topology.as_ref()?;
+        let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
         let gateways = Gateways {
-            services: self.routing.gateway_services().collect(),
-            nodes_with_agent: &self.gateway_leases,
-            endpoints: &self.endpoints,
+            services: self.records.routing.gateway_services().collect(),
+            nodes_with_agent: &self.records.gateway_leases,
+            endpoints: &self.observed.endpoints,
         };
         Some(
             self.service_parts(topology, &no_peers)
-                .announced_here(&self.services, &gateways),
+                .announced_here(&self.records.services, &gateways),
         )
     }
 
     /// The records of all clusters: first this cluster, then others by name.
     fn clusters(&self) -> impl Iterator<Item = (&ClusterName, &Records)> {
         let peers = self
+            .records
             .peers
             .iter()
             .map(|(cluster, peer)| (cluster, &peer.records));
-        std::iter::once((&self.local.cluster, &self.own)).chain(peers)
+        std::iter::once((&self.local.cluster, &self.records.own)).chain(peers)
     }
 
     /// Returns the records of the other clusters by cluster name.
     fn peer_records(&self) -> BTreeMap<&ClusterName, &Records> {
-        self.peers
+        self.records
+            .peers
             .iter()
             .map(|(cluster, peer)| (cluster, &peer.records))
             .collect()
@@ -673,9 +745,9 @@ impl Mesh {
 
     fn records_of(&self, cluster: &ClusterName) -> Option<&Records> {
         if *cluster == self.local.cluster {
-            return Some(&self.own);
+            return Some(&self.records.own);
         }
-        self.peers.get(cluster).map(|peer| &peer.records)
+        self.records.peers.get(cluster).map(|peer| &peer.records)
     }
 
     /// Returns the topology of the last pass, or computes the topology if it may have changed since.
@@ -684,7 +756,7 @@ impl Mesh {
             .changes
             .as_ref()
             .is_some_and(|changes| changes.nodes.is_empty() && changes.redefined.is_empty());
-        match &self.last_topology {
+        match &self.caches.last_topology {
             Some(topology) if is_unchanged => Cow::Borrowed(topology),
             _ => Cow::Owned(self.topology()),
         }
@@ -732,21 +804,21 @@ impl Mesh {
         remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     ) -> Services<'a> {
         let reserved = ReservedPorts {
-            ports: self.ports,
+            ports: self.settings.ports,
             topology,
-            own: &self.node_addresses,
-            store: &self.store,
+            own: &self.observed.node_addresses,
+            store: &self.settings.store,
         };
         Services {
             local: &self.local,
             topology,
-            own: &self.own,
+            own: &self.records.own,
             remote,
-            reachability: &self.reachability,
-            quality: &self.quality,
+            reachability: &self.observed.reachability,
+            quality: &self.observed.quality,
             traffic: &self.traffic,
             reserved,
-            stale_peers: &self.stale_peers,
+            stale_peers: &self.records.stale_peers,
             dsr: self.dsr(),
         }
     }
@@ -756,12 +828,13 @@ impl Mesh {
             &self.local,
             topology,
             &self.numbers,
-            self.other_cni != OtherCni::None,
+            self.settings.other_cni != OtherCni::None,
         )
     }
 
     fn service_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.services
+        self.records
+            .services
             .values()
             .flat_map(|service| service.addresses.iter().copied())
     }

@@ -45,7 +45,7 @@ impl Mesh {
             return names;
         }
 
-        for (name, service) in &self.services {
+        for (name, service) in &self.records.services {
             let service_ips = service.addresses.iter().chain(&service.external.addresses);
             let service_ips = service_ips.filter(|address| unnamed_addresses.contains(address));
             names.extend(service_ips.map(|address| (*address, AddressName::Service(name.clone()))));
@@ -70,7 +70,7 @@ impl Mesh {
             return names;
         }
 
-        for (name, service) in &self.services {
+        for (name, service) in &self.records.services {
             for port in &service.ports {
                 let protocols = protocol_numbers(port.protocol).iter();
                 let keys =
@@ -88,11 +88,12 @@ impl Mesh {
     /// Returns the addresses of a service of this cluster, and of the pods with this name in all clusters.
     pub fn addresses_of(&self, name: &NamespacedName) -> BTreeSet<IpAddr> {
         let local_pods = self
+            .observed
             .endpoints
             .iter()
             .filter(|(_, endpoint)| endpoint.pod == *name);
         let local_pods = local_pods.map(|(address, _)| *address);
-        let services = self.services.get(name).into_iter();
+        let services = self.records.services.get(name).into_iter();
         let services = services.flat_map(|service| {
             service
                 .addresses
@@ -115,10 +116,10 @@ impl Mesh {
     pub fn explain_policy(&self, question: &PolicyLookup) -> Option<PolicyExplanation> {
         let address = IpAddr::from(question.pod);
         let is_host = || {
-            self.node_addresses.contains(&address)
+            self.observed.node_addresses.contains(&address)
                 || self.this_node().is_some_and(|node| node.has(address))
         };
-        let pod = match self.endpoints.get(&address) {
+        let pod = match self.observed.endpoints.get(&address) {
             Some(endpoint) => &endpoint.pod,
             None if self.policies.are_for_nodes() && is_host() => &HOST,
             None => return None,
@@ -138,6 +139,7 @@ impl Mesh {
     /// replaced by that node's IP.
     pub(super) fn address_in_policies(&self, address: IpAddr) -> IpAddr {
         let node = self
+            .caches
             .last_topology
             .as_ref()
             .and_then(|topology| topology.node_with(address));
@@ -177,7 +179,7 @@ impl Mesh {
     }
 
     fn owner_name(&self, address: IpAddr) -> Option<AddressName> {
-        if let Some(endpoint) = self.endpoints.get(&address) {
+        if let Some(endpoint) = self.observed.endpoints.get(&address) {
             let cluster = self.local.cluster.clone();
             return Some(AddressName::Pod {
                 cluster,
@@ -187,6 +189,7 @@ impl Mesh {
 
         let key = IpOrPrefix::address(address);
         let Some(node) = self
+            .caches
             .last_topology
             .as_ref()
             .and_then(|topology| topology.node_with(address))

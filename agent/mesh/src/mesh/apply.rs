@@ -55,7 +55,7 @@ impl Mesh {
     /// [`ApplyError`], for the log. The record counts as absent until the reason for the error disappears or
     /// the key changes. A policy that cannot be read blocks the pods that it may select.
     pub fn apply(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
-        self.rejected.remove(key);
+        self.records.rejected.remove(key);
         let applied = match KeyPrefix::of(key) {
             Some(KeyPrefix::State) if key == Epoch::KEY => self.epochs.apply_own(value),
             Some(KeyPrefix::State) => self.apply_own(key, value, Layout::State),
@@ -85,7 +85,7 @@ impl Mesh {
                 _ => false,
             };
             if !is_counted_elsewhere {
-                self.rejected.insert(key.to_owned(), error.clone());
+                self.records.rejected.insert(key.to_owned(), error.clone());
             }
         })
     }
@@ -104,21 +104,23 @@ impl Mesh {
         let Some(name) = parse_record_name(&keyspace, key)? else {
             return Ok(());
         };
-        if !self
-            .private_keys
-            .update(&name, layout, value.is_some(), self.own.contains(&name))
-        {
+        if !self.records.private_keys.update(
+            &name,
+            layout,
+            value.is_some(),
+            self.records.own.contains(&name),
+        ) {
             return Ok(());
         }
 
         if name.kind() == Kind::Nodes {
-            self.own_topology = None;
+            self.caches.own_topology = None;
         }
 
         let cluster = self.local.cluster.clone();
         let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
-        let applied = self.own.apply(name.clone(), value);
+        let applied = self.records.own.apply(name.clone(), value);
         self.note_change(&cluster, &name, old_backend_node);
         self.note_rules(&cluster, &name, was_in_rules);
         Ok(applied?)
@@ -153,9 +155,9 @@ impl Mesh {
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
         if let RecordName::Ip(ip) = &name {
-            self.block_users.update(
+            self.caches.block_users.update(
                 &cluster,
-                &self.peers[&cluster].records,
+                &self.records.peers[&cluster].records,
                 ip.covered().network(),
             );
         }
@@ -240,10 +242,14 @@ impl Mesh {
 
     fn update_synced_clusters(&mut self) {
         const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
-        let synced = self.peers.iter().filter(|(_, Peer { records, .. })| {
-            records.id().is_some() && KINDS.iter().all(|kind| records.synced.contains(kind))
-        });
-        self.synced_clusters = synced.map(|(cluster, _)| cluster.clone()).collect();
+        let synced = self
+            .records
+            .peers
+            .iter()
+            .filter(|(_, Peer { records, .. })| {
+                records.id().is_some() && KINDS.iter().all(|kind| records.synced.contains(kind))
+            });
+        self.caches.synced_clusters = synced.map(|(cluster, _)| cluster.clone()).collect();
     }
 
     /// Applies a change of a key under `landbridge/local`.
@@ -255,8 +261,8 @@ impl Mesh {
                 .map(|value| ServiceCidrs::decode(key, value))
                 .transpose()?;
             let record = decoded.unwrap_or_default();
-            self.service_cidrs = record.cidrs;
-            self.load_balancer_pool = record.load_balancer_pool;
+            self.records.service_cidrs = record.cidrs;
+            self.records.load_balancer_pool = record.load_balancer_pool;
             return Ok(());
         }
 
@@ -279,9 +285,9 @@ impl Mesh {
 
         if let Some(node) = GatewayLease::node_of(key) {
             if value.is_some() {
-                self.gateway_leases.insert(node);
+                self.records.gateway_leases.insert(node);
             } else {
-                self.gateway_leases.remove(&node);
+                self.records.gateway_leases.remove(&node);
             }
             self.note_gateway_addresses();
             return Ok(());
@@ -320,9 +326,9 @@ impl Mesh {
         if segments.first() == Some(&"routing")
             && let Some(name) = RoutingKey::parse(key)
         {
-            self.route_needs.take();
+            self.caches.route_needs.take();
             let is_gateway = matches!(name, RoutingKey::Gateway(_));
-            let applied = Arc::make_mut(&mut self.routing).apply(name, key, value);
+            let applied = Arc::make_mut(&mut self.records.routing).apply(name, key, value);
             if is_gateway {
                 self.note_gateway_addresses();
             }
@@ -348,9 +354,9 @@ impl Mesh {
 
     fn set_stale(&mut self, peer: ClusterName, is_stale: bool) {
         if is_stale {
-            self.stale_peers.insert(peer);
+            self.records.stale_peers.insert(peer);
         } else {
-            self.stale_peers.remove(&peer);
+            self.records.stale_peers.remove(&peer);
         }
         self.recompute();
     }
@@ -385,15 +391,20 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let old_service = self.services.get(name).cloned();
-        let applied = own_record(&mut self.services, name.clone(), key, value);
+        let old_service = self.records.services.get(name).cloned();
+        let applied = own_record(&mut self.records.services, name.clone(), key, value);
 
-        let addresses = self.services.get(name).map(|service| &service.addresses);
+        let addresses = self
+            .records
+            .services
+            .get(name)
+            .map(|service| &service.addresses);
         if addresses != old_service.as_ref().map(|service| &service.addresses) {
-            self.own_topology = None;
+            self.caches.own_topology = None;
         }
 
         let external_addresses = self
+            .records
             .services
             .get(name)
             .map(|service| &service.external.addresses);
@@ -406,7 +417,7 @@ impl Mesh {
             service.map(|service| service.external.announced.clone())
         };
         if announced(old_service.as_ref()).unwrap_or_default()
-            != announced(self.services.get(name)).unwrap_or_default()
+            != announced(self.records.services.get(name)).unwrap_or_default()
         {
             self.recompute();
         }
@@ -424,11 +435,15 @@ impl Mesh {
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let is_on_this_node = self.endpoints.values().any(|endpoint| endpoint.pod == name);
-        let old_pod = self.pods.get(&name).cloned();
-        let applied = own_record(&mut self.pods, name.clone(), key, value);
+        let is_on_this_node = self
+            .observed
+            .endpoints
+            .values()
+            .any(|endpoint| endpoint.pod == name);
+        let old_pod = self.records.pods.get(&name).cloned();
+        let applied = own_record(&mut self.records.pods, name.clone(), key, value);
 
-        let mut pod_versions = old_pod.iter().chain(self.pods.get(&name));
+        let mut pod_versions = old_pod.iter().chain(self.records.pods.get(&name));
         let is_in_rules = |pod: &LocalPod| {
             self.policies.depend_on(
                 &self.local.cluster,
@@ -444,12 +459,12 @@ impl Mesh {
         }
         applied?;
 
-        let Some(pod) = self.pods.get(&name) else {
+        let Some(pod) = self.records.pods.get(&name) else {
             return Ok(());
         };
         let identity = NumericIdentity(pod.identity);
         if !self.local.id.owns(identity) {
-            self.pods.remove(&name);
+            self.records.pods.remove(&name);
             return Err(ApplyError::PodIdentity {
                 key: key.to_owned(),
                 identity,
@@ -458,7 +473,7 @@ impl Mesh {
         }
 
         if is_on_this_node {
-            self.last_pods.insert(name, pod.clone());
+            self.records.last_pods.insert(name, pod.clone());
         }
         Ok(())
     }
@@ -472,8 +487,9 @@ impl Mesh {
         key: &str,
         name: &RecordName,
     ) -> Result<(), ApplyError> {
-        let own_topology = self.own_topology.take().unwrap_or_else(|| {
+        let own_topology = self.caches.own_topology.take().unwrap_or_else(|| {
             let nodes = self
+                .records
                 .own
                 .nodes()
                 .values()
@@ -481,7 +497,7 @@ impl Mesh {
             Topology::new(&self.local.cluster, false, self.service_addresses(), nodes)
         });
 
-        let claims: Vec<IpOrPrefix> = match (name, self.peers.get(cluster)) {
+        let claims: Vec<IpOrPrefix> = match (name, self.records.peers.get(cluster)) {
             (RecordName::Ip(ip), _) => vec![*ip],
             (RecordName::Node(node), Some(Peer { records, .. })) => records
                 .id()
@@ -508,7 +524,7 @@ impl Mesh {
                 Claim::Own(_) | Claim::Free => None,
             }
         });
-        self.own_topology = Some(own_topology);
+        self.caches.own_topology = Some(own_topology);
 
         conflict.map_or(Ok(()), |(address, owner)| {
             Err(ApplyError::Claim {
@@ -521,19 +537,23 @@ impl Mesh {
 
     /// Returns the entry of a peer, and creates it if the peer is unknown.
     fn peer(&mut self, cluster: &ClusterName) -> &mut Peer {
-        self.peers.entry(cluster.clone()).or_insert_with(|| Peer {
-            config: None,
-            records: Records::new(Keyspace::cache(cluster.clone()), None),
-        })
+        self.records
+            .peers
+            .entry(cluster.clone())
+            .or_insert_with(|| Peer {
+                config: None,
+                records: Records::new(Keyspace::cache(cluster.clone()), None),
+            })
     }
 
     fn forget_if_empty(&mut self, cluster: &ClusterName) {
         if self
+            .records
             .peers
             .get(cluster)
             .is_some_and(|peer| peer.config.is_none() && peer.records.is_empty())
         {
-            self.peers.remove(cluster);
+            self.records.peers.remove(cluster);
         }
     }
 
@@ -548,6 +568,7 @@ impl Mesh {
             return Some(&self.local.cluster);
         }
         let mut claimants = self
+            .records
             .peers
             .iter()
             .filter(|(_, peer)| peer.config.as_ref().is_some_and(|config| config.id == id));
@@ -560,6 +581,7 @@ impl Mesh {
     /// Assigns each cluster the ID from its configuration, unless another cluster has it.
     fn set_ids(&mut self) {
         let ids: Vec<_> = self
+            .records
             .peers
             .iter()
             .map(|(cluster, peer)| {
@@ -567,13 +589,14 @@ impl Mesh {
                 id.filter(|id| self.cluster_with_id(*id, cluster).is_none())
             })
             .collect();
-        for (peer, id) in self.peers.values_mut().zip(ids) {
+        for (peer, id) in self.records.peers.values_mut().zip(ids) {
             peer.records.set_id(id);
         }
 
         // Records are valid only with the ID of their cluster.
-        self.block_users = BlockUsers::new(
-            self.peers
+        self.caches.block_users = BlockUsers::new(
+            self.records
+                .peers
                 .iter()
                 .map(|(cluster, peer)| (cluster, &peer.records)),
         );

@@ -22,7 +22,7 @@ pub struct WantedCertificates {
 impl Mesh {
     /// Returns the certificates that the node needs, as of the last pass.
     pub fn wanted_certificates(&self) -> WantedCertificates {
-        let rules = &self.proxy_rules;
+        let rules = &self.caches.proxy_rules;
         let mut pods = BTreeMap::new();
         for (address, pod) in rules
             .pods
@@ -30,8 +30,9 @@ impl Mesh {
             .filter(|(_, pod)| rules.needs_certificate(pod))
         {
             // The apiserver signs only for a pod that still has a record.
-            if let Some(endpoint) = self.endpoints.get(address)
-                && (self.pods.contains_key(&endpoint.pod) || !pods.contains_key(&pod.identity))
+            if let Some(endpoint) = self.observed.endpoints.get(address)
+                && (self.records.pods.contains_key(&endpoint.pod)
+                    || !pods.contains_key(&pod.identity))
             {
                 pods.insert(pod.identity, endpoint.pod.clone());
             }

@@ -87,6 +87,7 @@ impl Mesh {
     /// Marks services for the next pass if the reachability of a node has changed. See the table of this module.
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
         let nodes = self
+            .observed
             .reachability
             .unreachable
             .symmetric_difference(&next.unreachable);
@@ -95,7 +96,7 @@ impl Mesh {
 
     /// Marks services for the next pass if the quality of a path has changed.
     pub(super) fn note_quality(&mut self, next: &PathQuality) {
-        let previous = &self.quality;
+        let previous = &self.observed.quality;
         let nodes = previous.degraded.keys().chain(next.degraded.keys());
         let nodes = nodes.filter(|node| previous.degraded.get(node) != next.degraded.get(node));
 
@@ -125,12 +126,12 @@ impl Mesh {
         changes.all_services |= clusters.contains(&self.local.cluster);
         let peers = clusters
             .iter()
-            .filter_map(|cluster| self.peers.get(cluster));
+            .filter_map(|cluster| self.records.peers.get(cluster));
         changes.services.extend(peers.flat_map(|peer| {
             peer.records
                 .services()
                 .keys()
-                .map(|name| local_name(&self.services, name).clone())
+                .map(|name| local_name(&self.records.services, name).clone())
         }));
     }
 
@@ -165,7 +166,7 @@ impl Mesh {
             RecordName::Service(service) => {
                 changes
                     .services
-                    .insert(local_name(&self.services, service).clone());
+                    .insert(local_name(&self.records.services, service).clone());
             }
             // Only policies depend on identities, see `is_in_rules`.
             RecordName::EndpointSlice(_)
@@ -186,9 +187,10 @@ impl Mesh {
         let mut is_in_rules = was_in_rules || self.is_in_rules(cluster, name);
         if let RecordName::Identity(identity) = name {
             let records = self
+                .records
                 .peers
                 .get(cluster)
-                .map_or(&self.own, |peer| &peer.records);
+                .map_or(&self.records.own, |peer| &peer.records);
             // Check ownership, so that a peer cannot remove another cluster's identity from rules.
             if records.id().is_some_and(|id| id.owns(*identity)) {
                 is_in_rules |= self.policies.set_labels(
@@ -209,23 +211,25 @@ impl Mesh {
     /// [`Mesh::note_rules`] checks them.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
-            RecordName::Service(service) => {
-                self.policies.refer_to(local_name(&self.services, service))
-            }
+            RecordName::Service(service) => self
+                .policies
+                .refer_to(local_name(&self.records.services, service)),
             RecordName::Node(_) => *cluster == self.local.cluster && self.policies.are_for_nodes(),
             RecordName::Ip(ip) if *cluster == self.local.cluster => {
                 let pod = || {
-                    self.own
+                    self.records
+                        .own
                         .ips()
                         .get(ip)?
                         .pod()
-                        .and_then(|pod| self.pods.get(&pod))
+                        .and_then(|pod| self.records.pods.get(&pod))
                 };
                 self.policies.depend_on_addresses(cluster)
                     || pod().is_some_and(|pod| self.needs_address_of(pod))
             }
             RecordName::Ip(ip) => {
-                let Some(records) = self.peers.get(cluster).map(|peer| &peer.records) else {
+                let Some(records) = self.records.peers.get(cluster).map(|peer| &peer.records)
+                else {
                     return false;
                 };
                 let Some(owner) = records.ips().get(ip) else {
@@ -250,7 +254,11 @@ impl Mesh {
 
     /// Whether rules need the address of a pod of this cluster.
     pub(super) fn needs_address_of(&self, pod: &LocalPod) -> bool {
-        let labels = self.own.identities().get(&NumericIdentity(pod.identity));
+        let labels = self
+            .records
+            .own
+            .identities()
+            .get(&NumericIdentity(pod.identity));
         labels.is_some_and(|labels| self.policies.need_address_of(labels, pod))
     }
 
@@ -264,13 +272,13 @@ impl Mesh {
             return;
         };
 
-        let new_service = self.services.get(name);
+        let new_service = self.records.services.get(name);
         changes.policies |= self.policies.refer_to(name)
             || self.policies.are_for_nodes() && *name == *KUBERNETES_API;
         changes.all_services |= [old_service, new_service]
             .into_iter()
             .flatten()
-            .any(|service| self.services_in_maps.has_external_backend(service));
+            .any(|service| self.caches.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());
 
         let without_backends = |service: &LocalService| LocalService {
@@ -291,14 +299,18 @@ impl Mesh {
     /// Marks the services of Gateways, because the addresses that this node claims may change.
     pub(super) fn note_gateway_addresses(&mut self) {
         if let Some(changes) = &mut self.changes {
-            changes.services.extend(self.routing.gateway_services());
+            changes
+                .services
+                .extend(self.records.routing.gateway_services());
         }
     }
 
     /// Records a change of the shares that services send to their backends.
     pub(super) fn note_traffic(&mut self) {
         if let Some(changes) = &mut self.changes {
-            changes.services.extend(self.services.keys().cloned());
+            changes
+                .services
+                .extend(self.records.services.keys().cloned());
         }
     }
 
@@ -315,7 +327,7 @@ impl Mesh {
 
         let records = self.records_of(cluster)?;
         let node = node_of(
-            self.last_topology.as_ref()?,
+            self.caches.last_topology.as_ref()?,
             cluster,
             records,
             ip.covered().network(),
@@ -325,8 +337,8 @@ impl Mesh {
         let share = self.traffic.node_share(&node.cluster, &node.node);
         Some(BackendNode {
             is_this_node: self.local.is_this_node(node),
-            is_reachable: self.reachability.is_reachable(node),
-            fault: self.quality.fault(node),
+            is_reachable: self.observed.reachability.is_reachable(node),
+            fault: self.observed.quality.fault(node),
             share,
         })
     }

@@ -38,12 +38,14 @@ impl Mesh {
     /// Returns the addresses that routers may send to this node for services: the load balancer pool, and all external addresses.
     pub fn external_ranges(&self) -> BTreeSet<CidrKey> {
         let addresses = self
+            .records
             .services
             .values()
             .flat_map(|service| &service.external.addresses)
             .map(|address| IpPrefix::host(*address));
 
-        self.load_balancer_pool
+        self.records
+            .load_balancer_pool
             .iter()
             .copied()
             .chain(addresses)
@@ -54,12 +56,12 @@ impl Mesh {
 
     #[must_use]
     pub fn with_dsr(mut self, settings: DsrSettings) -> Self {
-        self.dsr = settings;
+        self.settings.dsr = settings;
         self
     }
 
     pub(super) fn dsr(&self) -> Option<&DsrSettings> {
-        (self.other_cni == OtherCni::None).then_some(&self.dsr)
+        (self.settings.other_cni == OtherCni::None).then_some(&self.settings.dsr)
     }
 
     /// Returns the addresses of the nodes that may forward DSR connections to this node.
@@ -88,7 +90,7 @@ impl Mesh {
             node_ips
                 .iter()
                 .find(|ip| ip.is_ipv4() == is_ipv4)
-                .filter(|ip| self.node_addresses.contains(ip))
+                .filter(|ip| self.observed.node_addresses.contains(ip))
         };
         [true, false].map(|is_ipv4| {
             usable_ip(is_ipv4)
@@ -104,6 +106,7 @@ impl Mesh {
         let is_used = |dsr: &DsrSettings| {
             dsr.mode != ForwardingMode::Snat
                 || self
+                    .records
                     .services
                     .values()
                     .any(|service| dsr.mode_of(service) != ForwardingMode::Snat)
@@ -149,9 +152,10 @@ impl Mesh {
 
         // Marking the policies gives the next pass a larger scope than `PassScope::Entries`.
         self.note_policies();
-        self.prefilters.remove(&name);
+        self.records.prefilters.remove(&name);
         if let Some(value) = value {
-            self.prefilters
+            self.records
+                .prefilters
                 .insert(name, PrefilterRecord::decode(key, value)?.cidrs.into());
         }
         Ok(())
@@ -161,14 +165,15 @@ impl Mesh {
     /// last server removes itself when it stops and must be reachable when it returns.
     pub(super) fn note_api_servers(&mut self) {
         let backends = self
+            .records
             .services
             .get(&KUBERNETES_API)
             .into_iter()
             .flat_map(LocalService::all_backends);
         let servers: Vec<_> = backends.map(|(address, _)| *address).collect();
-        if !servers.is_empty() && servers != self.api_servers {
-            self.api_servers = servers;
-            if !self.prefilters.is_empty() {
+        if !servers.is_empty() && servers != self.records.api_servers {
+            self.records.api_servers = servers;
+            if !self.records.prefilters.is_empty() {
                 self.note_policies();
             }
         }
@@ -176,7 +181,7 @@ impl Mesh {
 
     /// Returns the prefilters, with the addresses that they must not drop.
     pub fn prefilter(&self) -> Prefilter {
-        if self.prefilters.is_empty() || self.other_cni == OtherCni::Chained {
+        if self.records.prefilters.is_empty() || self.settings.other_cni == OtherCni::Chained {
             return Prefilter::default();
         }
 
@@ -191,6 +196,7 @@ impl Mesh {
         });
 
         let api_servers = self
+            .records
             .api_servers
             .iter()
             .map(|address| (IpPrefix::host(*address), Needed::KubernetesApi));
@@ -204,11 +210,11 @@ impl Mesh {
         let servers = exempt_addresses
             .filter(|address| !address.is_none())
             .map(IpAddr::from)
-            .chain(self.store.iter().map(SocketAddr::ip));
+            .chain(self.settings.store.iter().map(SocketAddr::ip));
         let servers = servers.map(|address| (IpPrefix::host(address), Needed::Server));
 
         Prefilter {
-            lists: self.prefilters.clone(),
+            lists: self.records.prefilters.clone(),
             needed: nodes.chain(api_servers).chain(servers).collect(),
         }
     }

@@ -34,6 +34,7 @@ impl Mesh {
     pub fn is_encrypted(&self, address: IpAddr) -> bool {
         !self.encryption.clusters.is_empty()
             && self
+                .caches
                 .last_topology
                 .as_ref()
                 .and_then(|topology| topology.node_with(address))
@@ -140,6 +141,7 @@ impl Mesh {
         if was_required && !self.encryption.is_required(cluster) {
             // Established connections from pods to these nodes must keep using the tunnel.
             let nodes = self
+                .caches
                 .last_topology
                 .iter()
                 .flat_map(Topology::nodes)
@@ -159,7 +161,11 @@ impl Mesh {
                 .nodes_in(Range::prefix(cidr))
                 .flat_map(MeshNode::underlay_addresses);
             node_ips.any(|address| cidr.contains(address))
-                || self.store.iter().any(|store| cidr.contains(store.ip()))
+                || self
+                    .settings
+                    .store
+                    .iter()
+                    .any(|store| cidr.contains(store.ip()))
         };
         let has_node = |range| topology.nodes().any(|node| overlaps(node, range));
         self.encryption

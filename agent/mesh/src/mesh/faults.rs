@@ -87,7 +87,7 @@ impl Mesh {
             }
             Part::Service(service) => {
                 let ports = if *cluster == self.local.cluster {
-                    self.services.get(service).map(local_backend_ports)
+                    self.records.services.get(service).map(local_backend_ports)
                 } else {
                     records.service(service).map(remote_backend_ports)
                 };

@@ -99,17 +99,21 @@ impl Mesh {
 
     /// Returns the number of nodes in this cluster.
     pub fn cluster_size(&self) -> usize {
-        self.own.nodes().len()
+        self.records.own.nodes().len()
     }
 
     /// Returns the addresses in `cidr` that this cluster publishes.
     pub fn published_addresses(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
-        self.own.addresses_within(cidr)
+        self.records.own.addresses_within(cidr)
     }
 
     /// Returns the pod for which this cluster publishes an address.
     pub fn published_pod(&self, address: IpAddr) -> Option<NamespacedName> {
-        self.own.ips().get(&IpOrPrefix::address(address))?.pod()
+        self.records
+            .own
+            .ips()
+            .get(&IpOrPrefix::address(address))?
+            .pod()
     }
 
     /// Sets the epoch that other nodes must have confirmed to exchange packets with a pod, by the interface index of the pod.
@@ -140,7 +144,7 @@ impl Mesh {
     fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
         let epochs = self.epochs.required.values().copied();
         let required = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max();
-        let (Some(required), Some(topology)) = (required, &self.last_topology) else {
+        let (Some(required), Some(topology)) = (required, &self.caches.last_topology) else {
             return Vec::new();
         };
 
@@ -175,7 +179,7 @@ impl Mesh {
         interface: u32,
         peer: IpAddr,
     ) -> Option<Problem> {
-        let node = self.last_topology.as_ref()?.node_with(peer);
+        let node = self.caches.last_topology.as_ref()?.node_with(peer);
         let stale_nodes = self.stale_nodes();
         let stale = stale_nodes.iter().find(|stale| Some(stale.node) == node);
         self.fence_problem(pod, interface, stale)
@@ -187,10 +191,11 @@ impl Mesh {
         let stale_nodes = self.stale_nodes();
         let oldest = stale_nodes
             .iter()
-            .filter(|stale| self.reachability.is_reachable(&stale.node.name))
+            .filter(|stale| self.observed.reachability.is_reachable(&stale.node.name))
             .min_by_key(|stale| stale.confirmed);
 
-        self.endpoints
+        self.observed
+            .endpoints
             .values()
             .find_map(|endpoint| self.fence_problem(&endpoint.pod, endpoint.interface, oldest))
     }

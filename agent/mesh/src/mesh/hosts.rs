@@ -66,6 +66,7 @@ impl Mesh {
         exemptions.extend(&self.hosts.settings.exemptions);
 
         let backends = self
+            .records
             .services
             .get(&KUBERNETES_API)
             .into_iter()
@@ -108,7 +109,7 @@ impl Mesh {
         let entries = self
             .with_numbers(topology.local_nodes())
             .filter_map(|(number, node)| {
-                let record = self.own.nodes().get(&node.name.node);
+                let record = self.records.own.nodes().get(&node.name.node);
                 let has_policy =
                     record.is_some_and(|record| self.policies.select_node(&record.labels));
                 // Only the node IP needs an entry. Pods always reach the node's other addresses

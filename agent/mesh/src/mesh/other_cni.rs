@@ -37,26 +37,27 @@ pub(super) struct UnmanagedPods {
 impl Mesh {
     #[must_use]
     pub const fn with_other_cni(mut self, other: OtherCni) -> Self {
-        self.other_cni = other;
+        self.settings.other_cni = other;
         self
     }
 
     /// Whether new pods of this node belong to Landbridge.
     pub fn takes_pods(&self) -> bool {
         let label = || self.own_node()?.labels.get(MIGRATED_LABEL);
-        self.other_cni != OtherCni::Migration || label().is_some_and(|value| value == "true")
+        self.settings.other_cni != OtherCni::Migration
+            || label().is_some_and(|value| value == "true")
     }
 
     /// Whether this node translates service addresses. It does so as long as it accepts new pods
     /// or still has pods that Landbridge manages.
     pub(super) fn serves(&self) -> bool {
-        self.takes_pods() || !self.endpoints.is_empty()
+        self.takes_pods() || !self.observed.endpoints.is_empty()
     }
 
     /// Returns the service CIDRs, or no CIDRs if this node does not translate service addresses.
     pub(super) fn served_cidrs(&self) -> &[IpPrefix] {
         if self.serves() {
-            &self.service_cidrs
+            &self.records.service_cidrs
         } else {
             &[]
         }
@@ -65,14 +66,16 @@ impl Mesh {
     /// Looks for unmanaged pods; call it every few seconds. Returns whether [`Mesh::problems`] has changed.
     pub fn check_unmanaged_pods(&mut self) -> bool {
         let mut seen = BTreeSet::new();
-        if self.other_cni != OtherCni::None && self.takes_pods() {
-            let ips_without_endpoint = self
-                .own
-                .ips()
-                .iter()
-                .filter(|(ip, _)| !self.endpoints.contains_key(&ip.covered().network()));
+        if self.settings.other_cni != OtherCni::None && self.takes_pods() {
+            let ips_without_endpoint = self.records.own.ips().iter().filter(|(ip, _)| {
+                !self
+                    .observed
+                    .endpoints
+                    .contains_key(&ip.covered().network())
+            });
             let is_on_this_node = |pod: &NamespacedName| {
-                self.pods
+                self.records
+                    .pods
                     .get(pod)
                     .is_some_and(|pod| pod.node == self.local.node)
             };
@@ -83,21 +86,23 @@ impl Mesh {
             );
         }
 
-        let lasting = &seen & &self.unmanaged.seen;
-        let has_changed = lasting != self.unmanaged.lasting;
-        self.unmanaged = UnmanagedPods { seen, lasting };
+        let lasting = &seen & &self.observed.unmanaged.seen;
+        let has_changed = lasting != self.observed.unmanaged.lasting;
+        self.observed.unmanaged = UnmanagedPods { seen, lasting };
         has_changed
     }
 
     pub(super) fn problems_of_other_cni(&self) -> impl Iterator<Item = Problem> {
-        let pods = &self.unmanaged.lasting;
+        let pods = &self.observed.unmanaged.lasting;
         let unmanaged = pods.first().map(|pod| Problem::UnmanagedPods {
             pods: pods.len(),
             example: pod.clone(),
         });
-        let mode_problem = match self.other_cni {
+        let mode_problem = match self.settings.other_cni {
             OtherCni::Migration => Some(Problem::Migration),
-            OtherCni::Chained if !self.prefilters.is_empty() => Some(Problem::ChainedPrefilter),
+            OtherCni::Chained if !self.records.prefilters.is_empty() => {
+                Some(Problem::ChainedPrefilter)
+            }
             OtherCni::Chained | OtherCni::None => None,
         };
         unmanaged.into_iter().chain(mode_problem)

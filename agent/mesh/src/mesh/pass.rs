@@ -89,7 +89,7 @@ impl Mesh {
     ///
     /// The method changes the mesh, because it assigns numbers to new nodes, rule sets and CIDRs.
     pub fn desired(&mut self) -> MapContents {
-        if !self.was_complete {
+        if !self.records.was_complete {
             return MapContents::default();
         }
 
@@ -104,7 +104,7 @@ impl Mesh {
         let ipcache = self.all_addresses(&topology, &endpoints);
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
-        self.last_topology = Some(topology);
+        self.caches.last_topology = Some(topology);
 
         MapContents {
             ipcache,
@@ -128,9 +128,9 @@ impl Mesh {
     /// call [`Mesh::recompute`] first.
     pub fn pass(&mut self, actual: &MapContents) -> Pass {
         self.partial_pass(actual).unwrap_or_else(|| {
-            let writes = self
-                .desired()
-                .writes_within(actual, self.complete, &self.limits);
+            let writes =
+                self.desired()
+                    .writes_within(actual, self.records.complete, &self.settings.limits);
             Pass {
                 writes,
                 scope: PassScope::Everything,
@@ -147,8 +147,12 @@ impl Mesh {
             address_problems,
             service_problems,
             ..
-        } = &self.last_pass;
-        let topology_problems = self.last_topology.iter().flat_map(Topology::problems);
+        } = &self.caches.last_pass;
+        let topology_problems = self
+            .caches
+            .last_topology
+            .iter()
+            .flat_map(Topology::problems);
         let problems = node_problems
             .iter()
             .chain(endpoint_problems)
@@ -158,7 +162,7 @@ impl Mesh {
 
     /// Runs an incremental pass. Returns `None` if everything has to be recomputed.
     fn partial_pass(&mut self, actual: &MapContents) -> Option<Pass> {
-        if !self.complete {
+        if !self.records.complete {
             return None;
         }
 
@@ -183,7 +187,7 @@ impl Mesh {
             difference.actual.services.clone_from(&actual.services);
             difference.actual.sources.clone_from(&actual.sources);
         }
-        self.last_topology = Some(topology);
+        self.caches.last_topology = Some(topology);
 
         // Only a full recomputation can tell whether these problems have been resolved.
         let may_be_solved = |problem: &Problem| {
@@ -199,15 +203,17 @@ impl Mesh {
         let mut services = changes
             .services
             .iter()
-            .filter_map(|name| self.services.get(name));
+            .filter_map(|name| self.records.services.get(name));
         let has_parts = !changes.nodes.is_empty()
             || changes.policies
             || changes.all_services
             || services.any(depends_on_local_backends);
         Some(Pass {
-            writes: difference
-                .desired
-                .writes_within(&difference.actual, true, &self.limits),
+            writes: difference.desired.writes_within(
+                &difference.actual,
+                true,
+                &self.settings.limits,
+            ),
             scope: if has_parts {
                 PassScope::Parts
             } else {
@@ -254,7 +260,7 @@ impl Mesh {
         changes
             .addresses
             .extend(changed_endpoints.map(|(address, _)| IpAddr::from(*address)));
-        changes.all_services |= self.host_ports() != self.last_pass.host_ports;
+        changes.all_services |= self.host_ports() != self.caches.last_pass.host_ports;
     }
 
     /// Adds the ipcache entries of the changed addresses to the difference. A local pod takes
@@ -280,7 +286,7 @@ impl Mesh {
 
             let node_entry = self
                 .ipcache(topology)
-                .entry_of_node(*ip, &self.node_addresses);
+                .entry_of_node(*ip, &self.observed.node_addresses);
             let entry = endpoints
                 .get(&address)
                 .map(ipcache::local_entry)
@@ -309,11 +315,14 @@ impl Mesh {
         let mut first_entry = None;
         let mut has_claims = false;
         let peers = self
+            .caches
             .block_users
             .of(ip)
-            .filter_map(|cluster| Some((cluster, &self.peers.get(cluster)?.records)));
+            .filter_map(|cluster| Some((cluster, &self.records.peers.get(cluster)?.records)));
 
-        for (cluster, records) in std::iter::once((&self.local.cluster, &self.own)).chain(peers) {
+        for (cluster, records) in
+            std::iter::once((&self.local.cluster, &self.records.own)).chain(peers)
+        {
             for key in keys {
                 let Some(owner) = records.ips().get(&key) else {
                     continue;
@@ -338,7 +347,7 @@ impl Mesh {
         difference: &mut Difference,
     ) -> Option<()> {
         if !changes.services.is_empty() && self.serves() {
-            let mut in_maps = std::mem::take(&mut self.services_in_maps);
+            let mut in_maps = std::mem::take(&mut self.caches.services_in_maps);
             let mut slow_start = std::mem::take(&mut self.slow_start);
             let peer_records = self.peer_records();
             let changed_frontends = self
@@ -347,17 +356,17 @@ impl Mesh {
                     changes
                         .services
                         .iter()
-                        .filter_map(|name| self.services.get_key_value(name)),
+                        .filter_map(|name| self.records.services.get_key_value(name)),
                     &changes.redefined,
                     &actual.services,
                     &mut in_maps,
                     &mut slow_start,
                 );
             if !changes.redefined.is_empty() {
-                slow_start.retain(|name| self.services.contains_key(name));
+                slow_start.retain(|name| self.records.services.contains_key(name));
             }
             self.slow_start = slow_start;
-            self.services_in_maps = in_maps;
+            self.caches.services_in_maps = in_maps;
 
             let ChangedFrontends {
                 frontends,
@@ -379,7 +388,8 @@ impl Mesh {
         let old_count = difference.actual.services.len();
         let new_count = difference.desired.services.len();
         let peak_count = actual.services.len() + new_count.saturating_sub(old_count);
-        (old_count == new_count || peak_count <= self.limits.for_services().services).then_some(())
+        (old_count == new_count || peak_count <= self.settings.limits.for_services().services)
+            .then_some(())
     }
 }
 

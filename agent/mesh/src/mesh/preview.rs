@@ -115,7 +115,7 @@ impl Mesh {
     ) -> Result<Preview, RecordError> {
         let topology = self.current_topology();
         let node = self.this_node();
-        let mut pods = self.last_pods.clone();
+        let mut pods = self.records.last_pods.clone();
         let mut subject =
             |(address, identity)| self.subject_at(address, identity, node.as_ref(), &mut pods);
         let local_ends: Vec<_> = connections
@@ -229,7 +229,11 @@ impl Mesh {
             return Some(HOST.clone());
         }
 
-        let running_pod = self.endpoints.get(&address).map(|endpoint| &endpoint.pod);
+        let running_pod = self
+            .observed
+            .endpoints
+            .get(&address)
+            .map(|endpoint| &endpoint.pod);
         if let Some(pod) =
             running_pod.filter(|pod| pods.get(pod).is_some_and(|pod| pod.identity == identity))
         {
@@ -322,7 +326,7 @@ impl Mesh {
             protocol,
             port,
         };
-        if *subject == *HOST && packet.is_exempt(exemptions, self.ports, direction, peer) {
+        if *subject == *HOST && packet.is_exempt(exemptions, self.settings.ports, direction, peer) {
             return (Effect::Allowed, Vec::new());
         }
 
@@ -363,7 +367,7 @@ impl Mesh {
             .get(&set)
             .and_then(|proxied| proxied.find(&lookup(peer), &[], self.identity_bits()));
         if allowed.is_some_and(|allowed| allowed.is_authenticated)
-            && self.proxy_rules.trust_domain(peer).is_none()
+            && self.caches.proxy_rules.trust_domain(peer).is_none()
         {
             return (
                 Effect::Dropped,

@@ -15,12 +15,13 @@ use crate::{MapContents, NodeRef, Routing};
 
 impl Mesh {
     pub const fn routing(&self) -> &Arc<Routing> {
-        &self.routing
+        &self.records.routing
     }
 
     /// Returns the Gateways that this node should serve, each with the name of its pod.
     pub fn gateway_pods(&self) -> impl Iterator<Item = (&NamespacedName, NamespacedName)> {
-        self.routing
+        self.records
+            .routing
             .gateways
             .keys()
             .filter_map(|name| Some((name, Gateway::pod(name, &self.local.node)?)))
@@ -28,15 +29,19 @@ impl Mesh {
 
     /// Returns each address of this node's pods in ascending order, with the index of the pod's interface.
     pub fn pod_interfaces(&self) -> impl Iterator<Item = (IpAddr, u32)> {
-        self.endpoints
+        self.observed
+            .endpoints
             .iter()
             .map(|(address, endpoint)| (*address, endpoint.interface))
     }
 
     /// Returns the pods whose namespace has routes for services of other namespaces, by interface index, with the routed ports.
     pub fn consumer_pods(&self) -> BTreeMap<u32, &BTreeSet<BackendPort>> {
-        let needs = self.route_needs.get_or_init(|| self.routing.needs());
-        let pods = self.endpoints.values().filter_map(|endpoint| {
+        let needs = self
+            .caches
+            .route_needs
+            .get_or_init(|| self.records.routing.needs());
+        let pods = self.observed.endpoints.values().filter_map(|endpoint| {
             let ports = needs.consumers.get(&endpoint.pod.namespace)?;
             Some((endpoint.interface, ports))
         });
@@ -45,7 +50,7 @@ impl Mesh {
 
     /// Returns the keys of the map `ROUTE_CONSUMERS`, for the services of the last pass.
     pub fn route_consumers(&self) -> BTreeSet<RouteConsumer> {
-        let ids = self.services_in_maps.ids();
+        let ids = self.caches.services_in_maps.ids();
         let consumers = self
             .consumer_pods()
             .into_iter()
@@ -73,15 +78,15 @@ impl Mesh {
     }
 
     fn current_balanced_services(&self, actual: &MapContents) -> BalancedServices {
-        let has_pods = !self.endpoints.is_empty();
+        let has_pods = !self.observed.endpoints.is_empty();
         let is_in_mesh = self.is_in_mesh();
-        let ids = self.services_in_maps.ids();
+        let ids = self.caches.services_in_maps.ids();
 
         let consumed_ports: BTreeSet<&BackendPort> =
             self.consumer_pods().into_values().flatten().collect();
         let consumed_services: BTreeSet<_> =
             consumed_ports.iter().map(|port| &port.service).collect();
-        let services = self.services.iter().filter(|(name, service)| {
+        let services = self.records.services.iter().filter(|(name, service)| {
             has_pods && (service.balance.per_request.is_some() || consumed_services.contains(name))
         });
         let services =
@@ -96,13 +101,19 @@ impl Mesh {
         }
 
         // Resolve the backends of all routes, for each IP family that the pods of this node use.
-        let needs = self.route_needs.get_or_init(|| self.routing.needs());
+        let needs = self
+            .caches
+            .route_needs
+            .get_or_init(|| self.records.routing.needs());
         let topology = self.current_topology();
         let peer_records = self.peer_records();
         let parts = self.service_parts(&topology, &peer_records);
-        let families = [true, false]
-            .into_iter()
-            .filter(|is_ipv4| self.endpoints.keys().any(|ip| ip.is_ipv4() == *is_ipv4));
+        let families = [true, false].into_iter().filter(|is_ipv4| {
+            self.observed
+                .endpoints
+                .keys()
+                .any(|ip| ip.is_ipv4() == *is_ipv4)
+        });
         let targets = families.flat_map(|is_ipv4| {
             needs.backends.iter().map(move |port| RouteTarget {
                 port: port.clone(),
@@ -113,13 +124,14 @@ impl Mesh {
             let service = ids
                 .get(&target.port.service)
                 .copied()
-                .zip(self.services.get(&target.port.service));
+                .zip(self.records.services.get(&target.port.service));
             let route_backends = service
                 .and_then(|service| parts.route_backends(&target, service, actual, &is_in_mesh));
             (target, route_backends.unwrap_or_default())
         });
 
         let pod_namespaces = self
+            .observed
             .endpoints
             .iter()
             .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()))
@@ -135,8 +147,8 @@ impl Mesh {
             backends: backends.collect(),
             gateways,
             pod_namespaces,
-            unreachable: node_numbers(&self.reachability.unreachable),
-            lost: node_numbers(&self.reachability.lost),
+            unreachable: node_numbers(&self.observed.reachability.unreachable),
+            lost: node_numbers(&self.observed.reachability.lost),
             ..BalancedServices::default()
         }
     }
@@ -144,6 +156,7 @@ impl Mesh {
     fn gateway_endpoints(&self) -> BTreeMap<NamespacedName, GatewayEndpoint> {
         let gateways = self.gateway_pods().filter_map(|(name, pod)| {
             let pod_endpoints = self
+                .observed
                 .endpoints
                 .iter()
                 .filter(|(_, endpoint)| endpoint.pod == pod);

@@ -45,7 +45,7 @@ impl Mesh {
         port: u16,
     ) -> Result<SocketAddr, ServiceAddressError> {
         let name = || service.clone();
-        let record = self.services.get(service);
+        let record = self.records.services.get(service);
         let record = record.ok_or_else(|| ServiceAddressError::Unknown {
             service: name(),
             cluster: self.local.cluster.clone(),

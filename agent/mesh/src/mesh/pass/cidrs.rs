@@ -22,7 +22,7 @@ impl Mesh {
         nodes: impl Iterator<Item = &'a MeshNode>,
     ) -> (Cidrs, BTreeMap<Address, Address>) {
         let nodes: Vec<_> = self.with_numbers(nodes).collect();
-        let mut cidrs = self.last_pass.cidr_records.clone();
+        let mut cidrs = self.caches.last_pass.cidr_records.clone();
         cidrs.extend(
             nodes
                 .iter()
@@ -43,7 +43,7 @@ impl Mesh {
     fn announced_keys(&self) -> impl Iterator<Item = CidrKey> {
         let served = self
             .serves()
-            .then_some(&self.services)
+            .then_some(&self.records.services)
             .into_iter()
             .flat_map(BTreeMap::values);
         let announced = served.flat_map(|service| &service.external.announced);
@@ -65,10 +65,13 @@ impl Mesh {
         }: &mut Difference,
     ) {
         let new_cidrs: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
-        let ranges = old_cidrs.union(&new_cidrs).chain(&self.service_cidrs);
+        let ranges = old_cidrs
+            .union(&new_cidrs)
+            .chain(&self.records.service_cidrs);
         let mut keys: BTreeSet<CidrKey> = ranges.copied().map(cidr_key).collect();
         keys.extend(
-            self.last_pass
+            self.caches
+                .last_pass
                 .cidr_records
                 .keys()
                 .copied()
@@ -101,7 +104,7 @@ impl Mesh {
             .filter(|key| !actual.ip_blocks.contains_key(key))
             .count();
         if (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks)
-            <= self.limits.cidrs
+            <= self.settings.limits.cidrs
         {
             actual_part.cidrs = keys
                 .iter()

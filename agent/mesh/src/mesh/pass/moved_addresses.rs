@@ -24,12 +24,12 @@ impl Mesh {
         actual: &MapContents,
         difference: &mut Difference,
     ) -> Option<(Topology, Vec<NodeChange>)> {
-        let mut topology = self.last_topology.take()?;
+        let mut topology = self.caches.last_topology.take()?;
         let mut nodes = Vec::new();
         let mut cidrs = self.changed_cluster_ips(changes);
 
         if !changes.nodes.is_empty() || !cidrs.is_empty() {
-            if self.last_pass.has_cidr_records {
+            if self.caches.last_pass.has_cidr_records {
                 return None;
             }
 
@@ -40,7 +40,8 @@ impl Mesh {
             }
 
             // For many addresses, one pass over all records is faster.
-            let limit = (actual.ipcache.len() / (1 + self.peers.len())).max(MIN_ADDRESS_LIMIT);
+            let limit =
+                (actual.ipcache.len() / (1 + self.records.peers.len())).max(MIN_ADDRESS_LIMIT);
             if cidrs.len() > limit {
                 return None;
             }
@@ -113,10 +114,14 @@ impl Mesh {
 
     /// The addresses in `cidr` that have a record in any cluster.
     fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
-        let peers = self.block_users.within(Range::prefix(cidr)).into_iter();
+        let peers = self
+            .caches
+            .block_users
+            .within(Range::prefix(cidr))
+            .into_iter();
         let clusters = peers
             .filter_map(|cluster| self.records_of(cluster))
-            .chain([&self.own]);
+            .chain([&self.records.own]);
         clusters.flat_map(move |records| records.addresses_within(cidr))
     }
 
@@ -125,7 +130,11 @@ impl Mesh {
         let mut cluster_ips = BTreeSet::new();
         for (name, old_service) in &changes.redefined {
             let old_addresses = old_service.as_ref().map(|service| &service.addresses);
-            let new_addresses = self.services.get(name).map(|service| &service.addresses);
+            let new_addresses = self
+                .records
+                .services
+                .get(name)
+                .map(|service| &service.addresses);
             if old_addresses != new_addresses {
                 let addresses = old_addresses.into_iter().chain(new_addresses).flatten();
                 cluster_ips.extend(addresses.map(|address| IpPrefix::host(*address)));
@@ -146,7 +155,7 @@ impl Mesh {
             actual: actual_part,
         }: &mut Difference,
     ) -> Option<()> {
-        if !self.last_pass.node_problems.is_empty() {
+        if !self.caches.last_pass.node_problems.is_empty() {
             return None;
         }
 
@@ -220,6 +229,7 @@ impl Mesh {
         // A service at the address of a changed node may get or lose reserved ports.
         let ranges = ranges_of(&cidrs);
         changes.all_services |= self
+            .caches
             .services_in_maps
             .addresses()
             .any(|address| ranges.contains(address));
@@ -229,13 +239,14 @@ impl Mesh {
 
     fn add_services_with_moved_backends(&self, changes: &mut Changes) {
         let moved_ranges = ranges_of(&changes.moved);
-        let local_services = self.services.iter();
+        let local_services = self.records.services.iter();
         let local_services = local_services.filter(|(_, service)| {
             service
                 .all_backends()
                 .any(|(ip, _)| moved_ranges.contains(*ip))
         });
         let remote_services = self
+            .records
             .peers
             .values()
             .flat_map(|peer| peer.records.services_with_backends_in(&moved_ranges));
@@ -247,7 +258,7 @@ impl Mesh {
             changes.policies |= self.policies.refer_to(name);
             changes
                 .services
-                .insert(crate::mesh::changes::local_name(&self.services, name).clone());
+                .insert(crate::mesh::changes::local_name(&self.records.services, name).clone());
         }
     }
 }

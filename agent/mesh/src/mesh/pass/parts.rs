@@ -22,7 +22,7 @@ use crate::{Mesh, OtherCni, Problem, ServiceSpec, policy};
 impl Mesh {
     pub(super) fn node_entry(&self, node: &MeshNode) -> NodeEntry {
         let limits = [
-            self.path_mtus.get(&node.name.cluster),
+            self.observed.path_mtus.get(&node.name.cluster),
             self.encryption.mtu(node),
         ];
         NodeEntry {
@@ -42,12 +42,15 @@ impl Mesh {
     /// Assigns numbers to new nodes, and computes the `NODES` map.
     pub(super) fn number_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeNumber, NodeEntry> {
         let others: Vec<_> = self.other_nodes(topology).collect();
-        let without_number = self.numbers.assign(&others, !self.complete).into_iter();
+        let without_number = self
+            .numbers
+            .assign(&others, !self.records.complete)
+            .into_iter();
         let problem = |node: &MeshNode| Problem::NoNodeNumber {
             node: node.name.clone(),
             limit: NODES_LEN - 1,
         };
-        self.last_pass.node_problems = without_number.map(problem).collect();
+        self.caches.last_pass.node_problems = without_number.map(problem).collect();
 
         self.with_numbers(topology.nodes())
             .map(|(number, node)| (number, self.node_entry(node)))
@@ -61,7 +64,7 @@ impl Mesh {
         endpoints: &BTreeMap<Address, Endpoint>,
     ) -> BTreeMap<Address, IpcacheEntry> {
         let mut ipcache = self.ipcache(topology);
-        ipcache.add_nodes(&self.node_addresses);
+        ipcache.add_nodes(&self.observed.node_addresses);
         let pods = endpoints
             .iter()
             .filter(|(address, _)| **address != Endpoint::HOST_KEY);
@@ -79,9 +82,9 @@ impl Mesh {
             problems,
             ..
         } = ipcache;
-        self.last_pass.cidr_records = cidrs;
-        self.last_pass.has_cidr_records = has_cidr_records;
-        self.last_pass.address_problems = problems;
+        self.caches.last_pass.cidr_records = cidrs;
+        self.caches.last_pass.has_cidr_records = has_cidr_records;
+        self.caches.last_pass.address_problems = problems;
         addresses
     }
 
@@ -91,22 +94,30 @@ impl Mesh {
         topology: &Topology,
     ) -> (BTreeMap<ServiceKey, ServiceSpec>, BTreeSet<SourceKey>) {
         if !self.serves() {
-            self.services_in_maps = ServicesInMaps::default();
-            self.last_pass.service_problems = Vec::new();
-            self.last_pass.host_ports = Vec::new();
+            self.caches.services_in_maps = ServicesInMaps::default();
+            self.caches.last_pass.service_problems = Vec::new();
+            self.caches.last_pass.host_ports = Vec::new();
             return Default::default();
         }
 
         let mut slow_start = std::mem::take(&mut self.slow_start);
         let peer_records = self.peer_records();
         let parts = self.service_parts(topology, &peer_records);
-        let (mut services, sources, mut problems, in_maps) =
-            parts.frontends(&self.services, self.limits, &mut slow_start);
+        let (mut services, sources, mut problems, in_maps) = parts.frontends(
+            &self.records.services,
+            self.settings.limits,
+            &mut slow_start,
+        );
 
         let is_out_of_range = |key: &&ServiceKey| {
-            key.is_node_port() && !self.ports.node_ports.contains(u16::from_be_bytes(key.port))
+            key.is_node_port()
+                && !self
+                    .settings
+                    .ports
+                    .node_ports
+                    .contains(u16::from_be_bytes(key.port))
         };
-        let range = self.ports.node_ports;
+        let range = self.settings.ports.node_ports;
         problems.extend(
             services
                 .keys()
@@ -124,27 +135,32 @@ impl Mesh {
             .filter(|node| self.local.is_this_node(&node.name));
         let node_ips = this_node
             .flat_map(MeshNode::underlay_addresses)
-            .chain(self.node_addresses.iter().copied());
+            .chain(self.observed.node_addresses.iter().copied());
         // Other programs may have cluster IPs on an interface of the node, such as the IPVS mode of kube-proxy.
-        let node_ips =
-            node_ips.filter(|ip| !self.service_cidrs.iter().any(|cidr| cidr.contains(*ip)));
+        let node_ips = node_ips.filter(|ip| {
+            !self
+                .records
+                .service_cidrs
+                .iter()
+                .any(|cidr| cidr.contains(*ip))
+        });
         let node = host_ports::ThisNode {
             addresses: node_ips.collect(),
             reserved: parts.reserved,
             cluster: self.local.id.get(),
-            limit: self.limits.services,
+            limit: self.settings.limits.services,
         };
         problems.extend(host_ports::add_to(
             &mut services,
-            &self.endpoints,
-            &self.last_pods,
+            &self.observed.endpoints,
+            &self.records.last_pods,
             node,
         ));
 
         self.slow_start = slow_start;
-        self.services_in_maps = in_maps;
-        self.last_pass.service_problems = problems;
-        self.last_pass.host_ports = self.host_ports();
+        self.caches.services_in_maps = in_maps;
+        self.caches.last_pass.service_problems = problems;
+        self.caches.last_pass.host_ports = self.host_ports();
         (services, sources)
     }
 
@@ -155,19 +171,29 @@ impl Mesh {
         services: &BTreeMap<ServiceKey, ServiceSpec>,
     ) -> BTreeMap<ServiceKey, ServiceSpec> {
         let others = nodes.filter(|node| !self.local.is_this_node(&node.name));
-        node_ports::node_marks(&self.local.cluster, others, self.localhosts, services)
+        node_ports::node_marks(
+            &self.local.cluster,
+            others,
+            self.settings.localhosts,
+            services,
+        )
     }
 
     /// The host ports of this node, each with address and name of its pod.
     pub(super) fn host_ports(&self) -> Vec<(IpAddr, NamespacedName, HostPort)> {
-        let ports = self.endpoints.iter().flat_map(|(address, endpoint)| {
-            let ports = self
-                .last_pods
-                .get(&endpoint.pod)
-                .into_iter()
-                .flat_map(|pod| &pod.host_ports);
-            ports.map(|port| (*address, endpoint.pod.clone(), *port))
-        });
+        let ports = self
+            .observed
+            .endpoints
+            .iter()
+            .flat_map(|(address, endpoint)| {
+                let ports = self
+                    .records
+                    .last_pods
+                    .get(&endpoint.pod)
+                    .into_iter()
+                    .flat_map(|pod| &pod.host_ports);
+                ports.map(|port| (*address, endpoint.pod.clone(), *port))
+            });
         ports.collect()
     }
 
@@ -186,7 +212,7 @@ impl Mesh {
             return addresses;
         }
 
-        for (cluster, peer) in &self.peers {
+        for (cluster, peer) in &self.records.peers {
             let backends = peer
                 .records
                 .service(name)
@@ -206,8 +232,9 @@ impl Mesh {
     fn endpoint_problems(&self) -> Vec<Problem> {
         // The set reports a pod with two addresses only once.
         let mut problems = BTreeSet::new();
-        for endpoint in self.endpoints.values() {
+        for endpoint in self.observed.endpoints.values() {
             let Some(identity) = self
+                .records
                 .last_pods
                 .get(&endpoint.pod)
                 .map(|pod| NumericIdentity(pod.identity))
@@ -217,7 +244,7 @@ impl Mesh {
                 });
                 continue;
             };
-            if !self.own.identities().contains_key(&identity) {
+            if !self.records.own.identities().contains_key(&identity) {
                 let pod = endpoint.pod.clone();
                 problems.insert(Problem::UnknownLabels {
                     pod,
@@ -234,11 +261,11 @@ impl Mesh {
         &mut self,
         topology: &Topology,
     ) -> (BTreeMap<Address, Endpoint>, policy::RuleMaps) {
-        self.last_pass.endpoint_problems = self.endpoint_problems();
+        self.caches.last_pass.endpoint_problems = self.endpoint_problems();
 
         let mut policies = std::mem::take(&mut self.policies);
         let (rules_by_subject, policy) =
-            self.rule_sets_of(&mut policies, &self.last_pods, topology);
+            self.rule_sets_of(&mut policies, &self.records.last_pods, topology);
         self.policies = policies;
 
         let endpoint_with_rules = |name: &NamespacedName| {
@@ -265,14 +292,17 @@ impl Mesh {
         };
 
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
-        let pods = self.endpoints.iter().filter_map(|(ip, endpoint)| {
+        let pods = self.observed.endpoints.iter().filter_map(|(ip, endpoint)| {
             let entry = Endpoint {
                 interface: endpoint.interface,
                 mac: endpoint.mac,
                 host_mac: endpoint.host_mac,
                 id: endpoint.id,
                 flags: flag(endpoint.is_audited, Endpoint::AUDIT)
-                    | flag(self.other_cni == OtherCni::Migration, Endpoint::AUDIT_WORLD)
+                    | flag(
+                        self.settings.other_cni == OtherCni::Migration,
+                        Endpoint::AUDIT_WORLD,
+                    )
                     | flag(endpoint.is_rate_limited, Endpoint::RATE_LIMITED),
                 ..endpoint_with_rules(&endpoint.pod)?
             };
@@ -288,7 +318,7 @@ impl Mesh {
         let endpoints = pods.chain(host.map(|host| (Endpoint::HOST_KEY, host)));
         let endpoints = endpoints.collect();
 
-        self.proxy_rules = Arc::new(self.policies.proxy_rules(
+        self.caches.proxy_rules = Arc::new(self.policies.proxy_rules(
             &endpoints,
             self.identity_bits(),
             self.trust_domains(),
@@ -308,6 +338,7 @@ impl Mesh {
         topology: &Topology,
     ) -> (BTreeMap<Subject, EndpointRules>, policy::RuleMaps) {
         let referenced_services = self
+            .records
             .services
             .iter()
             .filter(|(name, _)| policies.refer_to(name));
@@ -317,9 +348,10 @@ impl Mesh {
 
         let context = policy::PolicyContext {
             local: &self.local,
-            pods: &self.pods,
-            records: &self.own,
+            pods: &self.records.pods,
+            records: &self.records.own,
             peers: self
+                .records
                 .peers
                 .iter()
                 .map(|(cluster, peer)| (cluster, &peer.records))
@@ -327,8 +359,8 @@ impl Mesh {
             topology,
             backends,
             pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6]
-                .map(|is_in_family| self.endpoints.keys().any(is_in_family)),
-            limits: self.limits,
+                .map(|is_in_family| self.observed.endpoints.keys().any(is_in_family)),
+            limits: self.settings.limits,
         };
         policies.rule_sets_of(pods, &context)
     }

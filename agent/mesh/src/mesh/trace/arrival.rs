@@ -18,7 +18,7 @@ impl Mesh {
         request: Option<&Request>,
     ) -> Vec<Step> {
         let mut steps = Vec::new();
-        let packet = &to_host_port(maps, self.ports, *packet);
+        let packet = &to_host_port(maps, self.settings.ports, *packet);
         let FirstPacket {
             source,
             destination,
@@ -43,7 +43,11 @@ impl Mesh {
 
         let address = IpAddr::from(destination);
         let endpoint = maps.endpoint(&destination);
-        let pod = self.endpoints.get(&address).map(|endpoint| &endpoint.pod);
+        let pod = self
+            .observed
+            .endpoints
+            .get(&address)
+            .map(|endpoint| &endpoint.pod);
         steps.push(match (endpoint, pod) {
             (Some(endpoint), Some(pod)) => {
                 self.policy_step(maps, pod, &endpoint, Direction::Ingress, packet, sender)

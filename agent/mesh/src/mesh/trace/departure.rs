@@ -29,7 +29,11 @@ impl Mesh {
     /// whether the node uses direct routing instead of tunnels.
     pub fn depart(&self, maps: &impl LiveMaps, is_direct: bool, question: &Question) -> Departure {
         if let Sender::Pod(pod) = &question.sender
-            && !self.endpoints.values().any(|endpoint| endpoint.pod == *pod)
+            && !self
+                .observed
+                .endpoints
+                .values()
+                .any(|endpoint| endpoint.pod == *pod)
         {
             let text = format!("pod {pod} has no network interface on this node");
             let advice = "check that the pod runs; if it does, look at the log of the node's agent";
@@ -258,6 +262,7 @@ impl Mesh {
         match sender {
             Sender::Pod(pod) => {
                 let pod_endpoints = self
+                    .observed
                     .endpoints
                     .iter()
                     .filter(|(_, endpoint)| endpoint.pod == *pod);
@@ -295,7 +300,7 @@ impl Mesh {
 
         if let Some(node) = &way.node
             && !self.local.is_this_node(node)
-            && !self.reachability.is_reachable(node)
+            && !self.observed.reachability.is_reachable(node)
         {
             let text = format!("node {node} does not answer the health probes of this node");
             let advice = format!(
@@ -304,7 +309,7 @@ impl Mesh {
                     _ if is_encrypted => " (WireGuard, UDP port 51871)".to_owned(),
                     Ok(Route::Tunnel(_)) => format!(
                         " ({}, UDP port {})",
-                        self.ports.tunnel_protocol, self.ports.tunnel
+                        self.settings.ports.tunnel_protocol, self.settings.ports.tunnel
                     ),
                     _ => String::new(),
                 }
@@ -313,7 +318,7 @@ impl Mesh {
         }
 
         if let Some(node) = way.node.as_ref()
-            && let Some(fault) = self.quality.degraded.get(node)
+            && let Some(fault) = self.observed.quality.degraded.get(node)
         {
             let text = format!(
                 "the path to node {node} is {}, so that connections may time out",
@@ -329,7 +334,7 @@ impl Mesh {
         let limit = way
             .node
             .as_ref()
-            .and_then(|node| self.path_mtus.get(&node.cluster));
+            .and_then(|node| self.observed.path_mtus.get(&node.cluster));
         let limit = limit
             .map(|mtu| format!("; the path forwards packets of up to {mtu} bytes"))
             .unwrap_or_default();

@@ -42,7 +42,7 @@ impl Mesh {
             }
             Destination::Pod { cluster, pod } => match self.pod_address(cluster, pod) {
                 Some(address) => self.at_address(maps, question, address, None),
-                None if cluster != local && !self.peers.contains_key(cluster) => {
+                None if cluster != local && !self.records.peers.contains_key(cluster) => {
                     self.not_connected(cluster)
                 }
                 None => {
@@ -60,12 +60,15 @@ impl Mesh {
             },
             Destination::Node(node) => {
                 match self
+                    .caches
                     .last_topology
                     .as_ref()
                     .and_then(|topology| topology.node(node))
                 {
                     Some(mesh_node) => self.at_address(maps, question, mesh_node.underlay, None),
-                    None if node.cluster != *local && !self.peers.contains_key(&node.cluster) => {
+                    None if node.cluster != *local
+                        && !self.records.peers.contains_key(&node.cluster) =>
+                    {
                         self.not_connected(&node.cluster)
                     }
                     None => fail(
@@ -92,6 +95,7 @@ impl Mesh {
     ) -> Option<IpAddr> {
         if *cluster == self.local.cluster {
             let pod_endpoints = self
+                .observed
                 .endpoints
                 .iter()
                 .filter(|(_, endpoint)| endpoint.pod == *pod);
@@ -116,7 +120,7 @@ impl Mesh {
     ) -> Resolved {
         let Question { protocol, port, .. } = *question;
         let address = Address::from(address.to_canonical());
-        let Some(service) = service_at(maps, self.ports, address, port, protocol) else {
+        let Some(service) = service_at(maps, self.settings.ports, address, port, protocol) else {
             return (Vec::new(), vec![(address, port)]);
         };
 
@@ -186,12 +190,12 @@ impl Mesh {
         let local = &self.local.cluster;
         let cluster = cluster.filter(|cluster| *cluster != local);
         if let Some(other) = cluster
-            && !self.peers.contains_key(other)
+            && !self.records.peers.contains_key(other)
         {
             return self.not_connected(other);
         }
 
-        let Some(service) = self.services.get(name) else {
+        let Some(service) = self.records.services.get(name) else {
             let text = format!(
                 "cluster {local} has no service {name}, by which its pods could call the backends"
             );
@@ -308,13 +312,13 @@ impl Mesh {
 
     /// Returns the node of an address, if it belongs to the mesh.
     pub(super) fn node_of_address(&self, address: IpAddr) -> Option<NodeRef> {
-        if self.endpoints.contains_key(&address) {
+        if self.observed.endpoints.contains_key(&address) {
             return Some(NodeRef {
                 cluster: self.local.cluster.clone(),
                 node: self.local.node.clone(),
             });
         }
-        let topology = self.last_topology.as_ref()?;
+        let topology = self.caches.last_topology.as_ref()?;
         self.clusters().find_map(|(cluster, records)| {
             node_of(topology, cluster, records, address)
                 .ok()

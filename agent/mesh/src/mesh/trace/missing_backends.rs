@@ -14,7 +14,7 @@ impl Mesh {
         cluster: Option<&ClusterName>,
         has_others: bool,
     ) -> (String, String) {
-        let named_service = name.and_then(|name| Some((name, self.services.get(name)?)));
+        let named_service = name.and_then(|name| Some((name, self.records.services.get(name)?)));
         let Some((name, service)) = named_service else {
             return (
                 "has no backend".to_owned(),
@@ -47,7 +47,7 @@ impl Mesh {
         }
 
         let text = format!("has no healthy backend: {}", local_backends(service, local));
-        let peer_with_backends = self.peers.iter().find(|(_, peer)| {
+        let peer_with_backends = self.records.peers.iter().find(|(_, peer)| {
             peer.records
                 .service(name)
                 .is_some_and(|service| service.backend_count() > 0)
@@ -62,8 +62,8 @@ impl Mesh {
             _ => format!("check the pods that Service {name} selects, and their readiness"),
         };
 
-        let peers_text = if service.global && !self.peers.is_empty() {
-            let clusters: Vec<_> = self.peers.keys().map(ToString::to_string).collect();
+        let peers_text = if service.global && !self.records.peers.is_empty() {
+            let clusters: Vec<_> = self.records.peers.keys().map(ToString::to_string).collect();
             format!(
                 ", and {} {} none",
                 clusters.join(", "),
@@ -87,6 +87,7 @@ impl Mesh {
         has_others: bool,
     ) -> (String, String) {
         let remote_service = self
+            .records
             .peers
             .get(cluster)
             .and_then(|peer| peer.records.service(name));

@@ -33,7 +33,7 @@ impl Mesh {
             return Vec::new();
         };
 
-        let tables = RouteTables::new(&self.routing);
+        let tables = RouteTables::new(&self.records.routing);
         let (target, authority) = match &question.request {
             Some(Request::Http {
                 method,
@@ -61,7 +61,7 @@ impl Mesh {
         });
 
         // Use the routes of the Gateway behind the service, or else the routes of the service itself.
-        let mut gateways = self.routing.gateways.iter();
+        let mut gateways = self.records.routing.gateways.iter();
         let gateway = gateways.find(|(name, gateway)| {
             name.namespace == called.service.namespace
                 && gateway.service == called.service.name.as_str()
@@ -135,10 +135,14 @@ impl Mesh {
 
     fn called_port(&self, question: &Question) -> Option<BackendPort> {
         let (name, service) = match &question.destination {
-            _ if self.routing.routes.is_empty() && self.routing.gateways.is_empty() => return None,
-            Destination::Service { service, .. } => self.services.get_key_value(service)?,
+            _ if self.records.routing.routes.is_empty()
+                && self.records.routing.gateways.is_empty() =>
+            {
+                return None;
+            }
+            Destination::Service { service, .. } => self.records.services.get_key_value(service)?,
             Destination::Address(address) | Destination::Host(_, address) => {
-                self.services.iter().find(|(_, service)| {
+                self.records.services.iter().find(|(_, service)| {
                     service.addresses.contains(address)
                         || service.external.addresses.contains(address)
                 })?

@@ -76,7 +76,7 @@ impl Mesh {
         peer: u32,
     ) -> Option<Step> {
         let host = maps.endpoint(&Endpoint::HOST_KEY)?;
-        if packet.is_exempt(&self.hosts.exemptions, self.ports, direction, peer) {
+        if packet.is_exempt(&self.hosts.exemptions, self.settings.ports, direction, peer) {
             let kind = if direction == Direction::Ingress {
                 StepKind::Ingress
             } else {
@@ -344,7 +344,11 @@ impl Mesh {
     ) -> Option<MissingRule> {
         const PROTOCOLS_WITH_PORTS: [u8; 3] = [TCP, UDP, SCTP];
 
-        let record = self.last_pods.get(pod).or_else(|| self.pods.get(pod))?;
+        let record = self
+            .records
+            .last_pods
+            .get(pod)
+            .or_else(|| self.records.pods.get(pod))?;
         let labels = self.identity_labels(record.identity)?;
         let value =
             |labels: &Labels, key: &str| labels.get(key).map(|label| label.value().to_owned());

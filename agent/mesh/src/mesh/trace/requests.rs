@@ -45,7 +45,7 @@ impl Mesh {
 
         let Some(untrusted) = [pod_identity, peer]
             .into_iter()
-            .find(|identity| self.proxy_rules.trust_domain(*identity).is_none())
+            .find(|identity| self.caches.proxy_rules.trust_domain(*identity).is_none())
         else {
             return Step::passed(
                 StepKind::Mtls,
@@ -85,7 +85,7 @@ impl Mesh {
             protocol: packet.protocol,
             port: packet.port.to_be_bytes(),
         };
-        let set = self.proxy_rules.rule_sets.get(&set.0)?;
+        let set = self.caches.proxy_rules.rule_sets.get(&set.0)?;
         Some((set, set.find(&lookup, &[], self.identity_bits())?))
     }
 
