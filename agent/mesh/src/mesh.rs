@@ -7,15 +7,13 @@ mod block_users;
 mod changes;
 mod edge;
 mod encryption;
-mod faults;
+mod explain;
 mod fences;
 mod hosts;
 mod other_cni;
 mod pass;
-mod preview;
 mod proxied_services;
 mod service_address;
-mod trace;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +51,8 @@ pub use authentication::WantedCertificates;
 use block_users::BlockUsers;
 use changes::Changes;
 pub use edge::ReturnProbe;
-pub use faults::{ClusterPart, Part, UnknownPart};
+pub use explain::faults::{ClusterPart, Part, UnknownPart};
+pub use explain::preview::{ChangedVerdict, Effect, Preview, SeenConnection};
 use fences::Epochs;
 pub use fences::Fences;
 pub use hosts::HostSettings;
@@ -61,16 +60,14 @@ use hosts::Hosts;
 pub use other_cni::OtherCni;
 use other_cni::UnmanagedPods;
 use pass::LastPass;
-pub use preview::{ChangedVerdict, Effect, Preview, SeenConnection};
 
 use crate::names::{LocalEndpoint, LocalNode};
+pub use explain::trace::{
+    Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, NextHop,
+    Obstacle, PolicyFinding, Question, Sender, Step, StepKind, Way,
+};
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
-pub use trace::inquiries::PolicyFinding;
-pub use trace::{
-    Arrival, Departure, Destination, FirstPacket, LiveMaps, MissingPeer, MissingRule, NextHop,
-    Obstacle, Question, Sender, Step, StepKind, Way,
-};
 
 /// Collects the records of all clusters and computes the map contents of this node.
 #[derive(Clone, Debug)]
@@ -448,6 +445,19 @@ impl Mesh {
         self.observed.address_conflicts = conflicts;
     }
 
+    /// Sets the services that lose their backends in a cluster, for a drill. Returns whether that has changed.
+    pub fn set_withdrawn<'a>(&mut self, parts: impl Iterator<Item = &'a ClusterPart>) -> bool {
+        let withdrawn = parts.filter_map(|ClusterPart { cluster, part }| match part {
+            Part::Service(service) => Some((service.clone(), cluster.clone())),
+            Part::AllNodes | Part::Node(_) => None,
+        });
+        let has_changed = self.traffic.set_withdrawn(withdrawn.collect());
+        if has_changed {
+            self.note_traffic();
+        }
+        has_changed
+    }
+
     /// Sets the time in milliseconds since 1970. Shares of traffic depend on it while an operator shifts traffic,
     /// and after a backend has become healthy.
     pub fn set_time(&mut self, now: i64) {
@@ -722,6 +732,11 @@ impl Mesh {
             self.service_parts(topology, &no_peers)
                 .announced_here(&self.records.services, &gateways),
         )
+    }
+
+    /// Number of identity bits below the cluster ID.
+    pub(crate) const fn identity_bits(&self) -> u32 {
+        self.local.id.max_clusters().local_bits()
     }
 
     /// The records of all clusters: first this cluster, then others by name.

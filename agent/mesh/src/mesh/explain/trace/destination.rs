@@ -305,11 +305,6 @@ impl Mesh {
         cluster.map_or_else(|| format!("with ID {id}"), |(name, _)| name.to_string())
     }
 
-    /// Number of identity bits below the cluster ID.
-    pub(crate) const fn identity_bits(&self) -> u32 {
-        self.local.id.max_clusters().local_bits()
-    }
-
     /// Returns the node of an address, if it belongs to the mesh.
     pub(super) fn node_of_address(&self, address: IpAddr) -> Option<NodeRef> {
         if self.observed.endpoints.contains_key(&address) {

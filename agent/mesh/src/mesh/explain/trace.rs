@@ -13,7 +13,7 @@ mod arrival;
 mod departure;
 mod destination;
 pub(super) mod first_packet;
-pub(super) mod inquiries;
+mod inquiries;
 mod missing_backends;
 mod next_hops;
 mod policies;
@@ -28,6 +28,7 @@ use landbridge_kvstore_schema::{ClusterName, NamespacedName};
 use crate::{AddressName, NearestRule, NodeRef, PolicyName, Request};
 
 pub use first_packet::{Arrival, FirstPacket, LiveMaps};
+pub use inquiries::PolicyFinding;
 pub use next_hops::NextHop;
 pub use policies::{MissingPeer, MissingRule};
 

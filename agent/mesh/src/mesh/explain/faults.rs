@@ -7,8 +7,8 @@ use std::num::NonZeroU16;
 use landbridge_bpf_maps::{Address, FaultTarget};
 use landbridge_kvstore_schema::{ClusterName, LocalService, NamespacedName, ObjectName, Protocol};
 
-use super::Mesh;
 use crate::maps::protocol_numbers;
+use crate::mesh::Mesh;
 use crate::names::NodeRef;
 use crate::nodes::numbers;
 use crate::records::RemoteService;
@@ -44,19 +44,6 @@ pub enum UnknownPart {
 }
 
 impl Mesh {
-    /// Sets the services that lose their backends in a cluster, for a drill. Returns whether that has changed.
-    pub fn set_withdrawn<'a>(&mut self, parts: impl Iterator<Item = &'a ClusterPart>) -> bool {
-        let withdrawn = parts.filter_map(|ClusterPart { cluster, part }| match part {
-            Part::Service(service) => Some((service.clone(), cluster.clone())),
-            Part::AllNodes | Part::Node(_) => None,
-        });
-        let has_changed = self.traffic.set_withdrawn(withdrawn.collect());
-        if has_changed {
-            self.note_traffic();
-        }
-        has_changed
-    }
-
     /// Returns the targets of a fault that affects packets between this node and `part`. The set is
     /// empty if `part` is this node.
     ///

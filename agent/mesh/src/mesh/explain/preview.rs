@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Direction, Exemption, PolicySet, PolicyVerdict, identity};
 use landbridge_kvstore_schema::{LocalPod, NamespacedName, Policy, RateLimits, RecordError};
 
-use super::Mesh;
+use crate::mesh::Mesh;
 use crate::policy::{EndpointRules, HOST, Policies, Subject};
 use crate::{FirstPacket, MeshNode, PolicyLookup, PolicyName, ProxyRuleSet, Request};
 
