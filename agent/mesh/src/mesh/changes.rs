@@ -321,7 +321,10 @@ impl Mesh {
         cluster: &ClusterName,
         name: &RecordName,
     ) -> Option<BackendNode> {
-        let (RecordName::Ip(ip), Some(_)) = (name, &self.changes) else {
+        if self.needs_everything() {
+            return None;
+        }
+        let RecordName::Ip(ip) = name else {
             return None;
         };
 

@@ -143,8 +143,10 @@ impl Mesh {
     /// Returns the other nodes that have not confirmed an epoch which a pod of this node requires.
     fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
         let epochs = self.epochs.required.values().copied();
-        let required = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max();
-        let (Some(required), Some(topology)) = (required, &self.caches.last_topology) else {
+        let Some(required) = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max() else {
+            return Vec::new();
+        };
+        let Some(topology) = &self.caches.last_topology else {
             return Vec::new();
         };
 
