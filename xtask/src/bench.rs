@@ -18,8 +18,8 @@ use crate::{
 
 /// The last commit in which apiserver and agents compute everything again after each change.
 const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
-/// A commit without second tries and outlier detection.
-const BEFORE_SECOND_TRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
+/// A commit from before connection retries and outlier detection were added.
+const BEFORE_CONNECTION_RETRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
 /// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
 ///
@@ -45,6 +45,7 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
             .iter()
             .any(|name| option == name)
     };
+
     if args.name == "kvstore" {
         if !args.rest.iter().any(needs_no_peer) {
             let cache = Cache::open()?;
@@ -56,7 +57,8 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         }
         build("landbridge-kvstore", &workspace::root())?;
     }
-    // An earlier build overwrites our program, so it comes first.
+
+    // Build earlier commits first, because their binaries overwrite the current binaries.
     if args.name == "mesh"
         && has_case(&args.rest, "apiserver-change")
         && !args.rest.iter().any(needs_no_peer)
@@ -64,12 +66,13 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
     }
     if args.name == "failover" && !args.rest.iter().any(needs_no_peer) {
-        earlier_build(BEFORE_SECOND_TRIES, "landbridge-cni")?;
+        earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-cni")?;
         args.rest.extend([
             "--peer".into(),
-            earlier_build(BEFORE_SECOND_TRIES, "landbridge-agent")?.into(),
+            earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-agent")?.into(),
         ]);
     }
+
     if ["apply", "dns", "encryption", "failover", "proxy"]
         .iter()
         .any(|name| args.name == *name)
@@ -99,12 +102,13 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
             build(package, &workspace::root())?;
         }
     }
+
     if args.name == "proxy" && !args.rest.iter().any(needs_no_peer) {
         setup::install(&[setup::Extra::Layer7])?;
     }
     if args.name == "cilium" && !args.rest.iter().any(needs_no_peer) {
         setup::install(&setup::CILIUM_CLUSTER)?;
-        // Together, they share the builds of their dependencies.
+        // A single cargo invocation builds shared dependencies only once.
         let programs = cargo::PROGRAMS
             .iter()
             .chain(&["landbridge-bench"])
@@ -122,9 +126,11 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         command.arg(args.name).args(args.rest);
         return process::become_command(command);
     }
+
     if args.name == "kubernetes" || args.name == "mesh" {
         build("landbridge-kvstore", &workspace::root())?;
     }
+
     let needs_programs = args.name != "datapath" || has_case(&args.rest, "policies");
     let programs = [
         ("source", "landbridge-apiserver"),
@@ -142,6 +148,7 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
             build(program, &workspace::root())?;
         }
     }
+
     let mut command = cargo::cargo();
     command
         .args(["run", "--release", "--package", "landbridge-bench", "--"])
@@ -172,16 +179,18 @@ pub(crate) fn build(package: &str, source: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a program of a commit. The first call builds it, which takes minutes, and keeps it in the
-/// cache.
+/// Returns the path of `program` as built from `commit`. The first call takes minutes to build the
+/// program; later calls find it in the cache.
 fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
     let folder = Cache::open()?
         .peers()
         .join(format!("landbridge-{}", &commit[..7]));
-    let (kept, source) = (folder.join(program), folder.join("source"));
-    if kept.is_file() {
-        return Ok(kept);
+    let cached_program = folder.join(program);
+    let source = folder.join("source");
+    if cached_program.is_file() {
+        return Ok(cached_program);
     }
+
     let git = || {
         let mut git = Command::new("git");
         git.current_dir(workspace::root());
@@ -198,6 +207,7 @@ fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
             "the benchmark needs the history of the repository: run `git fetch --unshallow`",
         )?;
     }
+
     build(
         if program == "landbridge-cni" {
             "landbridge-agent"
@@ -206,11 +216,13 @@ fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
         },
         &source,
     )?;
+
     // Only a complete file gets the final name.
     let copy = folder.join(format!(".{program}"));
     fs::copy(workspace::target_dir().join("release").join(program), &copy)
-        .and_then(|_| fs::rename(&copy, &kept))
+        .and_then(|_| fs::rename(&copy, &cached_program))
         .with_context(|| format!("cannot copy {program} to {}", folder.display()))?;
+
     process::run_quietly(git().args(["worktree", "remove", "--force"]).arg(&source))?;
-    Ok(kept)
+    Ok(cached_program)
 }

@@ -62,6 +62,7 @@ impl Cache {
     pub(crate) fn lock(&self) -> anyhow::Result<LockedCache<'_>> {
         fs::create_dir_all(&self.dir)
             .with_context(|| format!("cannot create the cache folder {}", self.dir.display()))?;
+
         let path = self.dir.join("lock");
         let context = || format!("cannot lock {}", path.display());
         let mut file = File::options()
@@ -71,6 +72,7 @@ impl Cache {
             .truncate(false)
             .open(&path)
             .with_context(context)?;
+
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -88,9 +90,11 @@ impl Cache {
             }
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
         }
+
         file.set_len(0).with_context(context)?;
         file.rewind().with_context(context)?;
         writeln!(file, "{}", std::process::id()).with_context(context)?;
+
         let locked = LockedCache {
             cache: self,
             _lock: file,

@@ -86,10 +86,11 @@ fn changes_a_build(name: &str) -> bool {
         "CARGO_SOURCE_",
         "CARGO_TERM_",
     ];
-    let of_cargo = name.starts_with("CARGO") && !KEPT.iter().any(|prefix| name.starts_with(prefix));
-    let of_rustc =
+    let configures_cargo =
+        name.starts_with("CARGO") && !KEPT.iter().any(|prefix| name.starts_with(prefix));
+    let configures_rustc =
         name.starts_with("RUSTC") || name.starts_with("RUSTFLAGS") || name.starts_with("RUSTDOC");
-    of_cargo || of_rustc || name == "RUSTUP_TOOLCHAIN" || describes_a_package(name)
+    configures_cargo || configures_rustc || name == "RUSTUP_TOOLCHAIN" || describes_a_package(name)
 }
 
 #[cfg(test)]

@@ -20,18 +20,20 @@ pub(crate) struct CargoTool {
     pub(crate) arguments: Vec<String>,
     /// Environment variables for the build.
     pub(crate) variables: Vec<(&'static str, String)>,
-    /// Of the build on 2 cores.
+    /// The approximate build time on 2 cores.
     pub(crate) minutes: u8,
 }
 
 impl CargoTool {
     /// Builds the tool and returns its path in the cache.
     pub(crate) fn install(&self, cache: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
-        let (name, version) = (self.name, self.version);
+        let name = self.name;
+        let version = self.version;
         println!(
             "setup: building {name} {version}, which takes about {} min on 2 cores",
             self.minutes
         );
+
         let start = Instant::now();
         let staging = cache.staging(name)?;
         let mut install = cargo::cargo_for_install();
@@ -53,10 +55,12 @@ impl CargoTool {
                 .map(|(variable, value)| (variable, value)),
         );
         install.env("CARGO_TARGET_DIR", staging.path().join("target"));
+
         process::run_quietly(&mut install).map_err(|error| {
             let next = next_step(&error, name);
             anyhow::Error::new(error).context(next)
         })?;
+
         let place = cache.publish(
             &staging.path().join("bin").join(name),
             &Path::new(TOOLS_BIN).join(name),

@@ -36,7 +36,11 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         .rest
         .first()
         .is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
-    command.arg("demo").args((!is_command).then_some("run"));
+    command.arg("demo");
+    if !is_command {
+        command.arg("run");
+    }
+
     setup::install(if args.kubernetes {
         &[setup::Extra::Kubernetes]
     } else {
@@ -47,6 +51,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         images::write_debug()?;
         command.arg("--kubernetes");
     }
+
     command.args(args.rest);
     process::become_command(command)
 }

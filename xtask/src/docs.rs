@@ -24,6 +24,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let screenshots = workspace::target_dir().join("screenshots");
     fs::create_dir_all(&screenshots)
         .with_context(|| format!("cannot create {}", screenshots.display()))?;
+
     let mut tests = Command::new(env::current_exe()?);
     tests
         .args(["test", "generated_documents_are_current"])
@@ -37,7 +38,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         tests.status()?.success(),
         "the tests that write the documents have failed"
     );
-    for (taken, name) in PICTURES.into_iter().filter(|_| args.pictures) {
+
+    if !args.pictures {
+        return Ok(());
+    }
+    for (taken, name) in PICTURES {
         let copied = fs::copy(
             screenshots.join(taken),
             workspace::root().join("docs/pictures").join(name),

@@ -68,6 +68,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Some(root) = &args.root {
         return install(Architecture::host()?, build, root).map(|()| ExitCode::SUCCESS);
     }
+
     let architectures = if args.arch.is_empty() {
         vec![Architecture::host()?]
     } else {
@@ -79,6 +80,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         "localhost/{NAME}:{VERSION} is in {} ({size} MB)",
         archive.display()
     );
+
     if let Some(registry) = &args.push {
         push(&archive, registry)?;
     }
@@ -94,12 +96,14 @@ pub(crate) fn write(architectures: &[Architecture], build: Build) -> anyhow::Res
     let folder = workspace::target_dir().join("images");
     let staging = folder.join("staging");
     workspace::remove(&staging)?;
+
     let mut images = Vec::new();
     for architecture in architectures {
         let root = staging.join(architecture.name());
         install(*architecture, build, &root)?;
         images.push((*architecture, root));
     }
+
     let archive = folder.join("landbridge.tar");
     archive::write(&images, &staging, &archive)?;
     workspace::remove(&staging)?;
@@ -115,7 +119,8 @@ fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Res
     if build != Build::Release {
         programs::install_libraries(&programs, root)?;
     }
-    // Container runtimes name network namespaces with the old path of /run.
+
+    // Container runtimes refer to network namespaces by the legacy path `/var/run`.
     fs::create_dir_all(root.join("run"))?;
     fs::create_dir_all(root.join("var"))?;
     symlink("/run", root.join("var/run")).context("the folder of the image is not empty")

@@ -71,6 +71,7 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     let folder = workspace::target_dir().join("packages");
     let root = folder.join("staging");
     workspace::remove(&root)?;
+
     let programs = [&programs::OF_CLUSTERS[..], &programs::TOOLS].concat();
     programs::install(architecture, build, &programs, &root.join("usr/bin"))?;
     let settings = install_files(&root)?;
@@ -93,6 +94,7 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     ] {
         install(&root.join("DEBIAN").join(name), content, mode)?;
     }
+
     let package = folder.join(format!("landbridge_{VERSION}_{}.deb", architecture.name()));
     // Tests unpack a debug build at once.
     let compression = if build == Build::Debug {
@@ -133,6 +135,7 @@ fn install_files(root: &Path) -> anyhow::Result<Vec<String>> {
             settings.push(name);
         }
     }
+
     ensure!(!settings.is_empty(), "{} has no settings", source.display());
     settings.sort();
     // The default folder for manifests.
@@ -146,6 +149,7 @@ fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
         symlink("clusterctl", root.join("usr/bin").join(plugin))
             .context("cannot link clusterctl")?;
     }
+
     for (path, script) in [
         (
             "bash-completion/completions/clusterctl",
@@ -162,7 +166,8 @@ fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
     ] {
         install(&root.join("usr/share").join(path), script, 0o644)?;
     }
-    // The program writes its own manual. That of another architecture does not run here.
+
+    // `clusterctl` generates its man pages, but a cross-compiled binary cannot run on this machine.
     let program = if architecture == Architecture::host()? {
         root.join("usr/bin/clusterctl")
     } else {

@@ -1,4 +1,4 @@
-//! Runs other programs, with their output in the error, or instead of xtask.
+//! Runs other programs, either as child processes with captured output or in place of xtask.
 
 use std::{
     ffi::OsStr,
@@ -42,6 +42,7 @@ pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError>
         command: shown.clone(),
         source,
     };
+
     let (mut reader, writer) = io::pipe().map_err(not_started)?;
     let second_writer = writer.try_clone().map_err(not_started)?;
     let spawned = command
@@ -51,10 +52,12 @@ pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError>
         .spawn();
     // Closes the write ends in `command`. Otherwise reading would never end.
     command.stdout(Stdio::null()).stderr(Stdio::null());
+
     let mut child = spawned.map_err(not_started)?;
     let mut bytes = Vec::new();
     reader.read_to_end(&mut bytes).map_err(not_started)?;
     let status = child.wait().map_err(not_started)?;
+
     let output = String::from_utf8_lossy(&bytes).into_owned();
     if status.success() {
         Ok(output)
@@ -91,10 +94,13 @@ pub(crate) fn describe(command: &Command) -> String {
     let mut text = String::new();
     for (name, value) in command.get_envs() {
         // PATH is long and does not help to understand an error.
-        if let Some(value) = value.filter(|_| name != "PATH") {
+        if let Some(value) = value
+            && name != "PATH"
+        {
             let _ = write!(text, "{}={} ", name.to_string_lossy(), quoted(value));
         }
     }
+
     text += &quoted(command.get_program());
     for argument in command.get_args() {
         text.push(' ');

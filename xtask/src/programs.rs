@@ -19,7 +19,7 @@ pub(crate) const OF_CLUSTERS: [(&str, &str); 5] = [
     ("landbridge-proxy", "landbridge-proxy"),
     ("landbridge-wireguard", "landbridge-wireguard"),
 ];
-/// The programs for people, and the store alone.
+/// The CLI and the standalone store, as pairs of crate and binary.
 pub(crate) const TOOLS: [(&str, &str); 2] = [
     ("clusterctl", "clusterctl"),
     ("landbridge-kvstore", "landbridge-kvstore"),
@@ -36,7 +36,7 @@ pub(crate) enum Architecture {
 pub(crate) enum Build {
     /// The programs that tests and the demo have built. They need the libraries of this machine.
     Debug,
-    /// Likewise, those of benchmarks.
+    /// The programs that benchmarks have built. They need the libraries of this machine.
     Optimized,
     /// New programs with a static C library, which run on every Linux of their architecture.
     Release,
@@ -89,6 +89,7 @@ pub(crate) fn install(
         Build::Optimized => workspace::target_dir().join("release"),
         Build::Release => build_release(architecture, programs)?,
     };
+
     for (_, program) in programs {
         let mut strip = Command::new(architecture.tool("strip"));
         process::run_quietly(
@@ -101,7 +102,7 @@ pub(crate) fn install(
     Ok(())
 }
 
-/// Returns the folder of the programs.
+/// Builds statically linked programs, and returns the directory that contains them.
 fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyhow::Result<PathBuf> {
     let target = format!("{}-unknown-linux-gnu", architecture.rust());
     let variables = format!("CARGO_TARGET_{}", target.to_uppercase().replace('-', "_"));
@@ -119,10 +120,12 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
         format!("{variables}_RUSTFLAGS"),
         "-Ctarget-feature=+crt-static",
     );
+
     let is_host = architecture.rust() == ARCH;
     if !is_host {
         cargo.env(format!("{variables}_LINKER"), architecture.tool("gcc"));
     }
+
     let status = cargo.status().context("cannot run cargo")?;
     let hint = if is_host {
         String::new()

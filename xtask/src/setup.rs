@@ -82,16 +82,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     } else {
         test::extras(args.full)
     };
-    let more = KUBERNETES_TESTS
-        .into_iter()
-        .filter(|_| args.kubernetes_tests)
-        .chain(args.kernel.map(Extra::Guest));
-    extras.extend(
-        more.filter(|extra| !extras.contains(extra))
-            .collect::<Vec<_>>(),
-    );
+
+    let mut requested_extras = Vec::new();
+    if args.kubernetes_tests {
+        requested_extras.extend(KUBERNETES_TESTS);
+    }
+    requested_extras.extend(args.kernel.map(Extra::Guest));
+    requested_extras.retain(|extra| !extras.contains(extra));
+    extras.extend(requested_extras);
+
     if args.dry_run {
-        dry_run(&look(&Cache::open()?, &extras)?.1)
+        dry_run(&inspect_and_plan(&Cache::open()?, &extras)?.1)
     } else {
         install(&extras)
     }
@@ -100,18 +101,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 /// Installs the tools of the build, and `extras`.
 pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
     let cache = Cache::open()?;
-    let (_, planned) = look(&cache, extras)?;
+    let (_, planned) = inspect_and_plan(&cache, extras)?;
     if planned.is_empty() {
         nothing_to_do(&planned);
         return Ok(());
     }
+
     let locked = cache.lock()?;
     // Another setup may have finished meanwhile.
-    let (facts, planned) = look(&cache, extras)?;
+    let (facts, planned) = inspect_and_plan(&cache, extras)?;
     if planned.is_empty() {
         nothing_to_do(&planned);
         return Ok(());
     }
+
     disk::check(&planned.needs(), &facts.disks)?;
     let start = Instant::now();
     let planned = run_steps(planned, facts, extras, &locked)?;
@@ -131,18 +134,10 @@ pub(crate) struct Limits {
 
 /// Finds the limits of [`install`] within a second or two, without a change of the machine.
 pub(crate) fn limits(extras: &[Extra]) -> anyhow::Result<Limits> {
-    let (
-        _,
-        Plan {
-            lacks_build_tools,
-            by_hand,
-            notes,
-            ..
-        },
-    ) = look(&Cache::open()?, extras)?;
+    let (_, planned) = inspect_and_plan(&Cache::open()?, extras)?;
     Ok(Limits {
-        lacks_build_tools,
-        advice: [by_hand, notes].concat(),
+        lacks_build_tools: planned.lacks_build_tools,
+        advice: [planned.by_hand, planned.notes].concat(),
     })
 }
 
@@ -178,7 +173,7 @@ fn nothing_to_do(planned: &Plan) {
     println!("setup: nothing to do");
 }
 
-fn look(cache: &Cache, extras: &[Extra]) -> anyhow::Result<(Facts, Plan)> {
+fn inspect_and_plan(cache: &Cache, extras: &[Extra]) -> anyhow::Result<(Facts, Plan)> {
     let mut facts = gather::gather(cache, extras)?;
     let mut planned = plan(&facts, extras);
     if !planned.is_empty() && !facts.is_root {
@@ -223,7 +218,7 @@ fn run_steps(
 fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
     let start = Instant::now();
     match step {
-        // Already done before the second plan.
+        // `run_steps` has already updated the package lists.
         Step::RefreshPackageLists => {}
         Step::InstallPackages(names) => {
             println!("setup: installing {}", names.join(" "));

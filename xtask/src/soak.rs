@@ -61,6 +61,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     if args.rest == ["upgrade"] {
         return upgrade::run();
     }
+
     let extras: &[Extra] = match args.rest.first().and_then(|first| first.to_str()) {
         Some("kubernetes") => &setup::KUBERNETES_TESTS,
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
@@ -79,6 +80,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         command.args(args.rest);
         return process::become_command(command);
     }
+
     let mut command = cargo::cargo();
     command.args(["run", "--release", "--package", "landbridge-soak", "--"]);
     command

@@ -91,6 +91,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     for advice in &limits.advice {
         println!("test: {advice}");
     }
+
     let mut run = Run::default();
     if limits.lacks_build_tools {
         println!(
@@ -168,6 +169,7 @@ fn prepare(needs: &[Need]) -> anyhow::Result<()> {
     build.args(["build", "--workspace", "--bins", "--tests"]);
     let status = build.status().context("cannot run cargo")?;
     anyhow::ensure!(status.success(), "`{}` failed", process::describe(&build));
+
     if needs.contains(&Need::Image) {
         images::write_debug()?;
     }
@@ -187,6 +189,7 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
         (None, true) => "full",
         (None, false) => "default",
     };
+
     let mut nextest = cargo::with_cargo_environment(&program);
     nextest.args([
         "nextest",
@@ -223,6 +226,7 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
             .arg("--config")
             .arg(format!("target.x86_64-unknown-linux-gnu.runner={runner}"));
     }
+
     let skip_log = SkipLog::create()?;
     args.set_variables(&mut nextest)
         .env(skip_log::VARIABLE, skip_log.path());
@@ -230,7 +234,7 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
         .join("target/nextest")
         .join(profile)
         .join("junit.xml");
-    // That of an earlier run must not stand for this one.
+    // Remove the report of an earlier run, so that it is not mistaken for this run's report.
     let _ = fs::remove_file(&report);
     let status = nextest
         .stdin(Stdio::null())
@@ -252,6 +256,7 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
             unknown.map(|test| format!("there is no test {test}: correct xtask/src/test/parts.rs")),
         );
     }
+
     match skip_log.read()? {
         Ok(skips) => run.skips = skips,
         Err(unreadable) => run.problems.push(unreadable.to_string()),
@@ -271,6 +276,7 @@ fn run_libtest(mut cargo: Command, run: &mut Run) -> anyhow::Result<()> {
         .lines()
         .map_while(Result::ok);
     let output: Vec<String> = lines.inspect(|line| println!("{line}")).collect();
+
     let counts = counts::parse_libtest(&output.join("\n")).unwrap_or_default();
     run.counts = run.counts + counts;
     let status = child.wait()?;
@@ -296,6 +302,9 @@ impl Args {
         if env::var_os(PROPTEST_SEED).is_none() {
             command.env(PROPTEST_SEED, "1");
         }
-        command.envs(self.full.then_some(("LANDBRIDGE_TEST_FULL", "1")))
+        if self.full {
+            command.env("LANDBRIDGE_TEST_FULL", "1");
+        }
+        command
     }
 }

@@ -20,12 +20,13 @@ const ROOTS: [&str; 6] = [
     "clusterctl/src/main.rs",
 ];
 
-/// Returns a line for each import against the layers.
+/// Returns a message for each import that violates the layering.
 pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
     let read = |path: &Path| {
         fs::read_to_string(workspace.join(path))
             .with_context(|| format!("cannot read {}", path.display()))
     };
+
     let mut lines = Vec::new();
     for root in ROOTS.map(Path::new) {
         let layers = Layers::parse(&read(root)?);
@@ -37,12 +38,15 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
             let code = read(file)?
                 .parse()
                 .map_err(|error| anyhow!("{}: {error}", file.display()))?;
-            lines.extend(layers.upward_imports(&module, code).into_iter().map(|(line, used)| {
-                let (file, root, user) = (file.display(), root.display(), module[0]);
-                format!(
-                    "{file}:{line}: {user} uses {used}, which is not below it in {root}: move the item down"
-                )
-            }));
+
+            for (line, used) in layers.upward_imports(&module, code) {
+                let file = file.display();
+                let root = root.display();
+                let user = module[0];
+                lines.push(format!(
+"{file}:{line}: {user} uses {used}, which is not below it in {root}: move the item down"
+));
+            }
         }
     }
     Ok(lines)
@@ -67,6 +71,7 @@ impl Layers {
             });
             layer_of.extend(names.map(|name| (name.to_owned(), layer)));
         }
+
         let mut module_of = BTreeMap::new();
         for export in root
             .split("\npub use ")
@@ -77,6 +82,7 @@ impl Layers {
             let module = words.next().unwrap_or_default();
             module_of.extend(words.map(|word| (word.to_owned(), module.to_owned())));
         }
+
         Self {
             layer_of,
             module_of,
@@ -85,13 +91,13 @@ impl Layers {
 
     /// Returns the line and the module of each forbidden path in `code`, the file of `module`.
     fn upward_imports(&self, module: &[&str], code: TokenStream) -> Vec<(usize, &str)> {
-        let Some(own_layer) = self
-            .layer_of
-            .get(module[0])
-            .filter(|_| !module.contains(&"tests"))
-        else {
+        if module.contains(&"tests") {
+            return Vec::new();
+        }
+        let Some(own_layer) = self.layer_of.get(module[0]) else {
             return Vec::new();
         };
+
         let upward = names_in_root(code, module.len())
             .into_iter()
             .filter_map(|name| {
@@ -105,6 +111,9 @@ impl Layers {
     }
 }
 
+/// The number of tokens in a path segment such as `super::`: a name and two colons.
+const SEGMENT_TOKENS: usize = 3;
+
 /// Returns the first name of each path that begins at the root of the crate. `code` is `depth` modules below the root.
 fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
     let tokens: Vec<TokenTree> = code.into_iter().collect();
@@ -112,7 +121,7 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
     let mut rest = &tokens[..];
     while let Some(first) = rest.first() {
         let supers = rest
-            .chunks(3)
+            .chunks(SEGMENT_TOKENS)
             .take_while(|segment| is_segment(segment, "super"))
             .count();
         let length = match rest {
@@ -128,7 +137,7 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
                 3
             }
             _ if is_segment(rest, "crate") || supers == depth => {
-                let length = 3 * supers.max(1);
+                let length = SEGMENT_TOKENS * supers.max(1);
                 names.extend(rest.get(length).map(first_names).unwrap_or_default());
                 length + 1
             }
@@ -136,7 +145,7 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
                 if let TokenTree::Group(group) = first {
                     names.extend(names_in_root(group.stream(), depth));
                 }
-                (3 * supers).max(1)
+                (SEGMENT_TOKENS * supers).max(1)
             }
         };
         rest = rest.get(length..).unwrap_or_default();

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Ok,
-    /// With the failed command.
+    /// Contains the command that failed.
     Failed(String),
-    /// With the reason.
+    /// Contains the reason why the check was skipped.
     Skipped(String),
 }
 

@@ -22,6 +22,7 @@ pub(super) fn write(
         folder: staging.join("layout"),
     };
     fs::create_dir_all(layout.folder.join("blobs/sha256"))?;
+
     let platforms = images
         .iter()
         .map(|(architecture, root)| layout.add_image(*architecture, root));
@@ -39,6 +40,7 @@ pub(super) fn write(
         "io.containerd.image.name": format!("localhost/{NAME}:{VERSION}"),
         "org.opencontainers.image.ref.name": VERSION,
     });
+
     let index = json!({"schemaVersion": 2, "manifests": [entry]});
     fs::write(layout.folder.join("index.json"), index.to_string())?;
     fs::write(
@@ -75,6 +77,7 @@ impl Layout {
             "Env": ["PATH=/usr/bin"],
             "Labels": {"org.opencontainers.image.version": VERSION},
         });
+
         let kind = "application/vnd.oci.image.manifest.v1+json";
         let manifest = json!({
             "schemaVersion": 2,
@@ -95,7 +98,8 @@ impl Layout {
 
     /// Moves a file to the blobs. Returns its descriptor.
     fn add(&self, file: &Path, media_type: &str) -> anyhow::Result<Value> {
-        let (digest, size) = (digest(file)?, fs::metadata(file)?.len());
+        let digest = digest(file)?;
+        let size = fs::metadata(file)?.len();
         fs::rename(file, self.folder.join("blobs/sha256").join(&digest))?;
         Ok(json!({"mediaType": media_type, "digest": format!("sha256:{digest}"), "size": size}))
     }

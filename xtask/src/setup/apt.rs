@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use super::{apt_sources::Mirror, facts::Offered};
 use crate::process::{self, CommandError};
 
-/// apt-get waits so many seconds while another package manager runs.
+/// How many seconds apt-get waits for another package manager to release the dpkg lock.
 const DPKG_LOCK_TIMEOUT: &str = "DPkg::Lock::Timeout=120";
 
 /// Updates the package lists of the system, and returns the output.
@@ -27,7 +27,7 @@ pub(crate) fn update() -> anyhow::Result<String> {
 /// Checks the package lists after an update with this output.
 ///
 /// # Errors
-/// If they are still empty.
+/// Fails if the package lists are still empty.
 pub(crate) fn check_lists(offered: &Offered, update_output: &str) -> anyhow::Result<()> {
     let unreachable = process::looks_unreachable(update_output);
     match offered {

@@ -20,13 +20,16 @@ impl Distro {
             line.map(|value| value.trim_matches(['"', '\'']).to_owned())
                 .unwrap_or_default()
         };
-        let (id, name) = (field("ID"), field("PRETTY_NAME"));
+
+        let id = field("ID");
+        let name = field("PRETTY_NAME");
         let family = field("ID_LIKE");
         let name = if name.is_empty() {
             "an unknown distribution".to_owned()
         } else {
             name
         };
+
         if id == "debian" {
             Self::Debian {
                 codename: field("VERSION_CODENAME"),

@@ -12,7 +12,7 @@ pub(crate) enum Extra {
     Browser,
     /// Kafka, its clients, gRPC and Envoy.
     Layer7,
-    /// Also containerd and CoreDNS.
+    /// Kubernetes, containerd and CoreDNS.
     Kubernetes,
     /// Kubernetes' own tests of its network.
     KubernetesTests,
@@ -20,7 +20,7 @@ pub(crate) enum Extra {
 }
 
 impl Extra {
-    /// Its Debian packages, each with a command that shows it on distributions without apt.
+    /// Returns the required Debian packages, each with a command to look for on systems without apt.
     pub(super) const fn packages(self) -> &'static [(&'static str, &'static str)] {
         // Containers and virtual machines need the static binary.
         const BUSYBOX: (&str, &str) = ("busybox-static", "busybox");
@@ -54,7 +54,7 @@ impl Extra {
         }
     }
 
-    /// Whether all its parts that are no packages exist.
+    /// Whether everything that this extra needs is installed, apart from Debian packages.
     pub(super) fn is_present(self, cache: &Cache) -> bool {
         match self {
             Self::Tests => tools::nextest(cache).is_some(),

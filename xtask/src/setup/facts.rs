@@ -33,7 +33,7 @@ pub(crate) struct Facts {
 /// A rustc with the sources of the standard library in its sysroot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KernelRustc {
-    /// bpf-linker needs an LLVM that can read the bitcode of this one.
+    /// The LLVM version of this rustc. The LLVM of bpf-linker must be able to read its bitcode.
     pub(crate) llvm_major: Option<u32>,
 }
 
@@ -42,6 +42,6 @@ pub(crate) struct KernelRustc {
 pub(crate) enum Offered {
     /// The package lists are empty, or have to be updated first.
     Unknown,
-    /// Of those in [`super::packages`].
+    /// The packages in [`super::packages`] that are available.
     Known(BTreeSet<String>),
 }

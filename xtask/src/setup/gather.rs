@@ -115,7 +115,9 @@ fn parse_policy(output: &str) -> BTreeSet<String> {
     let mut offered = BTreeSet::new();
     let mut package = "";
     for line in output.lines() {
-        if let Some(name) = line.strip_suffix(':').filter(|_| !line.starts_with(' ')) {
+        if let Some(name) = line.strip_suffix(':')
+            && !line.starts_with(' ')
+        {
             package = name;
         } else if line
             .trim()
@@ -224,10 +226,10 @@ fn find_mirror(apt: &Path, codename: &str) -> Option<Mirror> {
     let mut files: Vec<PathBuf> = parts.chain([apt.join("sources.list")]).collect();
     files.sort();
     let contents = |extension: &str| -> Vec<String> {
-        let of_kind = files
+        let matching_files = files
             .iter()
             .filter(|file| file.extension().is_some_and(|found| found == extension));
-        of_kind
+        matching_files
             .filter_map(|file| fs::read_to_string(file).ok())
             .collect()
     };

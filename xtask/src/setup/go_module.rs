@@ -23,14 +23,14 @@ const TIMEOUT: &str = "30m";
 /// A Go module without code of its own: it has the versions of the programs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct GoModule {
-    /// Its folder in `tests`, and that of the programs in [`PEERS`].
+    /// The directory name, both of the module in `tests` and of its binaries in [`PEERS`].
     folder: &'static str,
-    /// For messages.
+    /// The name to show in messages.
     pub(crate) name: &'static str,
     /// Build tags, separated by commas.
     tags: &'static str,
     packages: &'static [&'static str],
-    /// Of a build on 2 cores.
+    /// The approximate build time on 2 cores.
     pub(crate) minutes: u8,
     /// A module with files that tests read. The link `source` beside the programs leads to it.
     source: Option<&'static str>,
@@ -150,6 +150,7 @@ impl GoModule {
         let programs = staging.path().join("bin");
         fs::create_dir(&programs)
             .with_context(|| format!("cannot create {}", programs.display()))?;
+
         let inputs = self.inputs()?;
         let mut command = Command::new("timeout");
         command
@@ -160,7 +161,7 @@ impl GoModule {
             .args(["-ldflags", "-s -w", "-o"])
             .arg(&programs)
             .args(self.packages);
-        // Go downloads it if the installed one is older.
+        // Go downloads this toolchain if the installed version is older.
         command.env(
             "GOTOOLCHAIN",
             format!("go{}+auto", module_version(&inputs, "go")),
@@ -173,6 +174,7 @@ impl GoModule {
             };
             anyhow::Error::new(error).context(format!("{cause}cannot build {}", self.name))
         })?;
+
         if let Some(module) = self.source {
             let mut list = Command::new(go);
             let output = process::run_quietly(
@@ -185,6 +187,7 @@ impl GoModule {
             )
             .context("cannot write into the cache")?;
         }
+
         fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
         locked.publish(staging.path(), &Path::new(PEERS).join(self.folder))
     }

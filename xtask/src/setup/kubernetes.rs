@@ -70,6 +70,7 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
     let staging = locked.staging(FOLDER)?;
     let programs = staging.path().join("bin");
     fs::create_dir(&programs).with_context(|| format!("cannot create {}", programs.display()))?;
+
     let inputs = inputs()?;
     let linker_flags = linker_flags(&inputs);
     // CoreDNS runs in a container without a C library.
@@ -90,6 +91,7 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
             .args(packages);
         run(&mut command)?;
     }
+
     for name in KUBERNETES_PROGRAMS {
         symlink("kube", programs.join(name))
             .with_context(|| format!("cannot create a link for {name}"))?;
@@ -101,7 +103,7 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
 /// Returns a Go command for a module.
 pub(super) fn in_module(go: &Path, module: &Path, go_mod: &str) -> Command {
     let mut command = Command::new(go);
-    // Exactly the version of the module, also if a newer one is installed: Kubernetes depends on it.
+    // Kubernetes needs the exact Go version in `go.mod`, even if a newer version is installed.
     command
         .current_dir(module)
         .env("GOTOOLCHAIN", format!("go{}", module_version(go_mod, "go")));

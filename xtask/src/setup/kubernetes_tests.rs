@@ -34,7 +34,9 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
     let staging = locked.staging(FOLDER)?;
     let programs = staging.path().join("bin");
     fs::create_dir(&programs).with_context(|| format!("cannot create {}", programs.display()))?;
-    let (module, inputs) = (module(), inputs()?);
+
+    let module = module();
+    let inputs = inputs()?;
     let flags = ["-mod=readonly", "-ldflags", &linker_flags(&inputs), "-o"];
     run(in_module(go, &module, &inputs)
         .arg("build")
@@ -68,6 +70,7 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
             content.with_context(|| format!("cannot read {name} in {}", source.display()))?;
         fs::write(programs.join(name), content).context("cannot write into the cache")?;
     }
+
     fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
     locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
 }

@@ -80,7 +80,9 @@ impl Linux {
                     self.suite, self.series
                 )
             })?;
-        let (unpacked, kept) = (staging.path().join("unpacked"), staging.path().join("kept"));
+
+        let unpacked = staging.path().join("unpacked");
+        let kernel_dir = staging.path().join("kept");
         debian
             .download(&packages)?
             .iter()
@@ -100,17 +102,18 @@ impl Linux {
             format!("boot/vmlinuz-{release}").into(),
             in_usr.join("vmlinuz"),
         ])?;
-        fs::create_dir_all(kept.join("lib/modules"))?;
-        fs::rename(image, kept.join("vmlinuz"))?;
-        fs::rename(find([in_usr, modules.clone()])?, kept.join(&modules))?;
-        remove_drivers(&kept.join(modules).join("kernel"))?;
+        fs::create_dir_all(kernel_dir.join("lib/modules"))?;
+        fs::rename(image, kernel_dir.join("vmlinuz"))?;
+        fs::rename(find([in_usr, modules.clone()])?, kernel_dir.join(&modules))?;
+
+        remove_drivers(&kernel_dir.join(modules).join("kernel"))?;
         process::run_quietly(
             Command::new("/sbin/depmod")
                 .arg("--basedir")
-                .arg(&kept)
+                .arg(&kernel_dir)
                 .arg(&release),
         )?;
-        locked.publish(&kept, &Path::new(PEERS).join(self.folder()))?;
+        locked.publish(&kernel_dir, &Path::new(PEERS).join(self.folder()))?;
         Ok(release)
     }
 

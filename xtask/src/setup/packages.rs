@@ -23,7 +23,7 @@ pub(crate) const BUILD: [&str; 6] = [
     NODE[1],
 ];
 
-/// Node.js and its package manager. Those from elsewhere come as a single package.
+/// Node.js and npm. Third-party repositories ship both in a single package.
 pub(crate) const NODE: [&str; 2] = ["nodejs", "npm"];
 
 /// Programs that tests run.

@@ -17,7 +17,7 @@ use super::{
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// In order.
+    /// The steps to run, in order.
     pub(crate) steps: Vec<Step>,
     /// Tasks for the user. Setup fails with this text after its steps.
     pub(crate) by_hand: Vec<String>,
@@ -39,15 +39,15 @@ pub(crate) enum Step {
     },
     InstallNextest,
     UnpackLinux(Linux, Mirror),
-    /// Also containerd and CoreDNS, from source.
+    /// Builds Kubernetes, containerd and CoreDNS from source.
     BuildKubernetes {
         go: PathBuf,
     },
-    /// From source, with the programs in their images.
+    /// Builds the Kubernetes network tests, and the programs in their images, from source.
     BuildKubernetesTests {
         go: PathBuf,
     },
-    /// From source.
+    /// Builds the programs of a Go module from source.
     BuildPrograms {
         of: &'static GoModule,
         go: PathBuf,
@@ -91,7 +91,7 @@ impl Step {
             Self::InstallBpfLinker { .. } => (Place::Cache, 500),
             Self::InstallNextest => (Place::Cache, 1500),
             Self::UnpackLinux(..) => (Place::Cache, 700),
-            // With the build cache of Go.
+            // This estimate includes the Go build cache.
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
             Self::BuildPrograms { .. } => (Place::Cache, 3000),
@@ -197,6 +197,7 @@ fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
         .chain(packages::TEST)
         .chain(of_extras)
         .map(str::to_owned);
+
     let missing = kernel_build
         .packages
         .iter()
@@ -288,6 +289,7 @@ fn plan_kernel_build(facts: &Facts) -> KernelBuild {
             return build;
         }
     };
+
     if facts.has_bpf_linker {
         return build;
     }
@@ -335,6 +337,7 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
     {
         return;
     }
+
     match (&facts.distro, &facts.mirror) {
         (Distro::Debian { .. }, Some(mirror)) => {
             plan.steps.push(Step::UnpackNewerEtcd(mirror.clone()));
@@ -348,6 +351,7 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
             plan.notes.push("cannot get a newer etcd, because the package sources have no Debian mirror".to_owned());
         }
     }
+
     let waits_for_lists = !facts.is_root && facts.offered == Offered::Unknown;
     if facts.etcds.is_empty() && !waits_for_lists {
         if facts.offers(packages::ETCD_SERVER) {
@@ -383,6 +387,7 @@ fn plan_without_apt(facts: &Facts, name: &str, extras: &[Extra]) -> Plan {
              bpf-linker@{BPF_LINKER_VERSION} --no-default-features --features llvm-{llvm}`)"
         ));
     }
+
     let has_commands = packages::BUILD_COMMANDS
         .iter()
         .all(|command| facts.commands.contains(*command));

@@ -70,10 +70,8 @@ pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
         .find_map(|name| on_path(name).next())
     {
         let staging = locked.staging("conda")?;
-        let (prefix, package) = (
-            staging.path().join("prefix"),
-            format!("{NEXTEST}={NEXTEST_VERSION}"),
-        );
+        let prefix = staging.path().join("prefix");
+        let package = format!("{NEXTEST}={NEXTEST_VERSION}");
         let mut create = Command::new(conda);
         create.args([
             "create",
@@ -84,6 +82,7 @@ pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
             &package,
             "--prefix",
         ]);
+
         let program = prefix.join("bin").join(NEXTEST);
         if process::run_quietly(create.arg(&prefix)).is_ok()
             && let Ok(place) = locked.publish(&program, &Path::new(TOOLS_BIN).join(NEXTEST))
@@ -96,6 +95,7 @@ pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
             return Ok(());
         }
     }
+
     let arguments = vec![
         "--no-default-features".into(),
         "--features=default-no-update".into(),

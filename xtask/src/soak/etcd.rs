@@ -50,6 +50,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         rustix::process::geteuid().is_root(),
         "network namespaces need root: run this as root"
     );
+
     let folder = prepare(args.reference)?;
     let mut tests = Vec::new();
     for suite in SUITES {
@@ -63,6 +64,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 .map(|name| (suite, name.to_owned())),
         );
     }
+
     let selected = tests.len();
     tests.retain(|(_, name)| args.all || !is_known_failure(name));
     println!(
@@ -85,13 +87,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             .flat_map(|worker| worker.join().expect("workers do not panic"));
         outcomes.collect::<anyhow::Result<Vec<_>>>()
     })?;
-    let [passed, failed, skipped] =
-        [Outcome::Passed, Outcome::Failed, Outcome::Skipped].map(|wanted| {
-            outcomes
-                .iter()
-                .filter(|outcome| **outcome == wanted)
-                .count()
-        });
+
+    let count = |kind: Outcome| outcomes.iter().filter(|outcome| **outcome == kind).count();
+    let passed = count(Outcome::Passed);
+    let failed = count(Outcome::Failed);
+    let skipped = count(Outcome::Skipped);
     println!("{passed} passed, {failed} failed, {skipped} skipped");
     Ok(if failed == 0 {
         ExitCode::SUCCESS
@@ -109,12 +109,12 @@ fn prepare(is_reference: bool) -> anyhow::Result<PathBuf> {
         command.current_dir(setup::ETCD.path());
         command
     };
-    let (programs, folder) = (
-        setup::ETCD.programs(&cache),
-        workspace::target_dir().join("etcd-suites"),
-    );
+
+    let programs = setup::ETCD.programs(&cache);
+    let folder = workspace::target_dir().join("etcd-suites");
     workspace::remove(&folder)?;
     fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+
     let suites = SUITES.map(|suite| format!("{MODULE}/{suite}"));
     process::run_quietly(
         go().args(["test", "-c", "-vet=off", "-tags=e2e", "-o"])
@@ -122,13 +122,16 @@ fn prepare(is_reference: bool) -> anyhow::Result<PathBuf> {
             .args(suites),
     )?;
     let source = process::run_quietly(go().args(["list", "-m", "-f", "{{.Dir}}", MODULE]))?;
+
     let server = if is_reference {
         programs.join("server")
     } else {
         bench::build("landbridge-kvstore", &workspace::root())?;
         workspace::target_dir().join("release/landbridge-kvstore")
     };
-    let (etcdctl, etcdutl) = (programs.join("etcdctl"), programs.join("etcdutl"));
+
+    let etcdctl = programs.join("etcdctl");
+    let etcdutl = programs.join("etcdutl");
     let fixtures = Path::new(source.trim()).join("fixtures");
     for (name, target) in [
         ("etcd", server),
@@ -147,12 +150,13 @@ fn program(folder: &Path, suite: &str) -> PathBuf {
 }
 
 fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
-    let own = folder.join(format!("{suite}-{name}"));
-    fs::create_dir(&own).with_context(|| format!("cannot create {}", own.display()))?;
-    let path = own.join("log");
+    let test_dir = folder.join(format!("{suite}-{name}"));
+    fs::create_dir(&test_dir).with_context(|| format!("cannot create {}", test_dir.display()))?;
+    let path = test_dir.join("log");
     let log = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
+
     let mut command = Command::new("unshare");
-    // With its own process IDs, no member survives the test.
+    // A separate PID namespace ensures that no store member outlives the test.
     command.args([
         "--net",
         "--pid",
@@ -171,15 +175,16 @@ fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
     command
         .arg("-bin-dir")
         .arg(folder)
-        .current_dir(&own)
+        .current_dir(&test_dir)
         .stdout(log.try_clone()?)
         .stderr(log);
     command.status().context("cannot run unshare")?;
+
     let outcome = outcome(&String::from_utf8_lossy(&fs::read(&path)?), name);
     if outcome == Outcome::Failed {
         println!("{name} failed: see {}", path.display());
     } else {
-        workspace::remove(&own)?;
+        workspace::remove(&test_dir)?;
     }
     Ok(outcome)
 }

@@ -62,7 +62,8 @@ fn build(
 ) -> anyhow::Result<()> {
     // Cargo refuses a workspace within another one.
     let source = Cache::open()?.peers().join("upgrade-source");
-    let (archive, unfinished) = (folder().join("source.tar"), to.with_extension("new"));
+    let archive = folder().join("source.tar");
+    let unfinished = to.with_extension("new");
     for new in [&source, &unfinished] {
         let _ = fs::remove_dir_all(new);
         fs::create_dir_all(new)?;
@@ -81,6 +82,7 @@ fn build(
             .arg(&archive)
             .current_dir(&source),
     )?;
+
     for (file, start) in changes {
         let text = fs::read_to_string(source.join(file))?;
         ensure!(
@@ -93,6 +95,7 @@ fn build(
             text.replace(start, &format!("{start}2 * ")),
         )?;
     }
+
     let mut build = cargo::cargo();
     build
         .current_dir(&source)
@@ -102,6 +105,7 @@ fn build(
         .args(["build", "--workspace"])
         .args(programs.iter().flat_map(|program| ["--bin", program]));
     ensure!(build.status()?.success(), "cannot build commit {commit}");
+
     for program in programs {
         fs::copy(
             folder().join("debug").join(program),

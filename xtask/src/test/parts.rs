@@ -28,13 +28,13 @@ pub(super) enum Need {
 }
 
 struct Part {
-    /// As a filter, it selects these tests.
+    /// The name that selects this part when it is given as a filter.
     name: &'static str,
     level: Level,
     /// Without root, these tests are skipped, so nothing is built for them.
     needs_root: bool,
     needs: &'static [Need],
-    /// Complete names, without that of their binary.
+    /// The full test names, without the name of the test binary.
     tests: &'static [&'static str],
 }
 
@@ -361,7 +361,7 @@ const PARTS: &[Part] = &[
             "two_clusters::no_request_fails_while_a_cluster_rebuilds_its_store",
         ],
     ),
-    // They test other tests.
+    // These tests check that other tests find planted bugs.
     part(
         "mutations",
         Level::Full,
@@ -402,10 +402,9 @@ impl Selection<'_> {
                 .map(|filter| format!("test(~{})", escaped(filter)))
                 .collect(),
         };
-        let (listed, selected) = (
-            listed().map(exactly).collect(),
-            self.selected().map(exactly).collect(),
-        );
+        let listed = listed().map(exactly).collect();
+        let selected = self.selected().map(exactly).collect();
+
         format!(
             "(({}) - ({})) | {}",
             any_of(ordinary),
