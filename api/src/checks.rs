@@ -31,7 +31,7 @@ impl fmt::Display for Part {
 /// A check.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Check {
-    /// Such as `M0102`. It never changes its meaning.
+    /// The code of the check, such as `M0102`. The meaning of a code never changes.
     pub code: &'static str,
     pub part: Part,
     /// The healthy state, as a sentence.

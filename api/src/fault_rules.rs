@@ -3,7 +3,8 @@
 use crate::faults::fault::Target;
 use crate::faults::{Direction, Effect, Fault, InjectRequest, Remote};
 
-/// Longest lease. The deadline in the kernel is never later, so that no fault outlives its drill for long.
+/// The maximum lease duration. It also bounds the deadline in the kernel, so that no fault outlives
+/// its drill for long.
 pub const MAX_LEASE_MILLIS: u32 = 60_000;
 /// The value of [`Effect::loss`] that loses all packets.
 pub const ALL: u32 = 1000;
@@ -11,7 +12,7 @@ const MAX_DELAY_MILLIS: u32 = 10_000;
 const MAX_ID_LEN: usize = 63;
 
 impl InjectRequest {
-    /// Returns the fault.
+    /// Validates the request and returns its fault.
     ///
     /// # Errors
     /// A sentence for the user that says which field is wrong.

@@ -47,10 +47,10 @@ pub mod login {
     pub const PORT: u16 = 2392;
     /// Users who may create tokens of this service account are administrators of Landbridge.
     pub const ADMIN_ACCOUNT: &str = "landbridge-admin";
-    /// With a token of this one, they can only read.
+    /// A token of this service account grants read-only access.
     pub const READER_ACCOUNT: &str = "landbridge-reader";
     pub const ACCEPTED: &str = "ok";
-    /// Longest line. A token has about 1 KiB.
+    /// The maximum line length in bytes. A token is about 1 KiB long.
     pub const MAX_LINE_BYTES: u64 = 16 << 10;
 }
 
@@ -61,8 +61,8 @@ pub mod certificates {
     /// The ConfigMap with the certificates of the cluster's CA, under the key `ca.crt`.
     pub const CA_CONFIG_MAP: &str = "landbridge-ca-certificate";
 
-    /// Returns the names in the certificate of an agent, by which Hubble Relay calls it: that of the node, and that of
-    /// every node that lists the others.
+    /// Returns the server names that Hubble Relay expects in an agent's certificate: the node's own
+    /// name, and the shared name of the peer service, which lists the nodes.
     ///
     /// Source: Cilium `pkg/hubble/peer/types`, `pkg/hubble/relay/defaults`.
     pub fn hubble_names(node: &str, cluster: &str) -> [String; 2] {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// Ours, as YAML. They have the fields that Landbridge supports.
+/// Landbridge's versions of the CRDs, as YAML. They contain the fields that Landbridge supports.
 pub const POLICY_CRDS: [&str; 3] = [
     include_str!("../../deploy/crds/cilium.io_ciliumnetworkpolicies.yaml"),
     include_str!("../../deploy/crds/cilium.io_ciliumclusterwidenetworkpolicies.yaml"),
