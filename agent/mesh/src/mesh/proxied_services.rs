@@ -74,6 +74,15 @@ impl Mesh {
     ) -> BalancedServices {
         let mut services = self.current_balanced_services(actual);
         services.follow_backends(previous, actual, self.is_in_mesh());
+
+        // The proxy needs the namespaces for its quotas even if it only enforces L7 policies.
+        services.pod_namespaces = self
+            .observed
+            .endpoints
+            .iter()
+            .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()))
+            .collect();
+
         services
     }
 
@@ -130,12 +139,6 @@ impl Mesh {
             (target, route_backends.unwrap_or_default())
         });
 
-        let pod_namespaces = self
-            .observed
-            .endpoints
-            .iter()
-            .map(|(address, endpoint)| (*address, endpoint.pod.namespace.clone()))
-            .collect();
         let node_numbers = |nodes: &BTreeSet<NodeRef>| {
             nodes
                 .iter()
@@ -146,7 +149,6 @@ impl Mesh {
             frontends,
             backends: backends.collect(),
             gateways,
-            pod_namespaces,
             unreachable: node_numbers(&self.observed.reachability.unreachable),
             lost: node_numbers(&self.observed.reachability.lost),
             ..BalancedServices::default()
