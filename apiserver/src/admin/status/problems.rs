@@ -252,7 +252,7 @@ fn peer_problems(
         let is_forgotten = peer.record.is_cilium && message.contains("permission denied");
         let hint = if is_forgotten {
             "; after an upgrade of Cilium's chart, run clusterctl connect again"
-        } else if message.contains("invalid peer certificate") {
+        } else if message.contains("BadSignature") || message.contains("UnknownIssuer") {
             "; if that cluster was rebuilt, run clusterctl connect again"
         } else if state == "unreachable" {
             "; after 15 s, clients prefer the backends of other clusters"
