@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-/// etcd's API, relative to `proto/`.
+/// The protobuf files that define etcd's API, relative to `proto/`.
 const API: &[&str] = &[
     "etcd/etcdserverpb/auth.proto",
     "etcd/etcdserverpb/cluster.proto",
@@ -15,7 +15,8 @@ const API: &[&str] = &[
     "etcd/v3lockpb.proto",
 ];
 
-/// Messages on disk and between members, relative to `proto/`.
+/// The protobuf files for the messages that members store on disk or send to each other, relative
+/// to `proto/`.
 const OWN: &[&str] = &[
     "landbridge/raft/v1/auth.proto",
     "landbridge/raft/v1/command.proto",
@@ -27,7 +28,8 @@ const OWN: &[&str] = &[
 fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["proto"])?;
     compiler.include_imports(true).open_files(API)?;
-    // Descriptors of the API, for reflection and for the gateway, which converts between JSON and messages.
+    // The API's protobuf descriptors are needed for gRPC reflection and for the JSON gateway, which
+    // converts between JSON and protobuf messages.
     let folder = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
     std::fs::write(
         folder.join("api.descriptors"),
@@ -40,7 +42,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Keys and values refer to the message that they arrived in, instead of being copied.
     tonic_prost_build::configure()
         .bytes(".")
-        // The store keeps keys and values in the form in which they are sent.
+        // The store keeps key-value pairs in their wire format, so a custom type replaces the
+        // generated message.
         .extern_path(".mvccpb.KeyValue", "crate::grpc::KeyValueMessage")
         .compile_fds(files)?;
     println!("cargo::rerun-if-changed=proto");

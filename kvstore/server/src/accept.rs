@@ -67,7 +67,7 @@ pub(crate) enum AcceptedStream {
     Plain(Stream),
     Tls {
         stream: Box<TlsStream<Stream>>,
-        /// Whether the common name of the client's certificate is its user.
+        /// Whether the common name in the client certificate is used as the user name.
         names_user: bool,
     },
 }
@@ -119,7 +119,8 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
                         let outcome = timeout(handshake_timeout, handshake(stream, address, protocol)).await;
                         let outcome = outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                         match outcome.and_then(admit) {
-                            // The receiver is gone when the server stops.
+                            // A send error is ignored, because it only means that the server is
+                            // stopping.
                             Ok(connection) => drop(ready.send(Ok(connection)).await),
                             Err(error) => rejections.report(endpoint, address, &error),
                         }

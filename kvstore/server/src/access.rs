@@ -25,7 +25,8 @@ use tokio::sync::watch;
 
 use crate::auth_token::AuthToken;
 
-/// Where permissions come from.
+/// The source of user permissions: either access rules set by the embedding program, or users and
+/// roles in the store.
 #[derive(Clone, Debug)]
 pub enum Access {
     /// Rules that the embedding program sets and may change at any time. A change applies to the
@@ -68,7 +69,7 @@ pub enum AccessRules {
 pub struct Grant {
     /// The exact common name of the certificate.
     pub user: String,
-    /// Allows everything.
+    /// Whether the user has root permissions, which allow every operation.
     pub root: bool,
     /// Keys that the user may read and watch.
     pub read: Vec<KeyRange>,

@@ -25,7 +25,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 /// The kind of tokens in use.
 #[derive(Clone, Debug)]
 pub enum AuthToken {
-    /// No tokens: users need certificates.
+    /// Auth tokens are disabled, so users must authenticate with client certificates.
     None,
     /// Random tokens, stored in the memory of the members.
     Simple,
@@ -42,7 +42,7 @@ pub enum AuthTokenError {
     Form { given: String },
     #[error("{value:?} is not a valid {name} for tokens")]
     Value { name: &'static str, value: String },
-    /// Without any key, tokens cannot be checked.
+    /// No JWT key is configured, so tokens cannot be verified.
     #[error("tokens need a key: give priv-key, or pub-key to check those that others sign")]
     NoKey,
     #[error("cannot read {path}")]

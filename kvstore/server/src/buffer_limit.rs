@@ -64,7 +64,8 @@ pub(crate) struct ConnectionBuffers(Arc<Connection>);
 struct Connection {
     shared: Arc<Shared>,
     response_bytes: AtomicUsize,
-    /// The part of `response_bytes` that was built on demand.
+    /// The part of `response_bytes` that belongs to on-demand responses, which are built piece by
+    /// piece as the client reads them.
     on_demand_bytes: AtomicUsize,
     request_bytes: AtomicUsize,
     /// When the client last read or sent something, in milliseconds since the server started.
@@ -73,7 +74,7 @@ struct Connection {
     close: CancellationToken,
 }
 
-/// When a response is built.
+/// Whether a response is built all at once, or piece by piece as the client reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Built {
     /// The response is built in one piece, after [`ConnectionBuffers::wait_for_room`].
@@ -183,12 +184,13 @@ impl ConnectionBuffers {
         }
     }
 
-    /// Whether unread responses have used up this connection's share of the limit.
+    /// Returns whether the responses that the client has not read yet have reached the
+    /// per-connection buffer limit.
     fn is_full(&self) -> bool {
         self.0.response_bytes.load(Relaxed) >= self.share()
     }
 
-    /// Whether the next part of a response may be built on demand.
+    /// Returns whether the buffer limit allows building the next part of a streamed response.
     pub(crate) fn has_room_on_demand(&self) -> bool {
         self.0.on_demand_bytes.load(Relaxed) < self.share()
     }
@@ -202,7 +204,8 @@ impl ConnectionBuffers {
         Arc::clone(&self.0.response_read).notified_owned()
     }
 
-    /// Counts a response, or a part of one, until the returned bytes are dropped.
+    /// Counts a response, or a part of a response, against the buffer limit until the returned
+    /// bytes are dropped.
     pub(crate) fn track_response(&self, bytes: Bytes, built: Built) -> Bytes {
         let len = bytes.len();
         if len < MIN_COUNTED_RESPONSE {
@@ -210,7 +213,7 @@ impl ConnectionBuffers {
         }
 
         if self.0.response_bytes.fetch_add(len, Relaxed) == 0 {
-            // A client that had nothing to read was not stalled.
+            // Restart the stall timer, because the client had nothing to read until now.
             self.note_progress();
         }
         self.0.shared.response_bytes.fetch_add(len, Relaxed);
@@ -265,7 +268,8 @@ impl Drop for TrackedResponse {
     }
 }
 
-/// The memory of one request, from its first bytes until it is answered.
+/// Counts the memory of one request against the buffer limit, from the arrival of its first bytes
+/// until it is answered.
 #[derive(Debug)]
 pub(crate) struct RequestBuffer {
     buffers: ConnectionBuffers,
@@ -313,7 +317,7 @@ impl RequestBuffer {
         if total_bytes > shared.limit {
             shared.close_stalled();
         }
-        // One connection gets half of the limit for requests.
+        // A single connection may use at most half of the buffer limit for requests.
         if has_grown && (connection_bytes > shared.limit.div_ceil(2) || total_bytes > shared.limit)
         {
             return Err(BufferLimitExceeded);

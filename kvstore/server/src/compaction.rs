@@ -103,7 +103,8 @@ impl RevisionSamples {
         }
     }
 
-    /// Adds the current revision. Returns the revision to compact to, if a compaction is due.
+    /// Records a sample of the store's current revision. Returns the revision to compact to, if a
+    /// compaction is due.
     fn add(&mut self, revision: i64) -> Option<i64> {
         self.since_compaction = self.since_compaction.saturating_add(1);
         self.revisions.push_back(revision);

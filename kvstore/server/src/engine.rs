@@ -129,7 +129,7 @@ struct Inner {
     peers: Peers,
     /// Reads that are waiting for the leader to confirm its leadership.
     read_rounds: ReadRounds,
-    /// Held during a change of the membership.
+    /// A lock that ensures that only one membership change runs at a time.
     membership_change: tokio::sync::Mutex<()>,
     shared: Arc<Shared>,
     snapshots: Snapshots,
@@ -187,8 +187,8 @@ impl Engine {
 
     /// Replicates a command, makes it durable and applies it.
     ///
-    /// The answer has the result of the store, which may be a refusal. If the caller drops this future, the
-    /// command may still be applied.
+    /// The returned value contains the store's result, which is an error if the store refused the
+    /// command. If the caller drops this future, the command may still be applied.
     ///
     /// # Errors
     /// [`ProposeError`]. [`ProposeError::may_be_carried_out`] says whether the command may still be applied.
@@ -215,7 +215,7 @@ impl Engine {
             peers,
             ..
         } = &*self.0;
-        // Commands that free space, or disarm the alarm, are accepted.
+        // The quota does not apply to commands that free space or disarm the NOSPACE alarm.
         let exceeds_quota = alarms::grows(&command) && self.has_reached_quota();
         if exceeds_quota || self.is_disk_full() {
             return Err(ProposeError::NoSpace);
@@ -253,17 +253,19 @@ impl Engine {
         self.read(Store::clone)
     }
 
-    /// The current revision and its changes. A revision can be read once it is reported here.
+    /// Returns a channel that reports the store's current revision. A revision can be read from the
+    /// store once the channel reports it.
     pub fn revisions(&self) -> watch::Receiver<i64> {
         self.0.shared.revisions.subscribe()
     }
 
-    /// New revisions for the watch hub.
+    /// Returns the queue of newly applied revisions, from which changes are dispatched to watches.
     pub(crate) fn change_feed(&self) -> Arc<ChangeFeed> {
         Arc::clone(&self.0.shared.feed)
     }
 
-    /// Users and roles, and their changes. A change is visible here before its request is answered.
+    /// Returns a channel that reports the current users and roles. A change appears on the channel
+    /// before the request that made it is answered.
     pub fn auth(&self) -> watch::Receiver<Arc<AuthStore>> {
         self.0.shared.auth.subscribe()
     }
@@ -275,7 +277,8 @@ impl Engine {
         read(&state.store, &state.auth)
     }
 
-    /// The user of a simple token, if this member knows the token. Renews the token.
+    /// Returns the user that a simple (non-JWT) auth token belongs to, if this member knows the
+    /// token, and extends the token's lifetime.
     pub fn token_user(&self, token: &str) -> Option<Arc<str>> {
         self.0.shared.token_user(token)
     }
@@ -316,7 +319,7 @@ impl Engine {
         self.0.peers.partition()
     }
 
-    /// The raised alarms, as far as this member has applied them.
+    /// Returns the active alarms, according to the log entries that this member has applied.
     pub fn alarms(&self) -> Vec<Alarm> {
         self.0.shared.state().alarms.iter().collect()
     }
@@ -354,7 +357,7 @@ impl Engine {
         &self.0.counters
     }
 
-    /// Traffic with each other member since the start of this engine.
+    /// Returns the statistics of the traffic with each other member since this engine started.
     pub fn traffic(&self) -> BTreeMap<u64, Arc<Traffic>> {
         self.0.peers.all_traffic()
     }
@@ -384,7 +387,8 @@ impl Engine {
         metrics.running_state.is_ok() && has_contact
     }
 
-    /// The state of this member. Reads the sizes of its files.
+    /// Returns the status of this member. This call reads the sizes of the member's files from
+    /// disk.
     pub fn status(&self) -> EngineStatus {
         let Inner {
             identity,
@@ -399,7 +403,8 @@ impl Engine {
         let applied_index = *shared.applied.borrow();
         let has_leader = self.has_leader();
 
-        // openraft cannot update its metrics while they are borrowed.
+        // Borrow the Raft metrics only briefly, because openraft cannot update them while they are
+        // borrowed.
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
         EngineStatus {

@@ -33,7 +33,8 @@ impl<Holder: Ord + Clone> FairSemaphore<Holder> {
         }
     }
 
-    /// Returns a permit, or `None` if all permits are taken or `holder` has used up its share.
+    /// Returns a permit, or `None` if all permits are taken or `holder` has reached the per-holder
+    /// limit.
     pub(crate) fn try_acquire(&self, holder: Holder) -> Option<FairPermit<Holder>> {
         let mut acquired = self.acquired();
         let total: usize = acquired.values().sum();

@@ -34,12 +34,13 @@ pub(crate) async fn watch_leader(
     }
 }
 
-/// Counts checks in a row without a leader.
+/// Counts the consecutive checks that found no Raft leader.
 #[derive(Debug, Default)]
 struct MissedChecks(u32);
 
 impl MissedChecks {
-    /// Adds the result of a check. Returns whether the leader has been missing for too long.
+    /// Records whether a check found a Raft leader. Returns whether the leader has been missing for
+    /// too long.
     fn too_many_after(&mut self, has_leader: bool) -> bool {
         self.0 = if has_leader {
             0

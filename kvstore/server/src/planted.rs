@@ -16,11 +16,11 @@ pub enum PlantedBug {
     /// A watch gets the events of one revision in two responses.
     RevisionSplit,
     LeaseExpiredEarly,
-    /// An incomplete frame stays in the log, and later frames follow it.
+    /// An incomplete write stays in the write-ahead log, and later writes are appended after it.
     TornTailKept,
     /// Directories are not synced after a rename.
     RenameNotSynced,
-    /// The first member that applies a put stores another value. Happens once.
+    /// The first member that applies a put stores a wrong value. This bug triggers only once.
     OtherValueAtOneMember,
     /// A member that lost its disk rejoins the cluster with an empty disk.
     RejoinsWithoutData,
@@ -50,15 +50,16 @@ mod switch {
 
     use super::PlantedBug;
 
-    /// Applies to the whole process, because a store has many threads.
+    /// The deliberate bug that a test has switched on. It applies to the whole process, because a
+    /// store has many threads.
     static PLANTED: AtomicU8 = AtomicU8::new(0);
 
-    /// Whether a bug is switched on.
+    /// Returns whether a test has switched on this deliberate bug.
     pub fn planted(bug: PlantedBug) -> bool {
         PLANTED.load(Ordering::Relaxed) == bug as u8
     }
 
-    /// Whether a bug is switched on, and switches it off.
+    /// Returns whether a test has switched on this deliberate bug, and switches the bug off.
     pub fn planted_once(bug: PlantedBug) -> bool {
         PLANTED
             .compare_exchange(bug as u8, 0, Ordering::Relaxed, Ordering::Relaxed)

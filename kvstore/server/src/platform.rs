@@ -25,7 +25,7 @@ use crate::wal::disk::{Disk, RealDisk};
 #[derive(Clone, Debug)]
 pub struct Platform {
     pub disk: Arc<dyn Disk>,
-    /// The clock of leases and tokens.
+    /// The clock that determines when leases and auth tokens expire.
     pub clock: Arc<dyn Clock>,
     pub(crate) preallocation: Preallocation,
     #[cfg(test)]
@@ -33,7 +33,7 @@ pub struct Platform {
 }
 
 impl Default for Platform {
-    /// Real files and the monotonic clock.
+    /// Returns a platform that uses the real file system and the monotonic clock.
     fn default() -> Self {
         Self::new(Arc::new(RealDisk), Arc::new(RealClock))
     }
@@ -58,7 +58,7 @@ impl Clock for RealClock {
 #[cfg(test)]
 #[tonic::async_trait]
 pub(crate) trait SimulatedHost: Debug + Send + Sync {
-    /// Connections from other members.
+    /// Returns a channel that receives the simulated connections from other members.
     fn listen(&self) -> mpsc::UnboundedReceiver<Box<dyn Connection>>;
 
     /// Connects to the member at the first of its URLs.

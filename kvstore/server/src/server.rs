@@ -273,9 +273,9 @@ impl Server {
 /// Starts accept loops that share one connection limit.
 struct Acceptor<'a> {
     permits: FairSemaphore<User>,
-    /// Ends the accept loops.
+    /// A token that stops the accept loops when it is cancelled.
     stop: &'a CancellationToken,
-    /// Closes the accepted connections.
+    /// A token that closes the accepted connections when it is cancelled.
     close: &'a CancellationToken,
 }
 

@@ -120,7 +120,7 @@ impl TlsSource {
         Ok(source)
     }
 
-    /// Whether the common name of a client's certificate is its user.
+    /// Returns whether the common name in a client certificate is used as the user name.
     pub(crate) fn names_user(&self) -> bool {
         matches!(
             self.settings.clients,
@@ -243,7 +243,7 @@ impl TlsSource {
 pub(crate) fn provider(cipher_suites: &[CipherSuite]) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     if !cipher_suites.is_empty() {
-        // As in etcd, the setting restricts TLS 1.2 only.
+        // As in etcd, the cipher suite setting restricts only TLS 1.2.
         provider
             .cipher_suites
             .retain(|suite| suite.tls13().is_some() || cipher_suites.contains(&suite.suite()));
@@ -283,7 +283,7 @@ fn verifier(
             path: path.clone(),
             wanted: "revocation list",
         })?;
-        // As in etcd, a certificate that no list covers is not revoked.
+        // As in etcd, a certificate that no revocation list covers is treated as not revoked.
         builder = builder
             .with_crls(lists)
             .allow_unknown_revocation_status()

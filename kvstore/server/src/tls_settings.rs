@@ -43,7 +43,7 @@ pub enum ClientCertificates {
         ca: PathBuf,
         /// Certificate revocation lists, DER or PEM.
         revocation_list: Option<PathBuf>,
-        /// Whether the common name of the certificate is the user.
+        /// Whether the common name in the client certificate is used as the user name.
         names_user: bool,
         allowed: AllowedNames,
         /// Whether the certificate must be valid for the client's IP address.
@@ -110,7 +110,8 @@ pub enum InvalidTlsSetting {
 }
 
 impl From<TlsFiles> for ServerTls {
-    /// Requires a client certificate of the CA, whose common name is the user.
+    /// Creates server settings that require a client certificate signed by the CA. The
+    /// certificate's common name is the user name.
     fn from(
         TlsFiles {
             ca,
@@ -147,7 +148,8 @@ impl From<TlsFiles> for PeerTls {
 }
 
 impl ClientCertificates {
-    /// Requires a certificate of the CA, whose common name is the user.
+    /// Requires a client certificate signed by `ca`. The certificate's common name is the user
+    /// name.
     pub fn signed_by(ca: PathBuf) -> Self {
         Self::Required {
             ca,

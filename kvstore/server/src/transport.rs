@@ -17,7 +17,7 @@ use crate::listen::ListenAddress;
 
 /// TCP keepalive: time without traffic before the first probe, and between probes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Unanswered probes after which the connection is closed.
+/// The number of unanswered TCP keepalive probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 9;
 /// Length of the listen backlog. The kernel's own limit (`somaxconn`) is not larger.
 const BACKLOG: u32 = 4096;

@@ -1,4 +1,5 @@
-//! The write-ahead log: a frame is durable once [`Wal::append`] has returned.
+//! The write-ahead log is a sequence of files, called segments. Each append writes one checksummed
+//! record, called a frame, which is durable once [`Wal::append`] has returned.
 //!
 //! ```text
 //! <dir>/0000000000000007.wal   header │ prologue │ frame │ frame │ … │ frame │ zeros
@@ -44,7 +45,8 @@ use spares::{Ready, SpareFiles, Spares};
 /// Maximum length of the first segment. It is small so that a new log opens quickly. The next
 /// segment is prepared in the background.
 const FIRST_BYTES: u64 = 1 << 20;
-/// Factor by which segments grow, up to their full length.
+/// The factor by which each log segment file is larger than the previous one, until segments reach
+/// their full length.
 const GROWTH: u64 = 4;
 /// Bytes reserved for writes that were accepted before the disk filled up. The reserve is capped at
 /// a quarter of the segment size.
@@ -52,9 +54,10 @@ const RESERVE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOptions {
-    /// Length of a segment in bytes. A larger frame gets a segment of its own.
+    /// The length of a log segment file in bytes. A write that is larger than this gets a segment
+    /// of its own.
     pub segment_bytes: u64,
-    /// Number of spare segments to keep.
+    /// The number of unused log segment files to keep for reuse.
     pub spares: usize,
 }
 
@@ -67,10 +70,10 @@ impl Default for WalOptions {
     }
 }
 
-/// A frame that was read when the log was opened.
+/// A frame (the data of one append) that was read when the write-ahead log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// Frame numbers are consecutive.
+    /// The sequence number of the frame in the write-ahead log. Frames are numbered consecutively.
     pub number: u64,
     pub payload: Vec<u8>,
 }
@@ -78,25 +81,29 @@ pub struct Recovered {
 /// Contents of a log when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
-    /// The prologue of the oldest segment, or `None` if the log is new.
+    /// The caller's state that is stored at the start of the oldest segment file, or `None` if the
+    /// log is new.
     pub prologue: Option<Vec<u8>>,
     pub frames: Vec<Recovered>,
-    /// Length of an incomplete frame that was cut off. 0 after a clean shutdown.
+    /// The length in bytes of an incomplete write that was cut off the end of the log. It is 0
+    /// after a clean shutdown.
     pub torn_bytes: u64,
 }
 
 /// Summary of a log when it was opened; the frames go to the callback of [`Wal::open_on`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opened {
-    /// The prologue of the oldest segment, or `None` if the log is new.
+    /// The caller's state that is stored at the start of the oldest segment file, or `None` if the
+    /// log is new.
     pub prologue: Option<Vec<u8>>,
-    /// Number of frames.
+    /// The number of frames that were recovered from the write-ahead log.
     pub frames: u64,
-    /// Length of an incomplete frame that was cut off. 0 after a clean shutdown.
+    /// The length in bytes of an incomplete write that was cut off the end of the log. It is 0
+    /// after a clean shutdown.
     pub torn_bytes: u64,
 }
 
-/// When segments are created.
+/// Whether log segment files are created in advance or on demand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preallocation {
     /// A background thread creates segments before they are needed.
@@ -111,7 +118,7 @@ pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: WalOptions,
-    /// Older segments, oldest first.
+    /// The log segments that are no longer appended to, oldest first.
     sealed: VecDeque<Segment>,
     active: Segment,
     next_number: u64,
@@ -186,8 +193,8 @@ impl Wal {
         create_dirs(&*disk, dir).map_err(WalError::io("create", dir))?;
         let lock = lock(&*disk, dir)?;
 
-        // A crash may have happened between a rename and the sync of its directory. Make the names found here
-        // durable.
+        // A crash may have happened between a rename and the sync of its directory. Sync the log
+        // directory so that its current file names are durable.
         sync_dir(&*disk, dir)?;
 
         let files = segment::list(&*disk, dir)?;
@@ -265,7 +272,8 @@ impl Wal {
             let ready = self.spares.take(segment_len)?;
 
             let sequence = self.active.sequence() + 1;
-            // From here on a file may have the segment's name, so a failure is final.
+            // From here on, a file with the new segment's name may exist, so a failed append cannot
+            // be retried.
             let next_segment = Segment::create(
                 &*self.disk,
                 &self.dir,
@@ -301,7 +309,8 @@ impl Wal {
         self.disk_space.clone()
     }
 
-    /// Releases the segments that hold only frames before `number`. Keeps some of their files as spares.
+    /// Removes the segments that hold only frames before `number` from the log. Some of their files
+    /// are kept for reuse.
     ///
     /// # Errors
     /// [`WalError::Io`] if a file operation fails. The next call releases the remaining segments.
@@ -332,7 +341,7 @@ impl Wal {
         Ok(())
     }
 
-    /// The number of the next frame.
+    /// Returns the sequence number that the next appended frame will get.
     pub fn next_number(&self) -> u64 {
         self.next_number
     }
@@ -401,7 +410,7 @@ fn next_len(active: &Segment, options: WalOptions) -> u64 {
         .min(options.segment_bytes)
 }
 
-/// Requests the next segment once half of the active one is used.
+/// Requests preallocation of the next log segment once half of the active segment is used.
 fn request_next_segment(spares: &Spares, active: &Segment, options: WalOptions) {
     if active.left() < active.len() / 2 {
         spares.want(next_len(active, options));
@@ -453,7 +462,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>, WalError> {
     })
 }
 
-/// Makes the names in a directory durable.
+/// Syncs a directory, which makes the file names in it durable.
 fn sync_dir(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     if planted(PlantedBug::RenameNotSynced) {
         return Ok(());

@@ -56,7 +56,8 @@ enum Source {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     user: User,
-    /// The revision of users and roles when the token was issued, if the token contains it.
+    /// The auth revision (the version of the store's users and roles) at which the token was
+    /// issued, if the token contains it.
     revision: Option<u64>,
 }
 
@@ -135,7 +136,8 @@ impl Authorizer {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let permissions = cache.permissions(&identity.user)?;
 
-        // Access rules and a store without users have version 0, so they never make a token stale.
+        // Permissions that come from the embedding program's access rules, or from a store without
+        // users, have version 0. They never cause a token to be treated as outdated.
         if identity
             .revision
             .is_some_and(|revision| revision < permissions.version())

@@ -12,7 +12,7 @@ pub struct Permissions {
     /// The [`AuthStore::version`] that these permissions were derived from, or 0 if they come from
     /// the embedding program's access rules.
     version: u64,
-    /// The token was issued before the last change of users and roles.
+    /// Whether the user's auth token was issued before the last change to users and roles.
     is_stale: bool,
 }
 
@@ -22,17 +22,17 @@ enum Scope {
     Granted {
         read: KeySet,
         write: KeySet,
-        /// Only users that may put keys may have leases.
+        /// Whether the user needs write access to keys in order to use leases.
         leases_need_write: bool,
     },
-    /// The store has no user of that name. Nothing is allowed.
+    /// The client's user name does not exist in the store, so every operation is denied.
     Unknown {
         has_name: bool,
     },
 }
 
 impl Permissions {
-    /// Allows everything.
+    /// Returns permissions that allow every operation.
     pub fn all() -> Self {
         Self {
             scope: Scope::All,
@@ -83,8 +83,8 @@ impl Permissions {
         self
     }
 
-    /// Returns the version of users and roles that allowed a command. It is proposed together with the
-    /// command.
+    /// Returns the version of users and roles from which these permissions were computed. The
+    /// version is proposed to Raft together with each command that the permissions authorize.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
@@ -220,7 +220,8 @@ impl Permissions {
         if put.prev_kv { self.read(&key) } else { Ok(()) }
     }
 
-    /// Checks a deletion, which also reads the keys if `prev_kv` is set.
+    /// Checks that the user may delete a key range. If `prev_kv` is set, the user must also be
+    /// allowed to read the range.
     ///
     /// # Errors
     /// Returns the same errors as [`Permissions::read`].
@@ -229,7 +230,8 @@ impl Permissions {
         if prev_kv { self.read(range) } else { Ok(()) }
     }
 
-    /// Checks a transaction: its compares and the operations of both branches.
+    /// Checks that the user has permission for a transaction's comparisons and for the operations
+    /// in both of its branches.
     ///
     /// The branch that is not taken counts too, since which branch is taken reveals something about keys.
     ///

@@ -47,13 +47,14 @@ impl std::fmt::Debug for Jwt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claims {
     pub(crate) user: Arc<str>,
-    /// The revision of users and roles when the token was issued.
+    /// The auth revision (the version of the store's users and roles) at which the token was
+    /// issued.
     pub(crate) revision: u64,
     /// The expiry time in Unix seconds, or `None` if the token never expires.
     expires_at: Option<u64>,
 }
 
-/// The two keys that are derived from a private key file.
+/// The signing key and the verification key that are derived from a private key file.
 struct Keys {
     signing: EncodingKey,
     verification: DecodingKey,

@@ -38,7 +38,7 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
         [] => bytes.push(0),
         [short] if *short < 0x80 => bytes.push(*short),
         long => {
-            // A `usize` has eight bytes at most.
+            // The conversion cannot fail, because a `usize` length is at most eight bytes long.
             bytes.push(0x80 | u8::try_from(long.len()).unwrap_or(0));
             bytes.extend(long);
         }

@@ -15,7 +15,7 @@ use super::Command;
 pub enum AlarmKind {
     /// The store has reached its quota.
     NoSpace,
-    /// The data of members differ.
+    /// The members of the cluster disagree about the stored data.
     Corrupt,
 }
 
@@ -60,7 +60,8 @@ impl Alarms {
         self.0.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// The error with which the alarms refuse a command.
+    /// Returns the error for a command that an active alarm forbids, or `None` if the command is
+    /// allowed.
     pub(super) fn refuse(&self, command: &Command) -> Option<StoreError> {
         let changes_store = match command {
             Command::Put(_)

@@ -58,7 +58,7 @@ const RESTORED_INDEX: u64 = 1;
 /// Why a backup cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The length or the checksum is wrong.
+    /// The backup file has an invalid length or checksum.
     #[error("{path} is no backup, or is incomplete: use another backup")]
     Checksum { path: PathBuf },
     #[error(transparent)]
@@ -67,7 +67,7 @@ pub enum BackupError {
     Etcd { path: PathBuf, source: EtcdError },
     #[error("{path} is used by a running etcd: stop it first")]
     InUse { path: PathBuf },
-    /// The database lacks the last entries of the log.
+    /// etcd's database file does not contain the last entries of etcd's write-ahead log.
     #[error(
         "{path} lacks the last writes of etcd, which was not stopped cleanly: start it again and stop it with SIGTERM, or \
          restore a snapshot with `landbridge-kvstore snapshot restore`"
@@ -202,7 +202,7 @@ pub struct BackupFile {
     pub revision: i64,
     /// The revision of the last compaction, or 0 if the history was never compacted.
     pub compacted_revision: i64,
-    /// Number of keys at the revision.
+    /// The number of keys that exist at the backup's revision.
     pub keys: u64,
     /// The ID of the cluster that the backup was taken from, or 0 if etcd wrote the backup.
     pub cluster_id: u64,
@@ -248,7 +248,7 @@ pub fn read_backup(path: &Path) -> Result<BackupFile, BackupError> {
     read_backup_on(&RealDisk, path)
 }
 
-/// [`read_backup`] on any disk.
+/// Like [`read_backup`], but reads from the given disk.
 pub(super) fn read_backup_on(disk: &dyn Disk, path: &Path) -> Result<BackupFile, BackupError> {
     let file = disk
         .open(path, Access::Read)
@@ -408,7 +408,7 @@ pub fn restore(backup: &BackupFile, options: &RestoreOptions) -> Result<(), Back
     restore_on(Arc::new(RealDisk), backup, options)
 }
 
-/// [`restore`] on any disk.
+/// Like [`restore`], but writes to the given disk.
 pub(super) fn restore_on(
     disk: Arc<dyn Disk>,
     backup: &BackupFile,

@@ -1,4 +1,4 @@
-//! A batch: the requests of one log entry.
+//! A batch is a group of requests that are replicated together as one Raft log entry.
 
 use std::fmt;
 
@@ -13,14 +13,15 @@ pub(super) struct Batch {
     pub(super) requests: Vec<Request>,
 }
 
-/// Identifies a batch. The member that created it answers its waiters when it applies the batch.
+/// Identifies a batch of requests, so that the member that created the batch can answer the waiting
+/// callers when it applies the batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Origin {
     pub(super) member: u64,
     /// A random number chosen at each start of the member, so that batches from an earlier run are
     /// not mistaken for batches from this run. 0 means that no caller waits for the batch.
     pub(super) session: u64,
-    /// Number of the batch in its session.
+    /// The sequence number of the batch within the current run of the member.
     pub(super) sequence: u64,
 }
 

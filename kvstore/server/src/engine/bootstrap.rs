@@ -44,8 +44,9 @@ use crate::platform::Platform;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a request to another member during startup. In a new cluster, no member answers yet.
 pub(super) const START_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a leader may take to confirm its leadership. After this time it sends an unconfirmed
-/// answer, so that the answer arrives before the requesting member times out.
+/// How long a leader may take to confirm its leadership with a quorum when it is asked for the
+/// member list. After this time it sends the list unconfirmed, so that the response arrives before
+/// the requesting member times out.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -222,7 +223,8 @@ pub(super) async fn ask_cluster(
     }
 }
 
-/// Refuses an initial member that has run before.
+/// Refuses to start an initial cluster member with an empty data directory if other members report
+/// that it has run before.
 async fn refuse_second_start(
     options: &EngineOptions,
     platform: &Platform,
@@ -237,7 +239,8 @@ async fn refuse_second_start(
     .await;
     for answer in answers {
         if answer.cluster_id != identity.cluster_id {
-            // As in etcd: the old cluster may be replaced member by member at the same URLs.
+            // As in etcd, a different cluster ID is not an error, because an old cluster may be
+            // replaced member by member at the same URLs.
             warn!(
                 running = format!("{:016x}", answer.cluster_id),
                 own = format!("{:016x}", identity.cluster_id),
@@ -376,8 +379,9 @@ impl Engine {
             ask_cluster(members, options, peers.platform(), self.request_timeout()).await;
         answers.retain(|answer| answer.cluster_id == identity.cluster_id);
         if !self.may_have_lost_data() {
-            // This member has since taken part in the first election, so the answers may refer to
-            // the current run.
+            // While waiting for the other members to respond, this member took part in the
+            // cluster's first election. A response that reports this member as started may
+            // therefore refer to the current run.
             return Ok(());
         }
 

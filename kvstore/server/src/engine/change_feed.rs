@@ -1,4 +1,4 @@
-//! Queue of newly applied revisions, for the watch hub.
+//! Queues newly applied revisions for the watch hub, which dispatches store changes to watches.
 //!
 //! ```text
 //! state machine: each applied revision ─► queue ─► watch hub
@@ -30,7 +30,8 @@ struct Queue {
     has_subscriber: bool,
     revisions: VecDeque<Changes>,
     bytes: usize,
-    /// The last recorded revision, queued or not.
+    /// The latest store revision that was reported to the change feed, whether or not it was
+    /// queued.
     newest: i64,
     /// Whether revisions were dropped since the last [`ChangeFeed::take`].
     is_lost: bool,
@@ -39,7 +40,7 @@ struct Queue {
 /// Result of [`ChangeFeed::take`].
 #[derive(Debug)]
 pub(crate) enum NextChanges {
-    /// The next revisions without a gap. Empty if there are none.
+    /// The changes of the next consecutive revisions. The list is empty if no revisions are queued.
     Changes(Vec<Changes>),
     /// Revisions were dropped from the queue. Everything up to and including the given revision has
     /// to be read from the store's history.
@@ -64,8 +65,8 @@ impl ChangeFeed {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts queueing, and returns the last revision that was not queued. There is only one
-    /// subscriber.
+    /// Starts queueing newly applied revisions, and returns the last revision that was not queued.
+    /// The change feed has only one subscriber.
     pub(crate) fn subscribe(&self) -> i64 {
         let mut queue = self.queue();
         queue.has_subscriber = true;
@@ -99,7 +100,7 @@ impl ChangeFeed {
         queue.drop_all();
     }
 
-    /// Takes at most `limit` revisions.
+    /// Removes and returns the changes of at most `limit` queued revisions.
     pub(crate) fn take(&self, limit: usize) -> NextChanges {
         let mut queue = self.queue();
         if std::mem::take(&mut queue.is_lost) {

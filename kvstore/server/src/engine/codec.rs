@@ -31,7 +31,7 @@ pub(super) mod proto {
     tonic::include_proto!("landbridge.raft.v1");
 }
 
-/// Why intact bytes cannot be decoded.
+/// Why a message cannot be decoded even though its bytes are not damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("not a message of the store's log")]

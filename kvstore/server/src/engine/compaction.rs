@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use super::state_machine::Shared;
 use crate::platform::Platform;
 
-/// Keys per step. A step holds the lock for some tens of microseconds.
+/// The number of keys whose compacted history is freed in one step. A step holds the state lock for
+/// some tens of microseconds.
 const STEP_KEYS: usize = 128;
 /// Number of compactions whose checksum is kept, as in etcd.
 const KEPT_HASHES: usize = 10;
@@ -77,7 +78,8 @@ impl Compactions {
         self.waiting.front().copied()
     }
 
-    /// Adds the checksum of the next compaction, unless a snapshot has replaced the store meanwhile.
+    /// Stores the checksum that was computed for the next pending compaction, unless a snapshot has
+    /// replaced the store in the meantime.
     fn finish(&mut self, hash: HashKv) {
         if self
             .next()
@@ -104,7 +106,8 @@ impl Compactions {
 pub(super) async fn run(shared: Arc<Shared>, platform: Platform, stop: CancellationToken) {
     let compacting = async {
         loop {
-            // The first pass frees any history that was left over when the member last stopped.
+            // The first iteration frees any compacted history that was left over when the member
+            // last stopped.
             while shared.compact_step(STEP_KEYS) {
                 hash_compactions(&shared, &platform).await;
                 yield_now().await;

@@ -34,7 +34,8 @@ enum Change {
 }
 
 impl Contacts {
-    /// Records whether there is contact with a member. Returns a change that has to be reported.
+    /// Records whether there is contact with a member. Returns the change to log if contact was
+    /// just lost or restored.
     fn update(
         &mut self,
         member: u64,

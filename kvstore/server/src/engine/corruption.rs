@@ -72,7 +72,8 @@ pub(super) async fn run(engine: Weak<Inner>, interval: Duration, stop: Cancellat
 impl Engine {
     /// The checksum of the keys at `revision`. Waits until this member has applied that revision.
     pub(super) async fn checksum(&self, revision: i64) -> Result<HashKv, RangeError> {
-        // The sender lives as long as this engine.
+        // Waiting for the revision cannot fail, because the channel's sender lives as long as this
+        // engine.
         let _ = self
             .revisions()
             .wait_for(|applied| *applied >= revision)

@@ -55,13 +55,15 @@ impl Drop for CountGuard<'_> {
 /// Successful operations on keys, including those in transactions, as etcd counts them.
 #[derive(Debug, Default)]
 pub struct Operations {
-    /// Puts; etcd's `etcd_mvcc_put_total`.
+    /// The number of put operations, exported as etcd's `etcd_mvcc_put_total`.
     pub puts: Counter,
-    /// Delete requests, not deleted keys; etcd's `etcd_mvcc_delete_total`.
+    /// The number of delete requests (not of deleted keys), exported as etcd's
+    /// `etcd_mvcc_delete_total`.
     pub deletes: Counter,
-    /// Reads; etcd's `etcd_mvcc_range_total`.
+    /// The number of range reads, exported as etcd's `etcd_mvcc_range_total`.
     pub ranges: Counter,
-    /// Transactions of more than one operation; etcd's `etcd_mvcc_txn_total`.
+    /// The number of transactions with more than one operation, exported as etcd's
+    /// `etcd_mvcc_txn_total`.
     pub txns: Counter,
 }
 
@@ -88,7 +90,8 @@ impl Operations {
         }
     }
 
-    /// Counts the operations of a branch, and returns their number.
+    /// Adds the operations in the executed branch of a transaction to the counters, and returns the
+    /// number of operations.
     fn count_branch(&self, response: &TxnResponse) -> u64 {
         let count = |result: &OpResult| {
             match result {
@@ -132,34 +135,40 @@ impl Durations {
 
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Syncs of the log; etcd's `etcd_disk_wal_fsync_duration_seconds`.
+    /// The durations of write-ahead log syncs, exported as etcd's
+    /// `etcd_disk_wal_fsync_duration_seconds`.
     pub log_syncs: Durations,
-    /// Bytes written to the log; etcd's `etcd_disk_wal_write_bytes`.
+    /// The number of bytes written to the write-ahead log, exported as etcd's
+    /// `etcd_disk_wal_write_bytes`.
     pub log_bytes: Counter,
-    /// Requests in progress; can decrease. etcd's `etcd_server_proposals_pending`.
+    /// The number of proposals in progress, exported as etcd's `etcd_server_proposals_pending`.
+    /// This value can decrease.
     pub proposals_pending: Counter,
-    /// Requests that failed or whose result is unknown; etcd's `etcd_server_proposals_failed_total`.
+    /// The number of proposals that failed or whose result is unknown, exported as etcd's
+    /// `etcd_server_proposals_failed_total`.
     pub proposals_failed: Counter,
-    /// Changes of the leader that this member noticed; etcd's `etcd_server_leader_changes_seen_total`.
+    /// The number of leader changes that this member has seen, exported as etcd's
+    /// `etcd_server_leader_changes_seen_total`.
     pub leader_changes: Counter,
     pub operations: Operations,
     /// The number of applied requests, regardless of which member proposed them.
     pub requests_applied: Counter,
     /// The approximate total size of the applied requests.
     pub bytes_applied: Counter,
-    /// Applied log entries with requests.
+    /// The number of applied log entries that contained requests.
     pub batches_applied: Counter,
     /// Time to apply a group of committed entries; reported as etcd's
     /// `etcd_disk_backend_commit_duration_seconds`.
     pub applies: Durations,
-    /// Written snapshots; etcd's `etcd_debugging_snap_save_total_duration_seconds`.
+    /// The durations of snapshot writes, exported as etcd's
+    /// `etcd_debugging_snap_save_total_duration_seconds`.
     pub snapshots: Durations,
-    /// Failed attempts to write a snapshot, for example on a full disk.
+    /// The number of failed attempts to write a snapshot, for example because the disk was full.
     pub snapshots_failed: Counter,
 }
 
 impl Counters {
-    /// Counts a frame of the log.
+    /// Records the sync duration and the size of one write to the write-ahead log.
     pub(super) fn count_frame(&self, duration: Duration, bytes: usize) {
         self.log_syncs.observe(duration);
         self.log_bytes.add(bytes as u64);

@@ -46,7 +46,8 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
         silence_timeout = random_timeout();
         // Without a known leader, an election is in progress already.
         if engine.leader().is_some() && !engine.leads() && !engine.is_disk_full() {
-            // This fails only if openraft has ended. It does nothing on a member without a vote.
+            // Triggering an election fails only if openraft has stopped, and does nothing on a
+            // non-voting member.
             drop(stop.run_until_cancelled(raft.trigger().elect(true)).await);
         }
     }

@@ -32,7 +32,7 @@ pub enum OpenError {
     },
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The frames of the log are intact, but their content is invalid.
+    /// The write-ahead log passes its integrity checks, but its content is invalid.
     #[error(
         "the log in {path} cannot be replayed: use the version that wrote it, restore this member's data directory from a \
          backup, or remove the member and add it again, so that it copies the data of the others"
@@ -50,7 +50,7 @@ pub enum OpenError {
     )]
     SnapshotLost {
         path: PathBuf,
-        /// The last purged entry.
+        /// The index of the last entry that was purged from the log.
         index: u64,
     },
     /// The member has run with another directory for its log.
@@ -59,7 +59,7 @@ pub enum OpenError {
          is stopped"
     )]
     LogElsewhere { path: PathBuf, searched: PathBuf },
-    /// The log is older than the snapshot beside it.
+    /// The Raft log is older than the member's snapshot.
     #[error(
         "{path} lacks the log that belongs to the snapshot beside it: put it back, or remove the member and add it again, \
          so that it copies the data of the others"
@@ -94,7 +94,8 @@ pub enum OpenError {
         urls: String,
         reason: String,
     },
-    /// Reported only with etcd's `--experimental-initial-corrupt-check`.
+    /// This member's data differs from the data of the other members. This error is reported only
+    /// with etcd's `--experimental-initial-corrupt-check`.
     #[error(
         "the data in {path} differ from those of the other members: remove this member and add it again, so that it copies \
          their data; if theirs are wrong, start it without the check"
@@ -127,18 +128,18 @@ impl OpenError {
 /// Why a command failed, or why its result is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The command was not proposed.
+    /// The cluster has no leader, so the command was not proposed.
     #[error("the cluster has no leader at the moment: try again")]
     NoLeader,
-    /// The command was not proposed.
+    /// This member is not the leader, so the command was not proposed.
     #[error("this member is not the leader: send the request to member {leader:016x}")]
     NotLeader { leader: u64 },
-    /// The command may have been applied.
+    /// The leader changed during the request. The command may have been applied.
     #[error(
         "the leader changed during the request: check whether the change was made, then try again"
     )]
     LeaderChanged,
-    /// The command may have been applied.
+    /// The cluster did not respond in time. The command may have been applied.
     #[error("the cluster did not answer in time: check that a majority of its members is running")]
     TimedOut {
         /// Whether there is a leader, as far as this member knows.

@@ -1,4 +1,5 @@
-//! Submits batches to the leader, either through the local openraft instance or over the network.
+//! Submits batches of requests to the Raft leader, either through the local openraft instance or
+//! over the network.
 //!
 //! ```text
 //! batch ─┬─► this member leads: openraft ─────────────┬─► committed ─► applied here ─► answers
@@ -163,7 +164,7 @@ impl Forwarder {
         })
     }
 
-    /// Answers the remaining waiters of a batch after the request timeout.
+    /// Fails the requests of a batch that are still unanswered once the request timeout has passed.
     fn expire_later(&self, batch: &Batch) {
         let forwarder = self.clone();
         let origin = batch.origin;

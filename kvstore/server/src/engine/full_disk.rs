@@ -15,7 +15,8 @@ use super::codec::proto::MembersRequest;
 use super::peers::TrafficClass;
 use super::{Engine, Inner};
 
-/// Election timeouts without a leader after which a member without space stands for election.
+/// The number of election timeouts without a leader after which a member with a full disk stands
+/// for election.
 const LEADERLESS_TIMEOUTS: u32 = 10;
 
 /// Checks the disk space at each tick, until `stop` is cancelled.
@@ -63,8 +64,8 @@ impl Engine {
     /// Transfers leadership to the member with the newest log among those that have space.
     async fn hand_over(&self) {
         for successor in self.successors() {
-            // A member that lacks entries cannot win the election. It may catch up by the next
-            // tick.
+            // A member that lacks log entries cannot win the election, but it may catch up before
+            // the next disk space check.
             let progress = self.replication_progress(successor);
             if progress.member_index < Some(progress.leader_index)
                 || !self.has_space(successor).await

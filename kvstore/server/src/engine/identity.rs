@@ -70,7 +70,8 @@ pub(super) fn member_id(cluster_token: &str, peer_urls: &[String], random: u64) 
     hash([&urls.concat(), cluster_token, &random].concat().as_bytes())
 }
 
-/// Hashes to an ID other than 0, which means "none" in etcd's API. The hash protects no secret.
+/// Hashes `bytes` to a non-zero ID, because 0 means "none" in etcd's API. The hash is not used for
+/// security.
 fn hash(bytes: &[u8]) -> u64 {
     let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
     let number = digest

@@ -1,4 +1,5 @@
-//! Members that change the membership themselves: to join a running cluster, or after their URL has changed.
+//! Lets a member change the cluster membership by itself, to join a running cluster or to announce
+//! that its URL has changed.
 //!
 //! In etcd, an operator does this with `member remove`, `member add` and `member update`.
 
@@ -112,7 +113,8 @@ fn next_step(
     };
     let is_stale = |member: &&MemberFacts| {
         if has_same_urls(&member.peer_urls, own_urls) {
-            // If this member has started before, it is the joining member before it lost its data.
+            // A listed member that has the joining member's URLs and has started before is an
+            // earlier instance of the joining member, whose data was lost.
             member.has_started
         } else {
             // This is either the joining member at an old address, or a member that was replaced.
@@ -139,7 +141,8 @@ fn next_step(
     }
 }
 
-/// Asks the leader to change the members. The caller sees the result in the next answer.
+/// Asks the leader to change the membership. The caller sees the result the next time it requests
+/// the member list.
 async fn ask_for_change(
     options: &EngineOptions,
     platform: &Platform,
@@ -245,7 +248,8 @@ impl Engine {
 
         let members = self.members();
         let is_known = |id: u64| id != local_id && members.iter().any(|member| member.id == id);
-        // Only leaders count, because members without a leader may be waiting for this cluster.
+        // Only a leader proves that a different cluster is running, because members without a
+        // leader may be waiting for this cluster.
         let is_other =
             |answer: &&MembersResponse| answer.is_linearizable && !is_known(answer.member_id);
         answers

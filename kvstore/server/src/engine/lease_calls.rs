@@ -60,7 +60,7 @@ impl Engine {
                         .map(|time_left| i64::try_from(time_left.as_millis()).unwrap_or(i64::MAX))),
                 },
                 // Either there is no leader, or this member was just elected and has not started
-                // its lease clock yet.
+                // tracking lease deadlines yet.
                 Some(_) | None => match self.0.failure.get() {
                     Some(reason) => {
                         return Err(ReadError::Io {
@@ -118,7 +118,8 @@ impl Engine {
         }
     }
 
-    /// Whether this member leads in `term` and has a lease clock for it, as far as it knows.
+    /// Returns whether this member believes that it is the leader in `term`, and tracks lease
+    /// deadlines for that term.
     fn leads_in(&self, term: u64) -> bool {
         let metrics = self.0.server_metrics.borrow_watched();
         self.0.shared.leading_term() == term
@@ -174,7 +175,8 @@ impl Engine {
             tokio::select! {
                 biased;
                 () = self.0.stop.cancelled() => return Err(ReadError::Stopped),
-                // The sender lives as long as this handle.
+                // Waiting for the next applied entry cannot fail, because the channel's sender
+                // lives as long as this engine handle.
                 _ = applied.changed() => {}
             }
         }

@@ -1,4 +1,4 @@
-//! The time source for leases, which follows the member's clock but ignores jumps.
+//! The time source for lease expiry. It advances with the member's clock, but ignores clock jumps.
 //!
 //! Invariants:
 //! - Lease time never goes backwards.
@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use crate::platform::Clock;
 
-/// The clock has to be read at least this often, so that all of the time counts.
+/// The clock must be read at least this often, so that normally elapsed time is not mistaken for a
+/// clock jump and ignored.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest plausible gap between two clock reads on a busy member. Longer gaps count as jumps.
 const MAX_STEP: Duration = Duration::from_secs(1);
@@ -23,9 +24,9 @@ pub(super) struct LeaseTime {
 
 #[derive(Debug)]
 struct LastRead {
-    /// Time of the member's clock.
+    /// The time that the member's clock reported when it was last read.
     clock: Instant,
-    /// Time for leases.
+    /// The time used for lease expiry, which excludes clock jumps.
     time: Instant,
 }
 
@@ -44,7 +45,7 @@ impl LeaseTime {
     pub(super) fn now(&self) -> Instant {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
-        // The step is zero if the clock went backwards.
+        // The elapsed time counts as zero if the clock went backwards.
         let step = now.saturating_duration_since(last.clock);
         last.clock = now;
         if step <= MAX_STEP {

@@ -38,7 +38,7 @@ use memory::{EntryRef, Frame, Size};
 /// The maximum number of writes that wait for the disk. When the queue is full, openraft waits.
 const QUEUE_LEN: usize = 1024;
 
-/// A message to another member takes no more entries once it has this many bytes.
+/// The size in bytes at which no more log entries are added to a replication message.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// The reason why the engine failed. It is unset as long as the engine has not failed.
@@ -59,7 +59,7 @@ pub(super) enum Write {
     Entries(Vec<Entry>, Callback),
     TruncateAfter(Option<LogId>, Done),
     Purge(LogId),
-    /// Retries the frame that was deferred because the disk was full.
+    /// Retries the log write that was deferred because the disk was full.
     Deferred,
 }
 
@@ -82,7 +82,8 @@ pub(super) struct LogStore {
     inline_writes: Option<InlineWrites>,
 }
 
-/// Decides which entries are written by the caller of `append`, without the queue.
+/// Decides which log entries the caller of `append` writes to disk inline, instead of queueing them
+/// for the writer thread.
 #[derive(Debug)]
 struct InlineWrites {
     writer: Arc<SharedWriter>,
@@ -92,11 +93,11 @@ struct InlineWrites {
 }
 
 impl InlineWrites {
-    /// The maximum number of requests in an inline write. Under higher load, openraft should keep
-    /// accepting requests while the disk is busy.
+    /// The maximum number of requests that are written to disk inline, bypassing the writer thread.
+    /// Under higher load, openraft should keep accepting requests while the disk is busy.
     const MAX_REQUESTS: u64 = 8;
-    /// The maximum size of an inline write. Writing this much takes about as long as writing one
-    /// byte.
+    /// The maximum number of bytes that are written to disk inline, bypassing the writer thread.
+    /// Writing this much takes about as long as writing one byte.
     const MAX_BYTES: usize = 64 << 10;
 
     /// Returns whether the caller of `append` may block on the disk. A leader with followers must
@@ -152,7 +153,8 @@ impl SharedLog {
 }
 
 impl LogStore {
-    /// Returns the recovered log, and the queue for its writer.
+    /// Returns the handles for writing and reading the recovered log, and the queue from which the
+    /// log writer receives writes.
     pub(super) fn new(log: MemoryLog) -> (Self, SharedLog, mpsc::Receiver<Write>) {
         let log = SharedLog(Arc::new(Mutex::new(log)));
         let (writes, queue) = mpsc::channel(QUEUE_LEN);
@@ -192,7 +194,8 @@ impl LogStore {
         if let Some(inline) = &self.inline_writes {
             inline.writer.add_pending();
         }
-        // The writer has reported why it ended.
+        // A generic error is enough here, because the log writer has already reported why it
+        // stopped.
         self.writes
             .send(write)
             .await

@@ -306,7 +306,8 @@ impl Engine {
             .check_change(change.clone())
             .is_err_and(|error| error == MemberError::Unhealthy)
         {
-            // A new leader has not heard from all members yet.
+            // A new leader may not have heard from all members yet, so wait for one heartbeat
+            // before checking the change again.
             sleep(self.0.options.heartbeat).await;
         }
         let CheckedChange { member, change } = self.check_change(change)?;
@@ -444,7 +445,7 @@ impl Engine {
         })
     }
 
-    /// Replicates a change.
+    /// Replicates a membership change through Raft.
     async fn commit(
         &self,
         change: ChangeMembers<u64, Member>,

@@ -1,4 +1,4 @@
-//! openraft's network: calls to other members.
+//! Implements openraft's network interface, which sends Raft messages to other members.
 
 use std::future::{Future, ready};
 use std::io;
@@ -32,7 +32,7 @@ use crate::wal::disk::DiskFile;
 /// The maximum number of snapshot bytes in one message.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Creates openraft's clients.
+/// Creates the clients through which openraft calls other members.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     pub(super) peers: Peers,
@@ -181,7 +181,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let connection = self.clone();
         let log = self.log.clone();
         let mut input = input.take_while(move |request| {
-            // openraft does not notice that the entries after `prev_log_id` were purged.
+            // Interrupt replication if the entries after `prev_log_id` were purged, because
+            // openraft does not notice that by itself.
             let is_purged = connection.class == TrafficClass::Log
                 && request.entries.is_empty()
                 && request.prev_log_id < log.lock().purged;

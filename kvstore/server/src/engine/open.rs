@@ -139,7 +139,7 @@ async fn start(
         snapshot_damaged: Arc::clone(&snapshot_damaged),
     };
 
-    // If this fails, the log is dropped, and its writer ends.
+    // If Raft fails to start, the log is dropped, which also stops the log writer.
     let raft = Raft::new(
         identity.member_id,
         Arc::new(config),
@@ -283,15 +283,15 @@ async fn raise_alarm(
 /// Shuts down openraft when the engine stops, or when its last handle is dropped.
 async fn shut_down_raft(raft: Raft, stop: CancellationToken) {
     stop.cancelled().await;
-    // openraft has stopped afterwards, whatever the result.
+    // The shutdown result is ignored, because openraft stops in either case.
     let _ = raft.shutdown().await;
 }
 
 impl Engine {
     /// Creates the cluster if it is new, and serves other members. The only voter waits until it leads.
     async fn join_cluster(&self, listeners: Vec<PeerListener>) -> Result<(), OpenError> {
-        // This must happen before other members are served, because `may_have_lost_data` inspects
-        // the appended entry.
+        // Append the initial membership entry before serving other members, because
+        // `may_have_lost_data` inspects that entry.
         self.append_initial_members().await?;
         self.spawn_peer_tasks(listeners);
         if self.is_only_voter().await? {
@@ -322,7 +322,8 @@ impl Engine {
         if members.is_empty() {
             return Ok(());
         }
-        // All initial members append the same entry. openraft allows that.
+        // Every initial member appends the same first membership entry to its own log, which
+        // openraft allows.
         match raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(self.start_failed(&error)),
@@ -413,10 +414,12 @@ impl Engine {
             }
         }
 
-        // The clock of leases starts when all earlier entries are applied.
+        // The leader starts tracking lease deadlines only after all entries from earlier terms are
+        // applied.
         let mut applied = shared.applied.subscribe();
         while !shared.has_clock() {
-            // The sender lives as long as this engine.
+            // The channel cannot close during this wait, because its sender lives as long as this
+            // engine.
             let _ = timeout_at(deadline, applied.changed())
                 .await
                 .map_err(|_| no_leader())?;
@@ -482,10 +485,12 @@ fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
         heartbeat_interval: heartbeat,
         election_timeout_min: shortest,
         election_timeout_max: longest,
-        // A member that comes back must not depose a leader that the others follow.
+        // Pre-voting keeps a reconnecting member from deposing a leader that the other members
+        // still accept.
         enable_pre_vote: Some(true),
-        // A leader that restarts has to be elected again. Its applied state may be older than what it
-        // answered before, because the commit index is not durable at once.
+        // A leader that restarts has to be elected again. Its state may lack writes that it
+        // acknowledged before the restart, because the commit index is not written to disk
+        // immediately.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::Never,
         // The module `snapshot_policy` takes snapshots and purges the log.

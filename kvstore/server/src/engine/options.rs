@@ -8,7 +8,7 @@ use crate::tls_settings::PeerTls;
 use crate::wal::disk::RealDisk;
 use crate::wal::{Wal, WalOptions};
 
-// Both defaults match etcd's.
+// The default quota and the health interval are the same as in etcd.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -153,7 +153,8 @@ pub struct InitialMember {
     pub peer_urls: Vec<String>,
 }
 
-/// etcd's `--initial-cluster-state`.
+/// Whether a new member creates a cluster or joins a running cluster. Corresponds to etcd's
+/// `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
     /// All initial members create the cluster together.
@@ -165,14 +166,14 @@ pub enum ClusterState {
     Joining,
 }
 
-/// Communication with other members.
+/// The settings for communication with other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerOptions {
     /// The URLs to listen on for other members. A single-member cluster does not need any.
     pub listen: Vec<ListenUrl>,
     /// URLs under which other members reach this one.
     pub advertise: Vec<String>,
-    /// Certificates; required for `https`.
+    /// The TLS settings for connections between members. They are required for `https` peer URLs.
     pub tls: Option<PeerTls>,
 }
 
@@ -203,7 +204,7 @@ pub struct EngineStatus {
     pub committed_index: u64,
     /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Approximate size of the store, as compared with the quota.
+    /// The approximate size of the store in bytes. This is the size that the quota limits.
     pub store_bytes: u64,
     /// Size of all files: log and snapshots.
     pub disk_bytes: u64,

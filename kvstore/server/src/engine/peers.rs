@@ -62,12 +62,12 @@ const SNAPSHOT_SILENCE: u32 = 5;
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
 
-/// Calls that share a connection.
+/// A category of calls between members. Calls in the same category share a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TrafficClass {
     /// Short and urgent calls: heartbeats, votes, read indexes, leases.
     Control,
-    /// Log entries and forwarded batches.
+    /// Calls that replicate log entries or forward batches of requests to the leader.
     Log,
     Snapshot,
 }
@@ -75,9 +75,9 @@ pub(super) enum TrafficClass {
 /// Why a call to another member failed.
 #[derive(Clone, Debug)]
 pub(super) enum CallError {
-    /// The call was not sent.
+    /// The other member could not be reached, so the call was not sent.
     Unreachable(String),
-    /// The call may have been processed.
+    /// The outcome is unknown: the other member may have processed the call.
     Unknown(String),
     /// This member was removed.
     Removed,
@@ -114,16 +114,16 @@ struct Inner {
     channels: Mutex<BTreeMap<(u64, TrafficClass), Channel>>,
     partition: Partition,
     traffic: Mutex<BTreeMap<u64, Arc<Traffic>>>,
-    /// Cancelled to end the replication stream to a member.
+    /// For each member, a token that is cancelled to end the replication stream to that member.
     replication: Mutex<BTreeMap<u64, CancellationToken>>,
     transfers: Mutex<BTreeMap<u64, Transfer>>,
     started: Instant,
     /// The time of the last contact with a leader in milliseconds since `started`, or 0 if there
     /// was none.
     leader_contact: AtomicU64,
-    /// Cancelled when this member was removed.
+    /// A token that is cancelled when this member has been removed from the cluster.
     removed: CancellationToken,
-    /// Closes all connections.
+    /// A token that closes all connections to other members when it is cancelled.
     stop: CancellationToken,
 }
 
@@ -182,7 +182,7 @@ impl Peers {
             .store(millis.max(1), Ordering::Relaxed);
     }
 
-    /// The [`Self::uptime`] at the last call of a leader.
+    /// Returns the value of [`Self::uptime`] at the time when a leader last called this member.
     pub(super) fn last_leader_contact(&self) -> Option<Duration> {
         let millis = self.0.leader_contact.load(Ordering::Relaxed);
         (millis > 0).then(|| Duration::from_millis(millis))
@@ -198,7 +198,7 @@ impl Peers {
         self.0.partition.clone()
     }
 
-    /// Traffic with one member.
+    /// Returns the statistics of the traffic with one member.
     pub(super) fn traffic(&self, member: u64) -> Arc<Traffic> {
         let mut traffic = self
             .0
@@ -380,7 +380,7 @@ impl Peers {
         }
 
         let cause = std::error::Error::source(status);
-        // The last cause is the error of the connection.
+        // The last cause in the error chain is the underlying connection error.
         let causes: Vec<_> = std::iter::successors(cause, |cause| cause.source()).collect();
         let reason = causes
             .last()

@@ -34,7 +34,7 @@ use linger::{ExpectedRequests, Linger};
 const QUEUE_LEN: usize = 4096;
 /// The maximum number of requests in a batch.
 const BATCH_LEN: usize = 1024;
-/// A batch takes no more requests once it has this many bytes.
+/// The size in bytes at which no more requests are added to a batch.
 const BATCH_BYTES: usize = 1 << 20;
 /// The maximum number of batches in flight. One batch is written to disk while the other is applied
 /// or assembled.
@@ -42,14 +42,14 @@ const MAX_IN_FLIGHT: usize = 2;
 
 pub(super) type Answer = Result<Applied, ProposeError>;
 
-/// A request that waits for a batch.
+/// A request that is waiting to be added to a batch and proposed to Raft.
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     request: Request,
     answer: oneshot::Sender<Answer>,
 }
 
-/// Submits batches to the leader.
+/// Submits batches of requests to the Raft leader.
 pub(super) trait Submit: Send + Sync + 'static {
     /// Completes when the leader has applied or refused the batch.
     ///
@@ -63,7 +63,8 @@ pub(super) trait Submit: Send + Sync + 'static {
     ) -> impl Future<Output = Option<u64>> + Send;
 }
 
-/// Callers that wait for the batches of this member.
+/// The callers that are waiting for the results of requests that this member has proposed, grouped
+/// by batch.
 #[derive(Debug)]
 pub(super) struct Waiters {
     member: u64,
@@ -72,8 +73,8 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// Creates an empty set of waiters. `session` identifies this run of the member. A session of 0
-    /// is replaced by 1, because 0 marks batches that have no waiters.
+    /// Creates an empty set of waiting callers. `session` identifies this run of the member. A
+    /// session of 0 is replaced by 1, because 0 marks batches that no caller waits for.
     pub(super) fn new(member: u64, session: u64) -> Self {
         Self {
             member,
@@ -83,11 +84,12 @@ impl Waiters {
     }
 
     fn batches(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<oneshot::Sender<Answer>>>> {
-        // A panic leaves the map consistent.
+        // Lock poisoning is ignored, because a panic leaves the map of waiting callers consistent.
         self.batches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes the waiters of a batch, in the order of its requests. The caller has to answer them.
+    /// Removes and returns the response channels of a batch, in the order of its requests. The
+    /// caller must send a result on each channel.
     pub(super) fn take(&self, origin: Origin) -> Option<Vec<oneshot::Sender<Answer>>> {
         let is_local_batch = origin.member == self.member && origin.session == self.session;
         if is_local_batch {
@@ -97,27 +99,28 @@ impl Waiters {
         }
     }
 
-    /// Tells all waiters that the result of their request is unknown.
+    /// Tells all waiting callers that the result of their request is unknown.
     ///
     /// This is needed after another member's snapshot was installed, because this member never
     /// applies the individual requests that the snapshot covers.
     pub(super) fn abandon(&self) {
         let batches = std::mem::take(&mut *self.batches());
         for answer in batches.into_values().flatten() {
-            // The receiver may be gone.
+            // A send error is ignored, because the caller may have stopped waiting for the result.
             drop(answer.send(Err(ProposeError::LeaderChanged)));
         }
     }
 }
 
-/// The sending half of the queue of requests.
+/// The sending half of the queue of requests that wait to be proposed to Raft.
 #[derive(Clone, Debug)]
 pub(super) struct Proposals {
     queue: mpsc::Sender<QueuedRequest>,
     linger: Arc<Linger>,
 }
 
-/// The receiving half of the queue, for [`run`].
+/// The receiving half of the queue of requests that wait to be proposed to Raft. [`run`] reads from
+/// it.
 #[derive(Debug)]
 pub(super) struct Queue {
     requests: mpsc::Receiver<QueuedRequest>,
@@ -150,7 +153,7 @@ impl Proposals {
     }
 }
 
-/// A batch that is no longer in flight.
+/// A batch of requests whose submission to the leader has finished.
 struct FinishedBatch {
     sequence: u64,
     request_count: usize,

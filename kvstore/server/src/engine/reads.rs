@@ -27,13 +27,14 @@ use crate::planted::{PlantedBug, planted};
 
 type ReadIndex = Result<u64, ReadError>;
 
-/// Reads that wait for the next round.
+/// The linearizable reads that are waiting for the next round in which the leader confirms its
+/// leadership with a quorum.
 #[derive(Debug, Default)]
 pub(super) struct ReadRounds(Mutex<Waiting>);
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Whether a task runs the rounds.
+    /// Whether a task is already running leadership confirmations for the waiting reads.
     is_running: bool,
     next: Vec<oneshot::Sender<ReadIndex>>,
 }
@@ -43,7 +44,8 @@ impl ReadRounds {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Joins the next round. Returns true if the caller has to start the task that runs the rounds.
+    /// Registers a read for the next leadership confirmation. Returns true if the caller has to
+    /// start the task that runs the confirmations.
     fn join(&self) -> (oneshot::Receiver<ReadIndex>, bool) {
         let (sender, receiver) = oneshot::channel();
         let mut waiting = self.lock();
@@ -51,7 +53,8 @@ impl ReadRounds {
         (receiver, !std::mem::replace(&mut waiting.is_running, true))
     }
 
-    /// Takes the reads of the next round. If there are none, the task ends.
+    /// Takes the reads that the next leadership confirmation will serve. If there are none, the
+    /// confirmation task ends.
     fn take(&self) -> Vec<oneshot::Sender<ReadIndex>> {
         let mut waiting = self.lock();
         waiting.is_running = !waiting.next.is_empty();
@@ -78,7 +81,8 @@ impl Engine {
         self.wait_applied(index, deadline).await
     }
 
-    /// The index that has to be applied before a read that begins now.
+    /// Returns the log index that this member must apply before it serves a linearizable read that
+    /// begins now.
     pub(super) async fn read_index(&self) -> ReadIndex {
         let (index, has_to_start) = self.0.read_rounds.join();
         if has_to_start {
@@ -180,7 +184,7 @@ impl Engine {
         let answer = tokio::select! {
             biased;
             answer = client.read_index(peers.request(leader, ReadIndexRequest {})) => answer,
-            // A former leader may never answer.
+            // Stop waiting if the leader changes, because a former leader may never respond.
             () = wait_for_other_leader(&self.0.raft, Some(leader), request_timeout) => {
                 return Err(ReadError::NoLeader);
             }
@@ -191,7 +195,7 @@ impl Engine {
                 Some(Answer::Index(index)) => Ok(index),
                 _ => Err(ReadError::NoLeader),
             },
-            // Repeating a read is safe.
+            // The failed call can be retried, because repeating a read is safe.
             Err(status) => {
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)

@@ -1,4 +1,5 @@
-//! Snapshots: the whole store in a file. Earlier log entries are not needed any more.
+//! Reads and writes snapshots. A snapshot is a file with the whole store, and makes the log entries
+//! before it unnecessary.
 //!
 //! ```text
 //! <dir>/000000000000270f.snap   header │ head │ parts │ … │ parts │ end
@@ -35,7 +36,7 @@ const FORMAT: u32 = 2;
 pub(super) const HEADER_LEN: usize = 16;
 /// The size of the length and the checksum that precede each block.
 const BLOCK_HEADER_BYTES: u64 = 8;
-/// A block takes no more parts once it has this many bytes.
+/// The size in bytes at which no more store data is added to a block of the snapshot file.
 const BLOCK_BYTES: usize = 256 << 10;
 
 /// Why a snapshot cannot be written or read.
@@ -105,7 +106,8 @@ impl SnapshotError {
 pub(super) struct SnapshotFile {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn DiskFile>,
-    /// The content, if the file was received and checked.
+    /// The decoded state, if the snapshot was received from another member and has already been
+    /// validated.
     pub(super) state: Option<Box<State>>,
 }
 

@@ -38,10 +38,11 @@ const KEPT_BYTES: usize = 4 << 20;
 /// Size of the log at which the leader no longer keeps entries for members that are behind, unless the snapshot is
 /// larger.
 const MAX_LOG_BYTES: u64 = 512 << 20;
-/// Election timeouts without progress after which the leader no longer keeps entries for a member.
+/// The number of election timeouts without replication progress after which the leader stops
+/// keeping log entries for a lagging member.
 const PATIENCE: u32 = 10;
 
-/// Requests and bytes that were applied since the start.
+/// The number of requests and bytes that were applied since the member started.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     requests: u64,
@@ -65,7 +66,7 @@ impl Progress {
     }
 }
 
-/// How far the other members have written the log.
+/// Tracks how much of the Raft log each follower has written to disk.
 #[derive(Debug, Default)]
 struct Followers(BTreeMap<u64, Follower>);
 
@@ -78,8 +79,8 @@ struct Follower {
 }
 
 impl Followers {
-    /// Records the last entries of all connected members, and the snapshots that they are receiving. Forgets other
-    /// members.
+    /// Records each connected member's last log index, and any snapshot that the member is
+    /// receiving. Members that are not connected are no longer tracked.
     fn update(
         &mut self,
         now: Instant,
@@ -127,11 +128,12 @@ pub(super) struct SnapshotSchedule {
 impl SnapshotSchedule {
     /// Takes snapshots and purges the log until `stop` is cancelled or openraft has stopped.
     pub(super) async fn run(self, mut applied: watch::Receiver<u64>, stop: CancellationToken) {
-        // The log that exists at the start counts, because every start has to replay it.
+        // Log entries that already exist at startup count toward the next snapshot, because every
+        // start has to replay them.
         let mut at_last_snapshot = Progress::default();
         let mut followers = Followers::default();
-        // The purge target stays fixed until the purge is done, so that followers can reach it.
-        // Only then does a newer snapshot set a new target.
+        // The index up to which the log will be purged stays fixed until the purge is done, so that
+        // followers can catch up to it. Only then does a newer snapshot set a new index.
         let mut purge_target = None;
         let mut has_newer_snapshot = false;
 

@@ -34,7 +34,7 @@ pub(super) struct Recovered {
     pub(super) log: LogStore,
     pub(super) shared_log: SharedLog,
     pub(super) writer: Writer,
-    /// Writes for `writer`.
+    /// The queue from which `writer` receives log writes.
     pub(super) queue: mpsc::Receiver<Write>,
     pub(super) disk_space: DiskSpace,
     pub(super) state: State,
@@ -111,7 +111,7 @@ pub(super) async fn open_storage(
     }
 
     if options.cluster.force_new && new_identity.is_none() {
-        // If this fails, `log` is dropped, and its writer ends.
+        // If forcing a new cluster fails, `log` is dropped, which also stops the log writer.
         force_new_cluster(
             &mut log,
             &shared_log,
@@ -194,7 +194,8 @@ pub(super) fn recover(
         create_dirs(&**disk, dir).map_err(OpenError::io("create", dir))?;
     }
 
-    // Only a new log needs a prologue, because an existing log already has one.
+    // Only a new log needs a prologue (the initial record with the member's identity), because an
+    // existing log already has one.
     let new_prologue = new_identity.map(|identity| encode_prologue(identity, &Durable::default()));
     let new_prologue = new_prologue.unwrap_or_default();
     let mut replay = Replay::default();

@@ -58,7 +58,7 @@ impl Tokens {
         self.by_text.clear();
     }
 
-    /// The user of a token. Renews the token.
+    /// Returns the user that an auth token belongs to, and extends the token's lifetime.
     pub(super) fn user(&mut self, now: Instant, text: &str) -> Option<Arc<str>> {
         let token = self.by_text.get_mut(text)?;
         if token.expires <= now {

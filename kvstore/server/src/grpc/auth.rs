@@ -58,7 +58,8 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         let Some(options) = self.authorizer().options() else {
-            // Clients with a password continue without a token after this error.
+            // When etcd clients that have a password receive the "not enabled" error, they continue
+            // without a token.
             return Err(status::auth_refused(AuthError::NotEnabled));
         };
 

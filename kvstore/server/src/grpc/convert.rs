@@ -14,7 +14,7 @@ use tonic::Status;
 use super::proto::{etcdserverpb as pb, mvccpb};
 use super::status;
 
-/// Converts the keys of a request. An empty key is refused.
+/// Converts the `key` and `range_end` fields of a request to a key range. An empty key is refused.
 fn key_range(key: &Bytes, range_end: &Bytes) -> Result<KeyRange, Status> {
     if key.is_empty() {
         return Err(status::refused(StoreError::EmptyKey));
@@ -98,7 +98,8 @@ pub(super) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest,
         return Err(status::refused(StoreError::TooManyOps));
     }
 
-    // As in etcd, this error is reported before missing permissions.
+    // Check for conflicting writes to the same key here, because etcd reports that error before
+    // missing permissions.
     request.check_changes().map_err(status::refused)?;
     Ok(request)
 }

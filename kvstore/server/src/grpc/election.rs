@@ -1,4 +1,5 @@
-//! The Election service: the first entry of a queue leads, and its value is the leader's announcement.
+//! Implements etcd's Election service. Each candidate creates a key. The candidate with the oldest
+//! key is the leader, and the value of that key is the leader's announcement.
 
 use std::pin::Pin;
 
@@ -41,7 +42,8 @@ impl Election for Service {
         };
 
         let finish = |caller: Caller, entry: QueueEntry, _| async move {
-            // A candidate that was in the queue already gets the new value.
+            // If the candidate already had a key in this election, update that key to the new
+            // value.
             if entry.value != value {
                 let change = EntryChange::Put {
                     value,

@@ -149,7 +149,8 @@ impl Message for KeyValueMessage {
         record_len - key_len(tag::VALUE) - prost::length_delimiter_len(value.len()) - value.len()
     }
 
-    // Only clients decode these messages, so a copy for each field does not matter.
+    // Only clients decode key-value messages, so the cost of a copy for each decoded field is
+    // acceptable.
     fn merge_field(
         &mut self,
         tag: u32,

@@ -16,7 +16,8 @@ use crate::access::{AccessError, Permissions};
 use crate::buffer_limit::ConnectionBuffers;
 use crate::engine::{Applied, Command, Outcome};
 
-/// How often a command is retried when users or roles change between authorizing and applying it.
+/// The maximum number of retries for a command when users or roles change between authorizing and
+/// applying it.
 const AUTHORIZATION_RETRIES: usize = 3;
 
 impl Service {
@@ -281,8 +282,8 @@ impl pb::kv_server::Kv for Service {
             let Outcome::Txn(response) = outcome else {
                 return Err(unexpected_outcome(&outcome));
             };
-            // Until the response is built, the result costs little memory: its keys and values belong to the
-            // store.
+            // Waiting for buffer space costs little memory, because the transaction result shares
+            // its keys and values with the store until the response is built.
             wait_for_room(buffers.as_ref()).await;
             (header, response)
         };

@@ -49,7 +49,7 @@ impl Service {
         Ok(())
     }
 
-    /// Checks that this member serves a range.
+    /// Checks that this member is allowed to serve a range request.
     ///
     /// # Errors
     /// Returns etcd's learner error if this member is a learner and the range is not serializable.

@@ -33,8 +33,8 @@ impl Service {
         };
         self.authorize(credentials, check).await?;
 
-        // As in etcd, take the header before the renewal, so that the lease existed at its
-        // revision.
+        // As in etcd, build the response header before the renewal, so that the lease is known to
+        // have existed at the revision in the header.
         let header = self.header_now();
         let renewed_ttl = match lease {
             Some(id) => self.engine().renew_lease(id).await?,
@@ -199,7 +199,8 @@ impl pb::lease_server::Lease for Service {
             .await?;
         self.engine().read_barrier().await?;
 
-        // The list reveals that a lease has keys, so the caller must be allowed to read them.
+        // Listing leases reveals that a lease has keys, so the caller must be allowed to read the
+        // keys of every lease.
         let read = |store: &Store| {
             let leases: Vec<LeaseId> = store.leases().collect();
             leases

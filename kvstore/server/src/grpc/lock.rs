@@ -1,4 +1,5 @@
-//! The Lock service: a lock belongs to the first entry of a queue.
+//! Implements etcd's Lock service. Each caller creates a key, and the caller with the oldest key
+//! holds the lock.
 
 use tonic::{Request, Response, Status};
 

@@ -52,7 +52,7 @@ fn send_snapshot(snapshot: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
 struct ChunkWriter<'a> {
     sender: &'a mpsc::Sender<Chunk>,
     buffer: BytesMut,
-    /// Bytes of the store that were not sent yet.
+    /// The number of snapshot bytes that have not been sent yet, excluding the checksum.
     remaining: u64,
 }
 
@@ -237,7 +237,8 @@ impl pb::maintenance_server::Maintenance for Service {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.authorize_maintenance(&request).await?;
-        // Nothing to do: deleted keys leave no holes, neither in memory nor in the log.
+        // Defragmentation does nothing, because deleted keys leave no unused space in memory or in
+        // the log.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 

@@ -1,4 +1,5 @@
-//! Queues of keys, which locks and elections are built on.
+//! Implements the wait queues behind locks and elections. Each waiting caller is represented by a
+//! key in the store.
 //!
 //! ```text
 //! name/<lease> name/<lease> name/<lease>     ordered by creation; the first entry holds the lock or leads
@@ -41,7 +42,7 @@ pub(super) struct Caller {
     extensions: Extensions,
 }
 
-/// An entry of a queue.
+/// A caller's key in the wait queue of a lock or election.
 #[derive(Debug)]
 pub(super) struct QueueEntry {
     pub(super) key: Bytes,
@@ -52,42 +53,42 @@ pub(super) struct QueueEntry {
     pub(super) header: pb::ResponseHeader,
     /// The value of the key.
     pub(super) value: Bytes,
-    /// Whether the entry was added at the head of the queue. Always false without `ask_for_first`.
+    /// Whether the caller's key was first in the wait queue when it was added. Always false unless
+    /// `ask_for_first` was set.
     is_first: bool,
     /// Whether this call created the key.
     is_new: bool,
-    /// Whether the lease was granted for this call.
+    /// Whether the server granted the lease for this call, because the caller supplied none.
     owns_lease: bool,
 }
 
-/// An entry to add to a queue.
+/// Describes a key to add to the wait queue of a lock or election.
 #[derive(Clone, Debug)]
 pub(super) struct NewEntry {
-    /// The name of the queue.
+    /// The name of the lock or election.
     pub(super) name: Bytes,
-    /// The lease to attach the key to, or 0 to have a session lease granted.
+    /// The lease to attach the key to, or 0 to have the server grant a new lease.
     pub(super) lease: i64,
     /// The value of the key.
     pub(super) value: Bytes,
-    /// Whether the transaction that adds the entry also checks if the entry is at the head of the
-    /// queue.
+    /// Whether the transaction that adds the key also checks if the key is first in the wait queue.
     pub(super) ask_for_first: bool,
 }
 
-/// A change to the key of an existing queue entry.
+/// A change to an existing key in the wait queue of a lock or election.
 pub(super) enum EntryChange {
     Put { value: Bytes, lease: i64 },
     Delete,
 }
 
-/// The lease that a caller's queue entry is attached to.
+/// The lease that a caller's lock or election key is attached to.
 pub(super) struct Session {
     pub(super) lease: i64,
-    /// Whether the lease was granted for this call.
+    /// Whether the server granted the lease for this call, because the caller supplied none.
     owns_lease: bool,
 }
 
-/// Returns the prefix of the keys of a queue.
+/// Returns the prefix of all keys that belong to the lock or election `name`.
 pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
@@ -203,8 +204,9 @@ impl Caller {
         })
     }
 
-    /// Adds an entry, waits until it reaches the head of the queue, and calls `finish` to build the
-    /// response. The last argument of `finish` tells whether the caller had to wait.
+    /// Adds an entry to the wait queue of a lock or election, waits until the entry is first, and
+    /// calls `finish` to build the response. The last argument of `finish` tells whether the caller
+    /// had to wait.
     ///
     /// The entry stays if `finish` succeeds and the caller is still connected.
     pub(super) async fn enqueue<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send>(
@@ -323,7 +325,8 @@ impl Caller {
         })
     }
 
-    /// Waits until `entry` is at the head of the queue. Returns whether it had to wait.
+    /// Waits until `entry` is first in the wait queue of the lock or election. Returns whether it
+    /// had to wait.
     async fn wait_until_first(&self, name: &[u8], entry: &QueueEntry) -> Result<bool, Status> {
         if entry.is_first {
             return Ok(false);
@@ -358,7 +361,7 @@ impl Caller {
         }
     }
 
-    /// Returns the last entry that was created before a revision.
+    /// Returns the newest key of a lock or election that was created before the given revision.
     async fn last_before(
         &self,
         name: &[u8],
@@ -430,7 +433,7 @@ impl Service {
     }
 }
 
-/// Returns a request for the first entry of a queue.
+/// Returns a range request for the oldest key of a lock or election.
 pub(super) fn first_of(name: &[u8]) -> pb::RangeRequest {
     let prefix = prefix(name);
     // The prefix ends in a slash, and `0` is the next character.

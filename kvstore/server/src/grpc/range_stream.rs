@@ -1,5 +1,5 @@
-//! Streams a range in parts that are all read at the same revision. Only one part is in memory at a
-//! time, however large the range is.
+//! Streams the result of a range request in several responses, which are all read at the same
+//! revision. Only one response is in memory at a time, however large the range is.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -45,7 +45,7 @@ pub(super) fn is_since_3_6(headers: &HeaderMap) -> bool {
 pub struct ServiceSettings {
     /// Limit for a request in bytes; etcd's `--max-request-bytes`.
     pub max_request_bytes: usize,
-    /// Limit for the operations of a transaction; etcd's `--max-txn-ops`.
+    /// The maximum number of operations in a transaction. Corresponds to etcd's `--max-txn-ops`.
     pub max_txn_ops: usize,
     /// Interval of progress notifications for idle watches that requested them; etcd's
     /// `--watch-progress-notify-interval`.
@@ -61,7 +61,8 @@ pub struct ServiceSettings {
     /// The default is the open file limit at the time these settings are created, minus a reserve
     /// for the log and for peer connections. See [`crate::raise_open_files`].
     pub max_connections: usize,
-    /// Limit for the streams of one connection; etcd's `--max-concurrent-streams`.
+    /// The maximum number of concurrent streams per connection. Corresponds to etcd's
+    /// `--max-concurrent-streams`.
     ///
     /// Each watch is a stream, so a low limit blocks clients with many watches. Without a limit, as in etcd,
     /// one connection could use up all memory, since every stream may buffer a request.

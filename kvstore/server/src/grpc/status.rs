@@ -82,7 +82,7 @@ pub(crate) fn message_too_large(response: Response<Body>) -> Response<Body> {
     }
 }
 
-/// The error of etcd's gRPC for a message above the limit.
+/// Returns the gRPC error that etcd reports for a message that exceeds the size limit.
 pub(crate) fn message_larger_than(len: usize, max_message: usize) -> Status {
     Status::resource_exhausted(format!(
         "grpc: received message larger than max ({len} vs. {max_message})"
@@ -157,7 +157,7 @@ impl From<AccessError> for Status {
     }
 }
 
-/// Converts an error of the store.
+/// Converts a store error to the matching gRPC status.
 pub(super) fn refused(error: StoreError) -> Status {
     let text = error.to_string();
     match error {
@@ -179,7 +179,7 @@ pub(super) fn refused(error: StoreError) -> Status {
     }
 }
 
-/// Converts an error about users and roles.
+/// Converts an error about users and roles to the matching gRPC status.
 pub(super) fn auth_refused(error: AuthError) -> Status {
     let text = error.to_string();
     match error {
@@ -212,7 +212,7 @@ impl From<ProposeError> for Status {
                 Self::unavailable("etcdserver: request timed out, possibly due to connection lost")
             }
             ProposeError::NoSpace => no_space(),
-            // In etcd, a removed member stops.
+            // A removed member is reported as stopped, because a removed etcd member stops.
             ProposeError::Stopped | ProposeError::Removed => stopped(),
             ProposeError::Io { .. } => unhealthy(),
         }

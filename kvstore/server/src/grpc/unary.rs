@@ -89,7 +89,8 @@ where
     Ok(received)
 }
 
-/// Appends a chunk. Most messages arrive in one chunk, and are never copied here.
+/// Appends a body chunk to the bytes received so far. Most messages arrive in one chunk, and are
+/// never copied here.
 fn join(received: Bytes, data: &[u8], total_len: Option<usize>) -> Bytes {
     let mut buffer = received
         .try_into_mut()
@@ -101,7 +102,8 @@ fn join(received: Bytes, data: &[u8], total_len: Option<usize>) -> Bytes {
     buffer.freeze()
 }
 
-/// Returns the length of message and prefix, once the prefix has arrived.
+/// Returns the total length of a gRPC message including its five-byte prefix, once the prefix has
+/// arrived.
 fn expected_len(received: &[u8], max_message: usize) -> Result<Option<usize>, Status> {
     let Some(&[flag, len_bytes @ ..]) = received.first_chunk::<PREFIX_LEN>() else {
         return Ok(None);

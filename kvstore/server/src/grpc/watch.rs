@@ -69,8 +69,8 @@ struct Session {
     /// The client's identity when its latest watch was created. A watch continues after the auth
     /// token expires, but is canceled when the user loses the permission to read its keys.
     identity: Option<Identity>,
-    /// The sources of rare events. They share one future so that frequent wake-ups do not poll them
-    /// all.
+    /// The futures for infrequent events, such as client requests and the end of the stream. They
+    /// are combined into one future so that frequent wake-ups do not poll them all.
     rare_events: FuturesUnordered<Pin<Box<dyn Future<Output = RareEvent> + Send>>>,
     permission_changes: PermissionChanges,
     watches: Watches,
@@ -102,7 +102,7 @@ enum Wakeup {
     Rare(RareEvent),
     /// A watch may have something to send.
     Due,
-    /// There are events in the inbox.
+    /// New events have been buffered for the watches of this stream.
     Inbox,
     ProgressTimer,
 }
@@ -161,7 +161,8 @@ impl Session {
                 Wakeup::Due => {
                     let output = self.watches.step(self.service.engine());
                     if output.is_none() {
-                        // Reading a long history must not block other tasks.
+                        // Yield, so that a watch that reads a long history does not block other
+                        // tasks.
                         tokio::task::yield_now().await;
                     }
                     self.enqueue(output);

@@ -87,9 +87,10 @@ const fn huffman(text: &[u8]) -> u64 {
 /// Rewrites the `:authority` in a client's HTTP/2 byte stream, starting at the first frame.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityRewriter {
-    /// Bytes of the current frame that are passed on without inspection.
+    /// The number of bytes of the current HTTP/2 frame that are still to be passed on without
+    /// inspection.
     bytes_to_skip: usize,
-    /// The rest of the connection needs no inspection.
+    /// Whether the rest of the connection can be passed on without inspection.
     done: bool,
 }
 
@@ -175,7 +176,7 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
     Some(true)
 }
 
-/// Overwrites the scheme. Returns whether there was one.
+/// Overwrites the URL scheme in an `:authority` value. Returns whether the value had a scheme.
 fn rewrite_authority(is_huffman: bool, value: &mut [u8]) -> bool {
     for scheme in &SCHEMES {
         if !is_huffman {

@@ -31,7 +31,8 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
-    /// `metadata` is the size of the headers in bytes. With `decompressor`, messages may be compressed.
+    /// Wraps the body of a gRPC request. `metadata` is the size of the request headers in bytes.
+    /// Messages may be compressed if `decompressor` is set.
     pub(super) fn new(
         body: Incoming,
         call: Call,
@@ -133,9 +134,10 @@ impl Body for RequestBody {
 /// Tracks the gRPC message boundaries in a request body.
 #[derive(Debug, Default)]
 struct MessageFraming {
-    /// What has arrived of the current message's prefix: the compression flag, and the length in four bytes.
+    /// The bytes received so far of the current gRPC message's prefix, which consists of the
+    /// compression flag and a four-byte length.
     prefix: [u8; 5],
-    /// Bytes that have arrived of the current message, including its prefix.
+    /// The number of bytes received so far of the current gRPC message, including its prefix.
     arrived: usize,
     /// The number of bytes still missing from the current message, once its length is known.
     missing: usize,
@@ -215,8 +217,8 @@ impl ResponseBody {
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.built == Built::OnDemand && !self.buffers.has_room_on_demand() {
             match &mut self.response_read {
-                // The loop checks for room again before it waits for this notification, so no
-                // wake-up is missed.
+                // The loop checks the buffer limit again before it waits for the client to read a
+                // response, so no wake-up is missed.
                 None => self.response_read = Some(Box::pin(self.buffers.response_read())),
                 Some(response_read) => {
                     ready!(response_read.as_mut().poll(context));

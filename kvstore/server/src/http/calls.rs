@@ -30,7 +30,7 @@ use crate::grpc::{as_etcd, is_unary_kv, proto, too_many_requests};
 /// Number of gRPC status codes.
 const CODES: usize = 17;
 
-/// Counters of all calls.
+/// The metrics counters for all gRPC calls.
 #[derive(Debug)]
 pub(super) struct CallCounters {
     by_path: HashMap<String, usize>,
@@ -42,7 +42,7 @@ pub(super) struct CallCounters {
     settings: CallSettings,
 }
 
-/// What to record about calls.
+/// The settings for measuring and logging gRPC calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallSettings {
     pub(super) measure_latency: bool,
@@ -50,7 +50,7 @@ pub(super) struct CallSettings {
     pub(super) slow_request: Duration,
 }
 
-/// Counters of one method.
+/// The metrics counters for one gRPC method.
 #[derive(Debug)]
 pub(super) struct MethodCounters {
     pub(super) service: String,
@@ -59,7 +59,7 @@ pub(super) struct MethodCounters {
     pub(super) kind: &'static str,
     pub(super) started: AtomicU64,
     pub(super) handled: [AtomicU64; CODES],
-    /// `None` if latencies are not measured.
+    /// The latency histogram of the gRPC method, or `None` if latencies are not measured.
     pub(super) latency: Option<LatencyHistogram>,
 }
 
@@ -200,7 +200,7 @@ impl Call {
         self.0.received.get_or_init(Instant::now);
     }
 
-    /// Whether the method exists.
+    /// Returns whether the called gRPC method exists.
     pub(super) fn is_known(&self) -> bool {
         self.0.method.is_some()
     }

@@ -1,4 +1,4 @@
-//! The API in JSON, like etcd's grpc-gateway.
+//! Serves the gRPC API as JSON over HTTP, like etcd's grpc-gateway.
 //!
 //! A request is converted to the message of a gRPC call. The call runs like any other, and its response is
 //! converted back.

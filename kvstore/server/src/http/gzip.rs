@@ -31,7 +31,7 @@ pub(super) const GZIP: &str = "gzip";
 const PREFIX_LEN: usize = 5;
 /// Messages below this size in bytes are not compressed, because compression would save too little.
 const MIN_COMPRESSED: usize = 256;
-/// Bytes compressed at a time, which takes a few milliseconds.
+/// The number of bytes that are compressed in one step, which takes a few milliseconds.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Removes the `grpc-encoding` header from a request, because a [`Decompressor`] undoes the
@@ -70,7 +70,8 @@ impl Decompressor {
         }
     }
 
-    /// Adds data. Call it only when [`Self::next`] has returned `None`.
+    /// Adds a chunk of the request body to decompress. Call this only after [`Self::next`] has
+    /// returned `None`.
     pub(super) fn push(&mut self, data: Bytes) {
         self.buffer.push(data);
     }
@@ -158,7 +159,8 @@ struct PartlyCompressed {
 }
 
 impl Compressor {
-    /// Adds data. Call it only when [`Self::poll_next`] has returned `None`.
+    /// Adds a chunk of the response body to compress. Call this only after [`Self::poll_next`] has
+    /// returned `None`.
     pub(super) fn push(&mut self, data: Bytes) {
         self.buffer.push(data);
     }

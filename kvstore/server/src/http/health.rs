@@ -12,9 +12,9 @@ use super::calls::CallCounters;
 use super::router::{plain, typed};
 use crate::grpc::Service;
 
-/// Checks of `/livez`, in the order of the output.
+/// The health checks that `/livez` runs, in the order in which they are printed.
 const LIVE: &[&str] = &["serializable_read"];
-/// Checks of `/readyz`.
+/// The health checks that `/readyz` runs.
 const READY: &[&str] = &[
     "data_corruption",
     "serializable_read",
@@ -84,7 +84,8 @@ async fn unhealthy_reason(
     {
         return Some(format!("ALARM {alarm}"));
     }
-    // `exclude=NOSPACE` also excludes a full disk: a restart would not help.
+    // `exclude=NOSPACE` also makes the health check ignore a full disk, because restarting the
+    // member would not help.
     if service.is_disk_full() && !excluded.iter().any(|name| name == "NOSPACE") {
         return Some("DISK FULL".to_owned());
     }

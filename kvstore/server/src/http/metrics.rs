@@ -22,13 +22,13 @@ use crate::grpc::Service;
 struct Text(String);
 
 impl Text {
-    /// Writes the header of a metric.
+    /// Writes the `HELP` and `TYPE` lines of a Prometheus metric.
     fn family(&mut self, name: &str, kind: &str, help: &str) {
         // Writing to a string does not fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    /// Writes a value. `labels` includes the braces, or is empty.
+    /// Writes one sample of a metric. `labels` includes the braces, or is empty.
     fn value(&mut self, name: &str, labels: &str, value: impl Display) {
         let _ = writeln!(self.0, "{name}{labels} {value}");
     }

@@ -60,7 +60,8 @@ impl<T: AsyncRead + Unpin> DetectedConnection<T> {
         Ok((detected, is_http2))
     }
 
-    /// Reads until the rewriter releases some bytes, or the connection ends.
+    /// Reads from the connection until the `:authority` rewriter has bytes ready to pass on, or the
+    /// connection ends.
     fn poll_ready_bytes(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.ready == 0 {
             let buffered = self.buffer.len();

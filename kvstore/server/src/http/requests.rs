@@ -27,7 +27,8 @@ use futures_util::task::AtomicWaker;
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// How often requests and connection are polled in turn before other tasks run.
+/// The maximum number of times that a connection and its requests are polled in turn before the
+/// task yields.
 const MAX_ROUNDS: usize = 8;
 
 /// A hyper executor that collects the request futures of one connection. Clones share the same

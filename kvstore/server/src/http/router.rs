@@ -77,7 +77,7 @@ impl Router {
         }
     }
 
-    /// Adds a connection to the buffer limit.
+    /// Starts counting a connection's buffered bytes against the global buffer limit.
     pub(super) fn add_connection(&self, close: CancellationToken) -> ConnectionBuffers {
         self.buffer_limit.add_connection(close)
     }

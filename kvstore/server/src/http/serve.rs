@@ -59,8 +59,8 @@ pub(crate) async fn serve(
 
 /// Limit for the headers of a call, in bytes; etcd allows 16 MiB.
 ///
-/// A connection holds at most two header lists in memory before its request is known. That is
-/// hardly more than it may send as data.
+/// A connection holds at most two header lists in memory before the server sees the request. That
+/// is hardly more than the client may send as body data.
 const MAX_HEADER_LIST_SIZE: u32 = 1 << 20;
 
 async fn serve_connection(connection: Connection, router: Arc<Router>, stop: CancellationToken) {

@@ -56,7 +56,7 @@ pub trait Disk: Debug + Send + Sync {
 
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Syncs a directory, which makes the file names in it durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Locks a file until the returned lock is dropped.
@@ -65,7 +65,7 @@ pub trait Disk: Debug + Send + Sync {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
 }
 
-/// Releases the lock when it is dropped.
+/// A file lock that is released when it is dropped.
 pub trait Lock: Debug + Send + Sync {}
 
 /// An open file.
@@ -75,7 +75,7 @@ pub trait Lock: Debug + Send + Sync {}
 )]
 #[expect(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
 pub trait DiskFile: Debug + Send + Sync {
-    /// Length in bytes.
+    /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
 
     /// Reads from an offset and returns the number of bytes. 0 at the end of the file.

@@ -1,4 +1,4 @@
-//! Errors of the log.
+//! Errors of the write-ahead log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Why the log cannot be opened or appended to.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// An acknowledged frame cannot be read.
+    /// Log data that was acknowledged as durable cannot be read.
     #[error(
         "{path} is damaged at byte {offset}: remove this member and add it again, so that it copies the data of the \
          others, or restore its data directory from a backup"
@@ -18,7 +18,7 @@ pub enum WalError {
          others"
     )]
     Missing { path: PathBuf },
-    /// A newer version wrote the segment.
+    /// The log segment was written by a newer version of this program.
     #[error(
         "{path} has format {format}, but this version reads up to {known}: use the version that wrote it"
     )]

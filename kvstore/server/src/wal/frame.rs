@@ -1,4 +1,5 @@
-//! Encodes and decodes the frames of a segment. This module does no I/O.
+//! Encodes and decodes frames, which are the checksummed records in a write-ahead log segment. This
+//! module does no I/O.
 //!
 //! ```text
 //! │ len u32 │ crc32c u32 │ number u64 │ payload, len bytes │ zeros up to a multiple of 8 │     little-endian
@@ -10,7 +11,7 @@
 
 /// Length of a frame's header in bytes.
 pub(super) const HEADER_LEN: usize = 16;
-/// A disk writes each sector completely or not at all.
+/// The size of a disk sector in bytes. A disk writes each sector completely or not at all.
 const SECTOR: usize = 512;
 /// Frames begin at multiples of this many bytes, so that recovery can find a frame after a broken
 /// frame.
@@ -46,7 +47,7 @@ fn checksum(salt: u64, len: [u8; 4], number: u64, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, payload)
 }
 
-/// A complete frame.
+/// A write-ahead log frame that was written completely.
 struct Frame<'a> {
     number: u64,
     payload: &'a [u8],
@@ -70,7 +71,7 @@ pub(super) fn first(salt: u64, number: u64, bytes: &[u8]) -> Option<&[u8]> {
         .map(|frame| frame.payload)
 }
 
-/// Contents of a segment.
+/// The result of scanning a log segment for frames.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Scan<'a> {
     /// The payloads of all complete frames from the start.
@@ -80,14 +81,16 @@ pub(super) struct Scan<'a> {
     pub(super) rest: Rest,
 }
 
-/// What follows the last complete frame.
+/// What a log segment contains after its last complete frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rest {
-    /// Zeros, or the end of the file.
+    /// The last complete frame is followed only by zeros or by the end of the file.
     Empty,
-    /// An incomplete frame that was never acknowledged. Zeros begin at this offset.
+    /// The segment ends in an incomplete frame that was never acknowledged. The value is the offset
+    /// at which the trailing zeros begin.
     Torn(usize),
-    /// A broken frame that no crash explains: a complete frame follows, or all its sectors were written.
+    /// The segment has a broken frame that a crash cannot explain, because a complete frame comes
+    /// after it or because all of its sectors were written.
     Damaged,
 }
 
@@ -148,7 +151,7 @@ fn has_frame(salt: u64, expected_number: u64, bytes: &[u8], written_len: usize) 
         })
     };
 
-    // Compute a checksum only where the frame number is possible.
+    // Compute a checksum only at offsets that contain a plausible frame number.
     let mut offsets = (0..written_len)
         .step_by(ALIGNMENT)
         .filter(has_plausible_number);

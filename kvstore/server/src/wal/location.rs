@@ -1,4 +1,4 @@
-//! Locations of frames, for reading them again.
+//! Tracks where the frames of the write-ahead log are on disk, so that they can be read again.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,12 +7,13 @@ use super::WalError;
 use super::disk::{DiskFile, read_exact_at};
 use super::frame;
 
-/// The file of a segment. It stays open as long as a location refers to it.
+/// The file of a log segment. It stays open as long as any `FrameLocation` refers to it.
 #[derive(Debug)]
 pub(super) struct SegmentFile {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn DiskFile>,
-    /// Identifies one use of the file: a released segment is reused with another salt.
+    /// A random checksum salt that identifies one use of the segment file. The file gets a new salt
+    /// when it is reused for another segment.
     pub(super) salt: u64,
 }
 

@@ -16,7 +16,8 @@ const FORMAT: u32 = 1;
 /// Length of a segment header. The header holds the magic, the format version, four zero bytes, the
 /// salt, the sequence number, the first frame number, a checksum of these fields, and zero padding.
 const HEADER_LEN: usize = 64;
-/// Frame number of the prologue. Appended frames start at 1.
+/// The frame number of the prologue, which is the caller's state at the start of each segment.
+/// Appended frames are numbered from 1.
 const PROLOGUE_NUMBER: u64 = 0;
 
 #[derive(Debug)]
@@ -24,7 +25,7 @@ pub(super) struct Segment {
     source: Arc<SegmentFile>,
     sequence: u64,
     first_number: u64,
-    /// Offset of the next frame.
+    /// The file offset at which the next frame will be written.
     end: u64,
     len: u64,
     /// The buffer for encoding frames. It is reused so that an append does not have to allocate
@@ -37,7 +38,7 @@ pub(super) struct Segment {
 /// Contents of a segment when it was opened.
 pub(super) struct SegmentContents {
     pub(super) prologue: Vec<u8>,
-    /// Number of frames.
+    /// The number of frames that were recovered from the log segment.
     pub(super) frames: u64,
     pub(super) torn_bytes: u64,
 }
@@ -50,7 +51,8 @@ pub(super) struct LogFiles {
     /// Preallocated `ready-` files, which are filled with zeros but may lack the full segment
     /// length.
     pub(super) ready: Vec<PathBuf>,
-    /// Files with any content, to be overwritten with zeros.
+    /// Spare files with arbitrary content, which must be overwritten with zeros before they become
+    /// log segments.
     pub(super) raw: Vec<PathBuf>,
 }
 
@@ -58,7 +60,8 @@ pub(super) fn path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}.wal"))
 }
 
-/// Length of a segment that holds a prologue and one frame of `frame_len` bytes.
+/// Returns the length in bytes of a log segment that fits its initial state record (the prologue)
+/// and one frame of `frame_len` bytes.
 pub(super) fn len_for(prologue_len: usize, frame_len: u64) -> u64 {
     HEADER_LEN as u64 + frame::encoded_len(prologue_len) + frame_len
 }
@@ -269,7 +272,8 @@ impl Segment {
         self.sequence
     }
 
-    /// Number of the first frame, even if it has not been written yet.
+    /// Returns the sequence number of the segment's first frame, even if that frame has not been
+    /// written yet.
     pub(super) fn first_number(&self) -> u64 {
         self.first_number
     }
@@ -279,7 +283,7 @@ impl Segment {
         self.len
     }
 
-    /// Bytes left for frames.
+    /// Returns the number of bytes that are still free in this log segment.
     pub(super) fn left(&self) -> u64 {
         self.len - self.end
     }

@@ -28,7 +28,7 @@ use super::{Preallocation, WalError};
 const PIECE_BYTES: u64 = 1 << 20;
 /// Longest pause of the background thread after a sync.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Time between two attempts on a full disk.
+/// The time between two attempts to preallocate a log segment while the disk is full.
 const RETRY: Duration = Duration::from_millis(200);
 static ZEROS: [u8; 1 << 18] = [0; 1 << 18];
 
@@ -53,11 +53,11 @@ pub struct DiskSpace(Arc<DiskSpaceState>);
 
 #[derive(Debug, Default)]
 struct DiskSpaceState {
-    /// The last attempt to create a segment found no space.
+    /// Whether the last attempt to create a log segment failed because the disk was full.
     disk_is_full: AtomicBool,
-    /// Bytes left in the active segment.
+    /// The number of bytes that are still free in the active log segment.
     left: AtomicU64,
-    /// Bytes reserved for writes that were accepted earlier.
+    /// The number of bytes reserved for writes that were accepted before the disk filled up.
     reserve: AtomicU64,
 }
 
@@ -111,10 +111,10 @@ struct Shared {
 struct State {
     /// Files that must be overwritten with zeros before they are used.
     raw: Vec<PathBuf>,
-    /// Length of the requested segment.
+    /// The length in bytes of the log segment that the background thread was asked to preallocate.
     requested_len: Option<u64>,
     ready: Option<Ready>,
-    /// Why the last attempt failed.
+    /// The error from the last attempt to preallocate a log segment.
     last_error: Option<io::Error>,
 }
 
@@ -225,13 +225,14 @@ impl Spares {
             .map_err(|source| self.no_room(source))
     }
 
-    /// Number of files that wait to be used.
+    /// Returns the number of spare files that are available for future log segments.
     pub(super) fn len(&self) -> usize {
         let state = self.shared.state();
         state.raw.len() + usize::from(state.ready.is_some())
     }
 
-    /// Adds a released segment, once its old name is durably gone.
+    /// Adds the file of an obsolete log segment to the spare files. The removal of the file's old
+    /// name must already be durable.
     pub(super) fn recycle(&self, path: PathBuf) {
         self.shared.state().raw.push(path);
         self.shared.changed.notify_all();
@@ -350,8 +351,8 @@ impl Shared {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
                 file.sync_data()?;
-                // Pause for as long as this piece took, up to `PAUSE`, to leave half of the disk's
-                // time to the log.
+                // Pause for as long as writing the last chunk of zeros took, up to `PAUSE`, to
+                // leave half of the disk's time for log writes.
                 std::thread::sleep(piece_start.elapsed().min(PAUSE));
             }
         }

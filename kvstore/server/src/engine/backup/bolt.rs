@@ -21,18 +21,18 @@ pub(super) use write::{Bucket, Entry, Layout};
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Length of the header of a page, and of an element.
+/// The length in bytes of a bbolt page header, which is also the length of a page element.
 const HEADER: usize = 16;
-/// Length of the meta data without its checksum.
+/// The length in bytes of the metadata in a bbolt meta page, excluding its checksum.
 const META: usize = 56;
 
-/// Kinds of pages.
+/// The flags that identify the type of a bbolt page.
 const BRANCH_PAGE: u16 = 0x01;
 const LEAF_PAGE: u16 = 0x02;
 const META_PAGE: u16 = 0x04;
 const FREE_PAGES: u16 = 0x10;
 
-/// Marks an element whose value is a bucket.
+/// The flag that marks a page element whose value is a bbolt bucket.
 const IS_BUCKET: u32 = 1;
 
 /// The 64-bit FNV-1a hash, which protects the meta pages.

@@ -1,4 +1,4 @@
-//! The state of a store as etcd's database, and back.
+//! Converts the state of the store to and from etcd's database format.
 //!
 //! | bucket | key | value |
 //! |---|---|---|
@@ -23,14 +23,14 @@ use prost::Message;
 use super::bolt::{Bolt, BoltError, Bucket, Entry};
 use crate::engine::state_machine::State;
 
-/// Names in the bucket `meta`.
+/// The keys of the entries in etcd's `meta` bucket.
 const COMPACTED: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 const INDEX: &str = "consistent_index";
 const TERM: &str = "term";
 /// A `meta` entry that etcd ignores. It allows a restore to keep the cluster ID.
 const CLUSTER_ID: &str = "landbridge_cluster_id";
 
-/// Length of a key in the bucket `key`, without the mark of a deletion.
+/// The length in bytes of a key in etcd's `key` bucket, excluding the suffix that marks a deletion.
 const REVISION_LEN: usize = 17;
 const DELETION: u8 = b't';
 
@@ -94,7 +94,7 @@ struct PermissionRecord {
     range_end: bytes::Bytes,
 }
 
-/// Key of a revision, as in the bucket `key` and in `meta`.
+/// Encodes a revision in the format that etcd uses in its `key` and `meta` buckets.
 fn revision_key(revision: i64, number: u32, is_deletion: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(REVISION_LEN + 1);
     key.extend(revision.to_be_bytes());
@@ -169,7 +169,7 @@ fn lease_entries(state: &State) -> Vec<Entry<'_>> {
         let record = LeaseRecord { id: id.get(), ttl }.encode_to_vec();
         leases.push(owned_entry(id.get().to_be_bytes().to_vec(), record));
     }
-    // Negative IDs come last in etcd's order.
+    // Sort the leases by their encoded ID, because negative IDs come last in etcd's order.
     leases.sort_unstable();
     leases
 }
@@ -331,7 +331,9 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
     })?;
     outcome?;
 
-    // The revision of a compacted deletion, or of a snapshot with bumped revisions, has no entry.
+    // The latest revision has no entry in the database if it was a deletion that has been
+    // compacted, or if the snapshot's revision was bumped. The compacted revision is therefore a
+    // lower bound.
     revision = revision.max(compacted);
     if revision == i64::MAX {
         return Err(EtcdError::Entry { bucket: "key" });

@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::wal::disk::{Access, Disk, read_all};
 
-/// Type of a record with a log entry.
+/// The type code of an etcd write-ahead log record that contains a Raft log entry.
 const ENTRY: i64 = 2;
 
 /// etcd's `walpb.Record`.

@@ -12,7 +12,8 @@ use crate::engine::batch::{Batch, Origin, Request};
 use crate::engine::identity::Identity;
 use crate::engine::types::{Entry, LogId, Member, Membership, Payload, Proposal, Vote};
 
-/// State of the log besides its entries. Later records override earlier ones.
+/// The state that the Raft log stores besides its entries: the vote, the last purged entry and the
+/// last committed entry. Values written later override earlier values.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(in crate::engine) struct Durable {
     pub(in crate::engine) vote: Option<Vote>,
@@ -69,7 +70,8 @@ pub(in crate::engine) fn decode_prologue(bytes: &[u8]) -> Result<(Identity, Dura
     Ok((identity, durable))
 }
 
-/// Appends a record to a frame.
+/// Encodes a log record and appends it to a frame, which is the data of one write to the
+/// write-ahead log.
 pub(in crate::engine) fn encode_record(record: &Record, frame: &mut Vec<u8>) {
     match record {
         Record::Vote(vote) => encode(record::Record::Vote(vote_to_proto(vote)), frame),
@@ -88,7 +90,8 @@ pub(in crate::engine) fn encode_record(record: &Record, frame: &mut Vec<u8>) {
     }
 }
 
-/// Appends the record of an entry to a frame.
+/// Encodes a Raft log entry and appends it to a frame, which is the data of one write to the
+/// write-ahead log.
 pub(in crate::engine) fn encode_entry(entry: &Entry, frame: &mut Vec<u8>) {
     encode(record::Record::Entry(entry_to_proto(entry)), frame);
 }
@@ -153,7 +156,8 @@ pub(super) fn entry_from_proto(entry: proto::Entry) -> Result<Entry, DecodeError
     })
 }
 
-/// Encodes a batch for the log and for the leader.
+/// Converts a batch of requests to the protobuf message that is written to the log or forwarded to
+/// the leader.
 pub(in crate::engine) fn batch_to_proto(batch: &Batch) -> proto::Batch {
     let Batch {
         origin: Origin {

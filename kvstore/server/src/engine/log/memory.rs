@@ -22,16 +22,17 @@ use crate::engine::types::{Entry, LogId, Payload, Proposal, Vote};
 use crate::error_chain::chain;
 use crate::wal::{FrameLocation, WalError};
 
-/// Bytes of durable and committed entries that stay in memory, for members that are slightly behind.
+/// The number of bytes of durable, committed log entries that are cached in memory for members that
+/// lag slightly.
 ///
 /// The cache is smaller in tests, so that tests also read entries from disk.
 const CACHE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct MemoryLog {
-    /// The entries after `purged`, without a gap.
+    /// The metadata of all log entries after `purged`, in order and without gaps.
     slots: VecDeque<Slot>,
-    /// Payloads of the last entries.
+    /// The payloads of the newest log entries.
     payloads: VecDeque<Payload>,
     payload_bytes: usize,
     /// The last purged entry.
@@ -40,12 +41,12 @@ pub(in crate::engine) struct MemoryLog {
     pub(in crate::engine) committed: Option<LogId>,
 }
 
-/// An entry without its payload.
+/// The metadata of a Raft log entry: its ID, its size and its location on disk.
 #[derive(Debug)]
 pub(super) struct Slot {
     log_id: LogId,
     size: Size,
-    /// The location of the entry's frame, or `None` until the frame is on disk.
+    /// The location of the entry in the write-ahead log, or `None` until the entry is on disk.
     location: Option<FrameLocation>,
 }
 
@@ -59,7 +60,7 @@ impl Slot {
     }
 }
 
-/// Size of an entry.
+/// The size of a Raft log entry, as a number of requests and a number of bytes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct Size {
     pub(in crate::engine) requests: u64,
@@ -126,7 +127,8 @@ impl EntryRef {
         }
     }
 
-    /// Reads the entry. `frame` caches the last frame that was read. Blocks.
+    /// Returns the log entry, blocking if it has to be read from disk. `frame` caches the group of
+    /// entries that was last read from disk.
     pub(super) fn read(self, frame: &mut Frame) -> Result<Entry, ReadError> {
         match self {
             Self::InMemory(entry) => Ok(entry),
@@ -135,7 +137,8 @@ impl EntryRef {
     }
 }
 
-/// The entries of the frame that was read last. The next entry is usually in the same frame.
+/// Caches the entries of the last frame (one write to the write-ahead log) that was read. The next
+/// entry is usually in the same frame.
 #[derive(Debug, Default)]
 pub(super) struct Frame {
     number: u64,
@@ -222,7 +225,7 @@ impl MemoryLog {
         start..end.max(start)
     }
 
-    /// IDs and sizes of the existing entries of a range.
+    /// Returns the IDs and sizes of the log entries that exist in an index range.
     pub(in crate::engine) fn sizes(
         &self,
         range: impl RangeBounds<u64>,
@@ -232,7 +235,8 @@ impl MemoryLog {
             .map(|slot| (slot.log_id, slot.size))
     }
 
-    /// The existing entries of a range, from memory or as locations.
+    /// Returns the log entries that exist in an index range. An entry that is not in memory is
+    /// returned as its location on disk.
     pub(in crate::engine) fn find(
         &self,
         range: impl RangeBounds<u64>,
@@ -258,7 +262,8 @@ impl MemoryLog {
         })
     }
 
-    /// Reads the existing entries of a range, one frame at a time. Blocks.
+    /// Reads the log entries that exist in an index range, loading one write-ahead log frame at a
+    /// time. Blocks the thread.
     pub(in crate::engine) fn read(
         &self,
         range: impl RangeBounds<u64>,
@@ -280,7 +285,7 @@ impl MemoryLog {
         self.slots.push_back(slot);
     }
 
-    /// Sets the location of entries whose frame is on disk.
+    /// Records the disk location of log entries after they have been written.
     pub(super) fn set_location(&mut self, log_ids: &[LogId], location: &FrameLocation) {
         for log_id in log_ids {
             let position = self.positions(log_id.index..=log_id.index).start;
@@ -295,12 +300,13 @@ impl MemoryLog {
         self.evict_payloads();
     }
 
-    /// Drops the oldest payloads if they take too much memory.
+    /// Evicts the payloads of the oldest log entries from memory while the cache exceeds its size
+    /// limit.
     fn evict_payloads(&mut self) {
         while self.payload_bytes > CACHE_BYTES
             && let Some(oldest) = self.slots.get(self.slots.len() - self.payloads.len())
             && oldest.location.is_some()
-            // Uncommitted entries are needed soon.
+            // Uncommitted entries stay in memory, because they will be needed soon.
             && Some(oldest.log_id) <= self.committed
         {
             self.payload_bytes -= oldest.size.bytes;

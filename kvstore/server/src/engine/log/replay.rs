@@ -1,4 +1,5 @@
-//! Replays the frames of a log when it is opened.
+//! Rebuilds the Raft log at startup by replaying the frames of the write-ahead log. A frame is the
+//! data of one write.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::engine::identity::Identity;
 use crate::engine::types::Payload;
 use crate::wal::{FrameLocation, Wal};
 
-/// Why complete frames do not form a log.
+/// Why the intact frames of the write-ahead log do not form a valid Raft log.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::engine) enum ReplayError {
     #[error("the beginning of its oldest segment cannot be read")]
@@ -31,11 +32,11 @@ pub(in crate::engine) struct Replayed {
     frames: VecDeque<Frame>,
 }
 
-/// Replays frames one by one, so that they are never all in memory. Payloads of entries with a location are
-/// not kept.
+/// Replays the frames of the write-ahead log one by one, so that they are never all in memory. An
+/// entry's payload is dropped if its location on disk is known.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Replay {
-    /// The last vote, purge and commit index in the frames.
+    /// The latest vote, purged entry and commit index that the replay has found.
     durable: Durable,
     entries: BTreeMap<u64, (Slot, Option<Payload>)>,
     frames: VecDeque<Frame>,
@@ -44,7 +45,8 @@ pub(in crate::engine) struct Replay {
 }
 
 impl Replay {
-    /// Replays the next frame. Either all frames of a log have a location, or none.
+    /// Replays the next frame of the write-ahead log. The caller must pass a disk location either
+    /// for all frames or for none.
     pub(in crate::engine) fn frame(
         &mut self,
         number: u64,
@@ -91,7 +93,8 @@ impl Replay {
         });
     }
 
-    /// Returns the log, given the prologue of its oldest segment.
+    /// Finishes the replay and returns the Raft log. `prologue` is the state that is stored at the
+    /// start of the oldest segment file.
     pub(in crate::engine) fn finish(self, prologue: &[u8]) -> Result<Replayed, ReplayError> {
         let (identity, prologue_state) =
             decode_prologue(prologue).map_err(ReplayError::Prologue)?;
@@ -135,7 +138,7 @@ impl Replay {
 }
 
 impl Replayed {
-    /// Splits into the log in memory and the state of its writer.
+    /// Splits the replayed log into the in-memory log and the initial state of the log writer.
     pub(in crate::engine) fn into_parts(self) -> (MemoryLog, WriterState) {
         let last_index = self.log.last_log_id().map(|last| last.index);
         let Self {

@@ -31,7 +31,8 @@ const FAST_SYNC: Duration = Duration::from_micros(500);
 pub(in crate::engine) struct SharedWriter {
     /// The writer, or `None` once the log is closed.
     writer: Mutex<Option<Writer>>,
-    /// Number of writes in the queue, plus one until the thread has started.
+    /// The number of writes that are queued for the writer thread, plus one until that thread has
+    /// started.
     pending: AtomicUsize,
 }
 
@@ -43,7 +44,8 @@ impl SharedWriter {
         }
     }
 
-    /// Writes until the queue is closed, and returns the log, which is still open. Blocks.
+    /// Writes queued changes to disk until the queue is closed, and returns the write-ahead log,
+    /// which is still open. Blocks the thread.
     pub(in crate::engine) fn run(&self, mut queue: mpsc::Receiver<Write>) -> Wal {
         self.with_writer(Writer::start);
         self.pending.fetch_sub(1, Ordering::Release);
@@ -65,12 +67,13 @@ impl SharedWriter {
             .expect("the log is open"))
     }
 
-    /// Announces a write that goes through the queue.
+    /// Counts a write that is about to be queued for the writer thread.
     pub(super) fn add_pending(&self) {
         self.pending.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Writes at once if that is fast. Otherwise returns the write, which has to go through the queue.
+    /// Performs a log write on the calling thread if that is fast. Otherwise returns the write,
+    /// which the caller must queue for the writer thread.
     ///
     /// Only the sender of the queue may call this, so that nothing is queued meanwhile.
     pub(super) fn write_now(&self, write: Write) -> Option<Write> {

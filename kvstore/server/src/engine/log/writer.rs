@@ -1,4 +1,5 @@
-//! Writes the Raft log: combines waiting writes into frames.
+//! Writes the Raft log to disk. Pending writes are combined into a frame, which is written and
+//! synced as a unit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,8 +23,8 @@ use crate::platform::SimulatedHost;
 use crate::wal::disk::is_full;
 use crate::wal::{FrameLocation, Wal, WalError};
 
-/// A frame takes no more records once it has this many bytes. Without a limit it could be as large as all
-/// waiting writes.
+/// The size in bytes at which no more records are added to a write-ahead log frame. Without this
+/// limit, a frame could be as large as all pending writes together.
 const FRAME_BYTES: usize = 4 << 20;
 
 /// A sync that takes this long is logged, as in etcd.
@@ -32,7 +33,7 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// The time between two write attempts while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A frame on disk.
+/// Describes a frame (one write to the write-ahead log) that is on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) number: u64,
@@ -45,42 +46,42 @@ pub(super) struct Frame {
 pub(in crate::engine) struct Writer {
     pub(super) wal: Wal,
     pub(super) identity: Identity,
-    /// The vote, purge position and commit index according to the frames on disk.
+    /// The vote, the last purged entry and the commit index that are stored on disk.
     pub(super) written: Durable,
     /// The index of the last entry on disk.
     pub(super) last_index: Option<u64>,
-    /// The oldest frame that is still needed, and all later ones.
+    /// The frames of the write-ahead log, starting with the oldest frame that is still needed.
     pub(super) frames: VecDeque<Frame>,
-    /// The frame that is being assembled.
+    /// The data that is being collected for the next write to the write-ahead log.
     pub(super) next: NextFrame,
     pub(super) log: SharedLog,
     pub(super) context: LogContext,
-    /// Total size of the frames that are still needed.
+    /// The total size in bytes of the write-ahead log frames that are still needed.
     pub(super) needed_bytes: Arc<AtomicU64>,
 }
 
-/// A frame that is being assembled.
+/// A frame that is being assembled, which is the data for the next write to the write-ahead log.
 #[derive(Debug, Default)]
 pub(super) struct NextFrame {
     buffer: Vec<u8>,
-    /// The vote, purge position and commit index once this frame is written.
+    /// The vote, the last purged entry and the commit index that will be on disk after this write.
     durable: Durable,
     /// The index of the log's last entry once this frame is written.
     last_index: Option<u64>,
     /// The highest index among this frame's entries, including entries that were truncated later.
     highest_index: Option<u64>,
     log_ids: Vec<LogId>,
-    /// Whether this frame contains a purge record.
+    /// Whether this write includes a record that purges old log entries.
     purges: bool,
     waiters: Vec<Waiter>,
 }
 
-/// What to do with a frame while the disk is full.
+/// How the log writer handles a write while the disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OnFullDisk {
     /// Wait until there is space.
     Wait,
-    /// Keep the frame, and write it during the next call.
+    /// Keep the data in memory, and write it the next time the log writer is called.
     Defer,
 }
 
@@ -102,7 +103,7 @@ impl Waiter {
     fn complete(self, outcome: &Result<(), String>) {
         let outcome = outcome.clone().map_err(io::Error::other);
         match self {
-            // The receiver may be gone.
+            // A send error is ignored, because the caller may have stopped waiting for the write.
             Self::Done(done) => drop(done.send(outcome)),
             Self::Callback(Callback(flushed)) => flushed.io_completed(outcome),
         }
@@ -110,12 +111,14 @@ impl Waiter {
 }
 
 impl Writer {
-    /// The total size of the frames that are still needed.
+    /// Returns a shared counter with the total size in bytes of the write-ahead log frames that are
+    /// still needed.
     pub(in crate::engine) fn needed_bytes(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.needed_bytes)
     }
 
-    /// Writes until the queue is closed, and returns the log, which is still open. Blocks.
+    /// Writes queued changes to disk until the queue is closed, and returns the write-ahead log,
+    /// which is still open. Blocks the thread.
     #[cfg(test)]
     pub(in crate::engine) fn run(self, queue: mpsc::Receiver<Write>) -> Wal {
         SharedWriter::new(self).run(queue)
@@ -146,7 +149,8 @@ impl Writer {
         self.release();
     }
 
-    /// Writes `first` and all that is queued by now in one frame. Returns the number of writes.
+    /// Combines `first` and all currently queued writes into one write to disk. Returns the number
+    /// of combined writes.
     pub(super) fn write_all(&mut self, first: Write, queue: &mut mpsc::Receiver<Write>) -> usize {
         let count = self.add_all(first, queue);
         self.write_frame(OnFullDisk::Wait);
@@ -169,7 +173,7 @@ impl Writer {
         self.write_frame(OnFullDisk::Defer)
     }
 
-    /// Duration of the last frame's sync.
+    /// Returns how long the last sync of the write-ahead log took.
     pub(super) fn sync_duration(&self) -> Duration {
         self.wal.sync_duration()
     }
@@ -193,7 +197,7 @@ impl Writer {
         self.write_frame(OnFullDisk::Wait);
     }
 
-    /// Adds a write to the next frame.
+    /// Adds a log write to the data that will be written to disk next.
     fn add(&mut self, write: Write) {
         let waiter = match write {
             Write::Vote(vote, done) => {
@@ -243,11 +247,12 @@ impl Writer {
         is_new
     }
 
-    /// Writes the next frame and notifies all waiters.
+    /// Writes the collected data to the write-ahead log as one frame, and notifies all callers that
+    /// wait for it.
     fn write_frame(&mut self, on_full_disk: OnFullDisk) -> Written {
         let outcome = match self.context.failure.get() {
-            // Report the failure even if the buffer is empty, because the waiters' entries may have
-            // been in the frame that failed.
+            // Report the earlier failure even if there is nothing to write, because callers may be
+            // waiting for entries that were part of the failed write.
             Some(reason) => {
                 self.next.buffer.clear();
                 Err(reason.clone())
@@ -314,7 +319,7 @@ impl Writer {
             Err(error) => {
                 let reason = chain(&error);
                 error!(error = reason, "the log accepts no more writes");
-                // Keep the first reason.
+                // If the engine has already failed, keep the reason for the first failure.
                 Err(self.context.failure.get_or_init(|| reason).clone())
             }
         })
@@ -342,7 +347,7 @@ impl Writer {
         self.next.log_ids.clear();
     }
 
-    /// Releases segments whose entries are all purged.
+    /// Releases the log segment files that contain only purged entries.
     fn release(&mut self) {
         let Some(purged) = self.written.purged else {
             return;

@@ -31,7 +31,7 @@ pub enum MemberError {
     /// The leader was lost during the change, which may have been made.
     #[error("etcdserver: leader changed")]
     LeaderChanged,
-    /// The change may have been made.
+    /// The membership change timed out, but may still have been made.
     #[error("etcdserver: request timed out")]
     TimedOut,
     #[error("etcdserver: server stopped")]

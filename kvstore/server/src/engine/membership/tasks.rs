@@ -150,7 +150,7 @@ impl Engine {
                 return;
             }
             let Attributes { name, client_urls } = attributes.clone();
-            // If the proposal fails, the next tick retries it.
+            // If the proposal fails, the next periodic run of the membership tasks retries it.
             let _ = self
                 .propose(Command::MemberAttributes {
                     member_id,

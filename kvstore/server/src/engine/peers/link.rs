@@ -60,7 +60,8 @@ impl Link {
         self
     }
 
-    /// Ready when data can pass. Fails when the engine has stopped.
+    /// Returns `Ready` when no simulated partition blocks the connection. Fails if the engine has
+    /// stopped.
     fn poll_open(
         &mut self,
         direction: Direction,
@@ -207,7 +208,8 @@ impl AsyncRead for Link {
                 let read = Pin::new(&mut self.transport).poll_read(context, buffer);
                 self.counter
                     .add_received(buffer.filled().len() - filled_before);
-                // With TLS 1.3, the other end refuses a certificate after the handshake.
+                // Read errors can be TLS errors, because with TLS 1.3 the server rejects a client
+                // certificate only after the handshake.
                 read.map_err(|error| io::Error::new(error.kind(), describe(&error, "server")))
             }
             other => other,

@@ -19,7 +19,7 @@ pub enum Direction {
 pub struct Partition(Arc<RwLock<BTreeSet<(u64, Direction)>>>);
 
 impl Partition {
-    /// Blocks a direction until [`Partition::heal`].
+    /// Blocks the traffic to or from `member` until [`Partition::heal`] is called.
     pub fn cut(&self, member: u64, direction: Direction) {
         self.0
             .write()

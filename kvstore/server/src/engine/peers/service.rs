@@ -401,7 +401,8 @@ struct ReceivedFile {
 
 impl Drop for ReceivedFile {
     fn drop(&mut self) {
-        // An installed snapshot has already been renamed, so it is not affected.
+        // Removing the temporary file does not affect an installed snapshot, which has already been
+        // renamed.
         let _ = self.platform.disk.remove(&self.path);
     }
 }

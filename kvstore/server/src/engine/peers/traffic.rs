@@ -12,15 +12,20 @@ use crate::engine::counters::{Counter, Durations};
 /// Statistics about the traffic with one remote member since the local member started.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// etcd's `etcd_network_peer_sent_bytes_total`.
+    /// The number of bytes sent to the member, exported as etcd's
+    /// `etcd_network_peer_sent_bytes_total`.
     pub sent_bytes: Counter,
-    /// etcd's `etcd_network_peer_received_bytes_total`.
+    /// The number of bytes received from the member, exported as etcd's
+    /// `etcd_network_peer_received_bytes_total`.
     pub received_bytes: Counter,
-    /// etcd's `etcd_network_peer_sent_failures_total`.
+    /// The number of failed calls to the member, exported as etcd's
+    /// `etcd_network_peer_sent_failures_total`.
     pub sent_failures: Counter,
-    /// Invalid entries and interrupted streams; etcd's `etcd_network_peer_received_failures_total`.
+    /// The number of invalid log entries and interrupted streams from the member, exported as
+    /// etcd's `etcd_network_peer_received_failures_total`.
     pub received_failures: Counter,
-    /// Round trips of the leader's heartbeats; etcd's `etcd_network_peer_round_trip_time_seconds`.
+    /// The round-trip times of the leader's heartbeats, exported as etcd's
+    /// `etcd_network_peer_round_trip_time_seconds`.
     pub round_trips: Durations,
     /// Why the last call failed. Empty if it succeeded.
     last_error: Mutex<String>,

@@ -1,4 +1,4 @@
-//! Batches that were submitted and not answered yet.
+//! Tracks the batches of requests that were submitted to the leader and have not completed yet.
 
 use std::future::poll_fn;
 use std::pin::Pin;

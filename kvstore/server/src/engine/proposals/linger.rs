@@ -25,12 +25,13 @@ const MAX_LINGER: Duration = Duration::from_millis(1);
 /// A batch is submitted immediately if at most this many requests are expected.
 const FEW: usize = 8;
 
-/// Number of requests that are expected soon.
+/// The number of requests that are expected to arrive in time for the next batch.
 #[derive(Debug, Default)]
 pub(super) struct ExpectedRequests(usize);
 
 impl ExpectedRequests {
-    /// Sets the number of requests that were in flight or queued when a batch was answered.
+    /// Sets the expected number of requests to the number that were in flight or queued when the
+    /// last batch completed.
     pub(super) fn set(&mut self, requests: usize) {
         self.0 = requests;
     }
@@ -71,12 +72,13 @@ impl Linger {
         }
     }
 
-    /// Waits for the first request, and then for most of the expected ones, up to [`MAX_LINGER`].
+    /// Waits for the first request, and then waits up to [`MAX_LINGER`] until most of the requests
+    /// expected for the next batch are queued.
     pub(super) async fn wait<T>(&self, queue: &mpsc::Receiver<T>, expected: &ExpectedRequests) {
         self.wait_for_len(queue, 1).await;
         if expected.batch_size() > 1 {
-            // On a timeout, a smaller batch is submitted. The expectation is updated after that
-            // batch.
+            // On a timeout, a smaller batch is submitted. The expected number of requests is
+            // updated after that batch.
             let _ = timeout(MAX_LINGER, self.wait_for_len(queue, expected.batch_size())).await;
         }
     }

@@ -9,7 +9,7 @@ use crate::engine::types::{Entry, Payload, Proposal, TypeConfig};
 /// state lock.
 const MAX_REQUESTS: usize = 512;
 
-/// Entries that are applied under one lock.
+/// A group of log entries that are applied without releasing the state lock in between.
 #[derive(Default)]
 pub(super) struct ApplyBatch {
     pub(super) entries: Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>,

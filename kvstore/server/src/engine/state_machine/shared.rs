@@ -29,7 +29,7 @@ const EMPTY_BYTES: u64 = 4 << 10;
 #[derive(Debug)]
 pub(in crate::engine) struct Shared {
     state: RwLock<State>,
-    /// New revisions for watchers.
+    /// The queue of newly applied revisions, from which changes are dispatched to watches.
     pub(in crate::engine) feed: Arc<ChangeFeed>,
     /// The deadlines of all leases, or `None` if this member is not the leader.
     clock: Mutex<Option<LeaseClock>>,
@@ -41,7 +41,8 @@ pub(in crate::engine) struct Shared {
     pub(in crate::engine) auth: watch::Sender<Arc<AuthStore>>,
     tokens: Mutex<Tokens>,
     token_clock: Arc<dyn Clock>,
-    /// Index of the last applied entry. Also sent when the lease clock starts or stops.
+    /// Publishes the index of the last applied log entry. Receivers are also woken when this member
+    /// starts or stops tracking lease deadlines.
     pub(in crate::engine) applied: watch::Sender<u64>,
     /// Notified after a compaction.
     pub(in crate::engine) compacted: Notify,
@@ -157,7 +158,7 @@ impl Shared {
 
         self.publish(revision, index, auth);
         for (answer, applied) in answers {
-            // The receiver may be gone.
+            // A send error is ignored, because the caller may have stopped waiting for the result.
             drop(answer.send(Ok(applied)));
         }
         for responder in responders {
@@ -224,7 +225,8 @@ impl Shared {
         self.tokens.lock().expect("nothing that holds it panics")
     }
 
-    /// The user of a simple token. Renews the token.
+    /// Returns the user that a simple (non-JWT) auth token belongs to, and extends the token's
+    /// lifetime.
     pub(in crate::engine) fn token_user(&self, text: &str) -> Option<Arc<str>> {
         self.tokens().user(self.token_clock.now(), text)
     }
@@ -254,7 +256,8 @@ impl Shared {
         self.clock().is_some()
     }
 
-    /// Starts the lease clock: this member leads in `term` and has applied all earlier entries.
+    /// Starts tracking lease deadlines. Call this once this member is the leader in `term` and has
+    /// applied all earlier log entries.
     pub(in crate::engine) fn start_clock(&self, extension: Duration, term: u64) {
         let state = self.state();
         let leases = state
@@ -266,7 +269,7 @@ impl Shared {
         self.applied.send_modify(|_| {});
     }
 
-    /// Stops the lease clock: this member no longer leads.
+    /// Stops tracking lease deadlines, because this member is no longer the leader.
     pub(in crate::engine) fn stop_clock(&self) {
         self.leading_term.store(0, Ordering::Release);
         *self.clock() = None;
@@ -274,8 +277,8 @@ impl Shared {
         self.applied.send_modify(|_| {});
     }
 
-    /// Calls `f` with the lease clock and the current lease time. Returns `None` if this member is
-    /// not the leader.
+    /// Calls `f` with the lease clock, which tracks lease deadlines, and with the current time for
+    /// lease expiry. Returns `None` if this member is not the leader.
     pub(in crate::engine) fn with_clock<R>(
         &self,
         f: impl FnOnce(&mut LeaseClock, Instant) -> R,
@@ -307,8 +310,8 @@ impl Shared {
         self.size.store(state.store.size_bytes(), Ordering::Relaxed);
         if !has_more_history {
             self.compactions().caught_up();
-            // Send this while holding the state lock, so that a later compaction is not reported as
-            // finished.
+            // Report that all compacted history is freed while still holding the state lock, so
+            // that a later compaction is not reported as finished.
             self.has_compacted_history.send_replace(false);
         }
         has_more_history

@@ -66,15 +66,18 @@ pub(in crate::engine) struct DirLock(Arc<Mutex<Released>>);
 struct Released(bool);
 
 impl DirLock {
-    /// Waits for the current change, then ends the permission and calls `release`.
+    /// Waits for any change to the data directory that is in progress, forbids further changes, and
+    /// then calls `release`.
     pub(in crate::engine) fn release(&self, release: impl FnOnce()) {
-        // A thread that panicked no longer changes the directory.
+        // Lock poisoning is ignored, because a thread that panicked no longer changes the data
+        // directory.
         let mut released = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         released.0 = true;
         release();
     }
 
-    /// Runs `change` on the directory, unless the permission has ended. Changes run one at a time.
+    /// Runs `change` on the data directory, unless the directory lock has been released. Changes
+    /// run one at a time.
     fn change<T>(&self, change: impl FnOnce() -> Result<T, SnapshotError>) -> io::Result<T> {
         let released = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if released.0 {
@@ -169,7 +172,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = self.state.meta();
         let written = loop {
             match self.write(meta.clone()).await {
-                // Waiting is safe: the log keeps its entries until there is a snapshot.
+                // It is safe to wait for disk space, because the log keeps its entries until a
+                // snapshot covers them.
                 Err(error) if is_disk_full(&error) => {
                     warn!(%error, "the disk is full: the snapshot waits for free space");
                     self.snapshots.counters.snapshots_failed.add(1);

@@ -48,7 +48,8 @@ pub(super) fn watch(
     let mut client = pb::watch_client::WatchClient::new(caller.channel.clone())
         .max_decoding_message_size(usize::MAX);
 
-    // etcd may send its headers only with the first response.
+    // Open the etcd watch stream lazily, because etcd may send its headers only with the first
+    // response.
     let open_stream = async move {
         Ok::<_, Status>(
             relayed(client.watch(forwarded(ReceiverStream::new(queue))).await)?

@@ -30,7 +30,8 @@ pub(super) struct Counted {
 }
 
 impl WatchCounters {
-    /// Open streams; etcd's `etcd_debugging_mvcc_watch_stream_total`.
+    /// The number of open watch streams, exported as etcd's
+    /// `etcd_debugging_mvcc_watch_stream_total`.
     pub fn streams(&self) -> i64 {
         self.streams.load(Ordering::Relaxed)
     }
@@ -40,22 +41,26 @@ impl WatchCounters {
         self.watchers.load(Ordering::Relaxed)
     }
 
-    /// Unsynced watches, which read the history to catch up; etcd's `etcd_debugging_mvcc_slow_watcher_total`.
+    /// The number of watches that are reading the store's history to catch up, exported as etcd's
+    /// `etcd_debugging_mvcc_slow_watcher_total`.
     pub fn slow_watchers(&self) -> i64 {
         self.slow_watchers.load(Ordering::Relaxed)
     }
 
-    /// Events that wait to be sent; etcd's `etcd_debugging_mvcc_pending_events_total`.
+    /// The number of watch events that are waiting to be sent, exported as etcd's
+    /// `etcd_debugging_mvcc_pending_events_total`.
     pub fn pending_events(&self) -> i64 {
         self.pending_events.load(Ordering::Relaxed)
     }
 
-    /// Events sent; etcd's `etcd_debugging_mvcc_events_total`.
+    /// The number of watch events that were sent, exported as etcd's
+    /// `etcd_debugging_mvcc_events_total`.
     pub fn events(&self) -> u64 {
         self.events.load(Ordering::Relaxed)
     }
 
-    /// How often a stream was woken because a change may match.
+    /// The number of times that a stream was woken because a store change may match one of its
+    /// watches.
     pub fn wakes(&self) -> u64 {
         self.wakes.load(Ordering::Relaxed)
     }

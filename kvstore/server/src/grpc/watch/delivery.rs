@@ -29,9 +29,10 @@ pub(super) struct Delivery {
 #[derive(Debug, PartialEq)]
 pub(super) struct Part {
     pub(super) events: Vec<mvccpb::Event>,
-    /// The watch may resume after this revision, once it has received all parts of it.
+    /// The revision after which the watch may resume, once the client has received all fragments of
+    /// that revision.
     pub(super) revision: i64,
-    /// Whether the last revision continues in the next part.
+    /// Whether the events of the last revision continue in the next response.
     pub(super) fragment: bool,
 }
 

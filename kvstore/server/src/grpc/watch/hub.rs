@@ -1,4 +1,6 @@
-//! Dispatches store changes to watch streams, and wakes only the streams with a matching watch.
+//! The hub dispatches store changes to watch streams, and wakes only the streams with a matching
+//! watch. Each stream has an event buffer, called its inbox. The hub's position is the last
+//! revision that it has fully dispatched.
 //!
 //! ```text
 //! change feed ─► advance: WatchIndex ─► inbox of a stream ─► its watches
@@ -25,10 +27,11 @@ use super::counters::{Counted, Gauge, WatchCounters};
 use super::inbox::{Inbox, InboxContents};
 use crate::engine::{ChangeFeed, NextChanges};
 
-/// Maximum number of revisions that the hub dispatches before it wakes the affected streams.
+/// The maximum number of revisions that are dispatched to watch streams before the affected streams
+/// are woken.
 const REVISIONS_PER_TURN: usize = 256;
 
-/// Dispatches store changes to the inboxes of the streams with a matching watch.
+/// Dispatches store changes to the event buffers of the streams that have a matching watch.
 #[derive(Debug)]
 pub(crate) struct Hub {
     feed: Arc<ChangeFeed>,
@@ -54,7 +57,8 @@ struct RegisteredWatch {
 }
 
 impl Hub {
-    /// Creates a hub that dispatches all future changes from `feed`. `seed` should be random.
+    /// Creates a hub that dispatches all future store changes from `feed` to watch streams. `seed`
+    /// should be random.
     pub(crate) fn new(feed: Arc<ChangeFeed>, seed: u64) -> Arc<Self> {
         let position = AtomicI64::new(feed.subscribe());
         let registry = Registry {
@@ -79,12 +83,13 @@ impl Hub {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the revision up to which all changes have been dispatched to the inboxes.
+    /// Returns the revision up to which all store changes have been dispatched to the watch
+    /// streams.
     fn position(&self) -> i64 {
         self.position.load(Ordering::Acquire)
     }
 
-    /// Dispatches new revisions until the store stops.
+    /// Dispatches the changes of new revisions to watch streams until the store stops.
     pub(crate) async fn run(self: Arc<Self>, mut revisions: watch::Receiver<i64>) {
         while revisions.changed().await.is_ok() {
             // Do not yield after the last revision, because that would wake another thread for each
@@ -95,10 +100,11 @@ impl Hub {
         }
     }
 
-    /// Dispatches the next revisions. Returns whether there were any.
+    /// Dispatches the changes of the next revisions to watch streams. Returns whether there were
+    /// any new revisions.
     pub(super) fn advance(&self) -> bool {
-        // Hold the lock until the position is stored, so that only one task dispatches changes at a
-        // time.
+        // Hold the registry lock until the last dispatched revision is recorded, so that only one
+        // task dispatches changes at a time.
         let mut registry = self.registry();
         let Registry {
             index,
@@ -152,12 +158,13 @@ impl Hub {
         true
     }
 
-    /// Dispatches changes until the position reaches a revision that the store already has.
+    /// Dispatches changes to watch streams up to `revision`, which the store must already have
+    /// applied.
     fn advance_to(&self, revision: i64) {
         while self.position() < revision && self.advance() {}
     }
 
-    /// Registers a new watch stream with an empty inbox.
+    /// Registers a new watch stream with an empty event buffer.
     pub(super) fn add_stream(self: &Arc<Self>) -> HubStream {
         let inbox = Arc::new(Inbox::new(Arc::clone(&self.counters)));
         let mut registry = self.registry();
@@ -175,7 +182,8 @@ impl Hub {
     }
 }
 
-/// A watch stream's handle to the hub. Dropping the handle unregisters the stream.
+/// The handle through which a watch stream receives store changes. Dropping the handle unregisters
+/// the stream.
 #[derive(Debug)]
 pub(super) struct HubStream {
     hub: Arc<Hub>,
@@ -186,8 +194,8 @@ pub(super) struct HubStream {
 }
 
 impl HubStream {
-    /// Registers a watch for changes to `range`, starting with the next revision that the hub
-    /// dispatches.
+    /// Registers a watch for changes to `range`, starting with the next revision that is
+    /// dispatched.
     pub(super) fn register(
         &self,
         watch_id: i64,
@@ -207,15 +215,17 @@ impl HubStream {
         }
     }
 
-    /// Takes the contents of the inbox. They are complete up to the returned revision.
+    /// Takes the events that are buffered for this watch stream. They are complete up to the
+    /// returned revision.
     pub(super) fn take(&self) -> (i64, InboxContents) {
-        // Read the position before the inbox. Events that arrive in between belong to later
-        // revisions.
+        // Read the last dispatched revision before taking the buffered events. Events that arrive
+        // in between belong to later revisions.
         let position = self.hub.position();
         (position, self.inbox.take(position))
     }
 
-    /// Dispatches changes up to a revision that the store already has, without waiting for the hub's task.
+    /// Dispatches changes to watch streams up to `revision`, without waiting for the background
+    /// dispatch task. The store must already have applied that revision.
     pub(super) fn advance_to(&self, revision: i64) {
         self.hub.advance_to(revision);
     }
@@ -237,7 +247,7 @@ impl HubStream {
         }
     }
 
-    /// Waits until there may be something in the inbox.
+    /// Waits until new events may have been buffered for this watch stream.
     pub(super) async fn woken(&self) {
         self.inbox.woken().await;
     }

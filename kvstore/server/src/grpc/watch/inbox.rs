@@ -1,4 +1,5 @@
-//! Buffers the events that the hub has dispatched to the watches of one stream.
+//! An inbox buffers the events for the watches of one stream. It is filled by the hub, which
+//! dispatches store changes to all watch streams.
 //!
 //! Invariants:
 //! - Events are in order. A stream takes only complete revisions, even while the hub is adding the
@@ -14,9 +15,11 @@ use tokio::sync::Notify;
 
 use super::counters::WatchCounters;
 
-/// Maximum number of events in an inbox. The limit is low in tests so that they reach it.
+/// The maximum number of events that are buffered for one watch stream. The limit is low in tests
+/// so that they reach it.
 const MAX_EVENTS: usize = if cfg!(test) { 8 } else { 1_024 };
-/// Maximum total size of the events in an inbox. A single event may exceed it.
+/// The maximum total size in bytes of the events that are buffered for one watch stream. A single
+/// event may exceed it.
 const MAX_BYTES: usize = 1 << 20;
 
 /// A bounded buffer of events for the watches of one stream.
@@ -32,15 +35,16 @@ struct State {
     events: VecDeque<(i64, Event)>,
     bytes: usize,
     /// Maps the ID of a watch whose events were dropped to the first revision that it must read
-    /// from the history. The inbox holds no events for such a watch.
+    /// from the store's history. No events are buffered for such a watch.
     unsynced: BTreeMap<i64, i64>,
     /// If set, every watch that is not in `unsynced` must read the history from this revision.
     all_unsynced: Option<i64>,
-    /// Whether the hub is going to wake the stream.
+    /// Whether a wake-up of the watch stream is already scheduled.
     wake_pending: bool,
 }
 
-/// The events and resync instructions that a stream takes from its inbox.
+/// The buffered events of a watch stream, and the watches that must catch up from the store's
+/// history because their events were dropped.
 #[derive(Debug, Default)]
 pub(super) struct InboxContents {
     /// The events, each with the ID of its watch.
@@ -105,19 +109,20 @@ impl Inbox {
         }
     }
 
-    /// Wakes the stream. The hub's position must already cover all events in the inbox.
+    /// Wakes the watch stream. The revisions of all buffered events must already be recorded as
+    /// dispatched.
     pub(super) fn wake(&self) {
         self.state().wake_pending = false;
         self.counters.woken();
         self.woken.notify_one();
     }
 
-    /// Waits until the hub wakes the stream.
+    /// Waits until the task that dispatches store changes wakes this watch stream.
     pub(super) async fn woken(&self) {
         self.woken.notified().await;
     }
 
-    /// Takes the contents, up to and including the revision `position`.
+    /// Takes the buffered events up to and including the revision `position`.
     pub(super) fn take(&self, position: i64) -> InboxContents {
         let mut state = self.state();
         let count_taken = if state

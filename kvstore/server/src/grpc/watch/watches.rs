@@ -54,11 +54,13 @@ pub(super) struct Watches {
     /// IDs of the watches that may have something to send, without duplicates. A watch may have
     /// been canceled since it was queued.
     due: VecDeque<i64>,
-    /// Number of synced watches with pending events.
+    /// The number of watches that have caught up with the store and have events waiting to be sent.
     with_pending: usize,
-    /// The revision that the hub had dispatched when the inbox was last read.
+    /// The revision up to which store changes had been dispatched when this stream last took its
+    /// buffered events.
     position: i64,
-    /// A request for progress waits until all watches have received this revision.
+    /// The revision that all watches must reach before the client's pending progress request is
+    /// answered.
     requested_progress: Option<i64>,
     hub_stream: HubStream,
 }
@@ -98,7 +100,8 @@ struct CreatedWatch {
 enum SyncState {
     /// The watch is behind, and catches up by reading the store's history.
     Unsynced { _slow: Counted },
-    /// The watch is up to date, except for these pending events from the hub.
+    /// The watch has caught up with the store, except for these events, which have not been sent
+    /// yet.
     Synced(Vec<Event>),
 }
 
@@ -151,7 +154,7 @@ impl Watches {
         self.by_id.contains_key(&id)
     }
 
-    /// Whether a watch wants progress notifications.
+    /// Returns whether any watch on this stream has requested progress notifications.
     pub(super) fn want_progress(&self) -> bool {
         self.by_id
             .values()
@@ -224,8 +227,8 @@ impl Watches {
             no_delete: has_filter(FilterType::Nodelete),
         };
 
-        // Register the watch before reading the store, so that the hub dispatches every later
-        // change.
+        // Register the watch before reading the store, so that every later change is dispatched to
+        // the watch.
         let registration = self.hub_stream.register(id, range.clone(), filter);
         let (revision, watcher) = store.read(|store| {
             let watcher = Watcher::new(
@@ -331,7 +334,8 @@ impl Watches {
         cancellations
     }
 
-    /// Moves events from the inbox to their watches. Does nothing while earlier events are pending.
+    /// Moves events from the stream's event buffer to their watches. Does nothing while earlier
+    /// events are waiting to be sent.
     pub(super) fn take_inbox(&mut self) {
         if self.with_pending > 0 {
             return;
@@ -358,8 +362,8 @@ impl Watches {
                 continue;
             };
 
-            // Skip events that the watch has already seen. An unsynced watch skips all events,
-            // because it reads them from the history.
+            // Skip events that the watch has already seen. A watch that is still catching up skips
+            // all events, because it reads them from the store's history.
             if event.revision() < watch.watcher.next_revision() {
                 continue;
             }
@@ -382,7 +386,8 @@ impl Watches {
         }
     }
 
-    /// Makes a synced watch catch up from the store's history, starting at `first_revision`.
+    /// Makes a watch that was up to date catch up from the store's history, starting at
+    /// `first_revision`.
     fn mark_unsynced(&mut self, id: i64, first_revision: i64) {
         let unsynced = self.unsynced();
         let Some(watch) = self.by_id.get_mut(&id) else {
@@ -436,7 +441,7 @@ impl Watches {
         outputs
     }
 
-    /// Advances the watches that are due, until a watch has something to send or
+    /// Checks the watches that may have something to send, until one produces a response or
     /// [`WATCHES_PER_TURN`] watches were checked.
     pub(super) fn step(&mut self, store: &impl ReadStore) -> Option<Output> {
         self.take_inbox();
@@ -468,7 +473,8 @@ impl Watches {
                     if watch.watcher.next_revision() > store_revision {
                         watch.sync_state = SyncState::Synced(Vec::new());
                     } else {
-                        // The watch is still behind. Let the other due watches go first.
+                        // The watch has not caught up yet. Queue it again, so that the other
+                        // waiting watches go first.
                         watch.due = true;
                         self.due.push_back(id);
                     }
@@ -478,7 +484,8 @@ impl Watches {
 
             match step {
                 WatchStep::UpToDate(_) | WatchStep::Waiting => {}
-                // The watch has read as much history as is allowed in one turn.
+                // The watch has read as much history as it may before the stream yields to other
+                // tasks.
                 WatchStep::Behind => return None,
                 WatchStep::Events(batch) => {
                     if watch.progress_notify == ProgressNotify::Idle {
@@ -526,8 +533,8 @@ impl Watches {
             return None;
         }
 
-        // `None` sorts before any revision, so a single unsynced watch delays the progress
-        // response.
+        // `None` sorts before any revision, so a single watch that is still catching up delays the
+        // progress response.
         let received_revision = self
             .by_id
             .values()
@@ -541,7 +548,8 @@ impl Watches {
             .filter(|revision| *revision >= requested_revision && all_watches_started(*revision))
     }
 
-    /// If a requested progress response only waits for the hub, asks the hub to wake the stream.
+    /// If a progress response is only waiting for more revisions to be dispatched, schedules a
+    /// wake-up of the stream for when they have been dispatched.
     fn wake_for_progress(&mut self) {
         let Some(requested_revision) = self.requested_progress else {
             return;

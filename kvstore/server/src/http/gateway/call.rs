@@ -147,7 +147,8 @@ pub(super) fn request(
     *request.method_mut() = Method::POST;
     *request.version_mut() = Version::HTTP_2;
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    // Names in a descriptor are always valid in a path.
+    // Parsing cannot fail, because service and method names from a protobuf descriptor are always
+    // valid in a URL path.
     if let Ok(path) = path.parse() {
         *request.uri_mut() = path;
     }
@@ -223,7 +224,7 @@ impl JsonResponses {
         }
     }
 
-    /// Returns the next complete message.
+    /// Returns the next complete gRPC message of the response body.
     fn next_message(&mut self) -> Option<Bytes> {
         let mut prefix = self.buffer.get(1..PREFIX_LEN)?;
         let length = usize::try_from(prefix.get_u32()).ok()?;

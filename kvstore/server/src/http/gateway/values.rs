@@ -85,7 +85,7 @@ impl Splitter {
 pub(super) struct Values {
     body: Limited<Incoming>,
     splitter: Splitter,
-    /// Limit for one value in bytes.
+    /// The maximum size of one JSON value in bytes.
     max_value: usize,
 }
 
@@ -98,7 +98,7 @@ impl Values {
         }
     }
 
-    /// Returns the next value, or `None` at the end of the body or after an error.
+    /// Returns the next JSON value, or `None` at the end of the request body or after an error.
     pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             match self.splitter.next() {

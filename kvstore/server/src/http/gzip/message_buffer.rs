@@ -16,7 +16,8 @@ pub(super) struct MessageBuffer {
 }
 
 impl MessageBuffer {
-    /// Adds a chunk. Call it only when [`Self::next`] has returned `None`.
+    /// Adds a chunk of the HTTP body to the buffer. Call this only after [`Self::next`] has
+    /// returned `None`.
     pub(super) fn push(&mut self, data: Bytes) {
         debug_assert!(
             self.rest.is_empty(),
@@ -68,8 +69,8 @@ impl MessageBuffer {
         }
     }
 
-    /// Returns the incomplete message at the end, without its compression flag: being incomplete is the only
-    /// error that the service should report.
+    /// Returns the incomplete gRPC message at the end of the body with its compression flag
+    /// cleared, so that the service reports only that the message is incomplete.
     pub(super) fn take_partial(&mut self) -> Bytes {
         if let Some(flag) = self.partial.first_mut().filter(|flag| **flag == 1) {
             *flag = 0;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::{Access, Disk, DiskFile, Lock};
 
-/// A disk writes each sector completely or not at all.
+/// The size of a disk sector in bytes. A disk writes each sector completely or not at all.
 const SECTOR: usize = 512;
 
 /// Injected faults.
@@ -24,18 +24,18 @@ pub(crate) struct Faults {
     pub(crate) crash_at: Option<u64>,
     /// The number of a single operation that fails, and its error.
     pub(crate) fail_at: Option<(u64, io::ErrorKind)>,
-    /// Total size of all files in bytes at most.
+    /// The maximum total size of all files in bytes.
     pub(crate) capacity: Option<u64>,
     /// Duration of each sync.
     pub(crate) sync_takes: Duration,
 }
 
-/// Unsynced data that survives a crash.
+/// How much unsynced data is lost in a simulated crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// None.
+    /// All unsynced data is lost.
     Whole,
-    /// Some sectors and some names, chosen by a seed.
+    /// Some unsynced sectors and file name changes survive. The random seed decides which.
     Part(u64),
 }
 
@@ -48,7 +48,7 @@ struct State {
     inodes: Vec<Inode>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    /// Changes of names since the last sync of their directory, in order.
+    /// The changes to file names since the last sync of each directory, in order.
     pending: BTreeMap<PathBuf, Vec<Change>>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,
@@ -200,7 +200,7 @@ impl MemoryDisk {
         }
         let mut names = state.durable_names.clone();
         for changes in state.pending.values() {
-            // Changes of names reach the disk in their order.
+            // Changes to file names reach the disk in the order in which they were made.
             for change in changes {
                 if !keep() {
                     break;

@@ -1,4 +1,5 @@
-//! Reads the buckets of a file. Checks every position, because the file may be damaged.
+//! Reads the buckets of a bbolt database file. Every offset is validated, because the file may be
+//! damaged.
 
 use std::io;
 use std::sync::Arc;
@@ -31,13 +32,13 @@ pub enum BoltError {
     Io(#[from] io::Error),
 }
 
-/// An open file.
+/// A bbolt database file that is open for reading.
 #[derive(Debug)]
 pub(in crate::engine::backup) struct Bolt {
     file: Arc<dyn DiskFile>,
     page_size: u64,
     root: u64,
-    /// Number of pages.
+    /// The number of pages in the database file.
     pages: u64,
 }
 
@@ -76,7 +77,7 @@ impl Meta {
     }
 }
 
-/// A page with its overflow pages.
+/// A bbolt page, including the overflow pages into which its content extends.
 struct Page {
     id: u64,
     kind: u16,
@@ -116,7 +117,7 @@ fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
 }
 
 impl Bolt {
-    /// Reads the meta data of the last transaction.
+    /// Opens a bbolt database file by reading the meta page of its latest transaction.
     pub(in crate::engine::backup) fn open(file: Arc<dyn DiskFile>) -> Result<Self, BoltError> {
         let newest_meta = [0]
             .into_iter()

@@ -1,4 +1,5 @@
-//! Writes a whole file: first the layout of all pages, and then their content in order.
+//! Writes a complete bbolt database file. The layout of all pages is computed first, and then the
+//! pages are written in order.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -9,7 +10,7 @@ use super::{
 
 /// The page size of most machines. bbolt can read files with any page size.
 const PAGE_SIZE: usize = 4096;
-/// The first page after meta data and free pages.
+/// The ID of the first data page, which comes after the meta pages and the freelist page.
 const FIRST_PAGE: u64 = 3;
 
 /// A key and its value.
@@ -17,10 +18,10 @@ pub(in crate::engine::backup) type Entry<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 /// The name of a bucket, and its entries in the order of their keys.
 pub(in crate::engine::backup) type Bucket<'a> = (&'static str, Vec<Entry<'a>>);
 
-/// The pages of a file.
+/// The page layout of a bbolt database file.
 pub(in crate::engine::backup) struct Layout<'a> {
     trees: Vec<Tree<'a>>,
-    /// The root page: names of buckets, and their roots.
+    /// The entries of the file's root page, which map each bucket name to the root of that bucket.
     buckets: Vec<Entry<'static>>,
     root: u64,
 }
@@ -54,10 +55,12 @@ impl<'a> Layout<'a> {
                 .and_then(|level| level.first())
                 .map_or(0, |page| page.id);
 
-            // The root page, and a sequence number that etcd does not use.
+            // A bucket's value consists of the ID of its root page and a sequence number, which
+            // etcd does not use.
             let mut value = [root.to_le_bytes(), [0; 8]].concat();
             if root == 0 {
-                // An empty bucket has no page of its own. Its leaf is in the value.
+                // An empty bucket has no page of its own, so its leaf page is stored inline in the
+                // bucket's value.
                 value.extend(page_header(0, LEAF_PAGE, 0, 0));
             }
             names.push((Cow::Borrowed(name.as_bytes()), Cow::Owned(value)));
@@ -100,7 +103,8 @@ impl<'a> Layout<'a> {
         for number in [MAGIC, VERSION, page_size, 0] {
             bytes.extend(number.to_le_bytes());
         }
-        // The root with its sequence number, the page of free pages, the number of pages, and the transaction.
+        // Write the root page ID, the root's sequence number, the freelist page ID, the number of
+        // pages and the transaction ID.
         for number in [self.root, 0, 2, self.root + 1, transaction] {
             bytes.extend(number.to_le_bytes());
         }
@@ -137,7 +141,7 @@ impl<'a> Tree<'a> {
         tree
     }
 
-    /// The smallest key below a page.
+    /// Returns the smallest key in the subtree of a page.
     fn first_key(&self, level: usize, mut page: usize) -> &[u8] {
         for level in self.levels[..=level].iter().rev() {
             page = level[page].first;
