@@ -41,7 +41,7 @@ pub(crate) struct Flag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Text,
-    /// `true` or `false`. The flag without a value means `true`.
+    /// A boolean value, `true` or `false`. Passing the flag without a value means `true`.
     Switch,
     /// A non-negative integer.
     Number,
@@ -76,7 +76,7 @@ pub(crate) struct Group {
     pub(crate) flags: &'static [Flag],
 }
 
-/// All flags.
+/// All command-line flags, in the groups that `--help` prints.
 pub(crate) const GROUPS: &[Group] = &[
     Group {
         title: "Member",
@@ -175,7 +175,8 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
-/// Older names of etcd's flags, and names that only its configuration file has.
+/// Alternative flag names: older names of etcd's flags, and names that are used only in etcd's
+/// configuration file.
 const ALIASES: [(&str, &str); 2] = [
     ("log-output", "log-outputs"),
     (

@@ -21,7 +21,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::flags::Values;
 
-/// Starts logging to the outputs in the flags.
+/// Starts logging to the outputs that the command-line flags specify.
 ///
 /// # Errors
 /// If a log file cannot be opened.
@@ -31,7 +31,8 @@ pub(crate) fn init(values: &Values) -> Result<()> {
         "dpanic" | "panic" | "fatal" => "error",
         level => level,
     };
-    // openraft logs every step of the protocol, and each failed call to a member that is down.
+    // Log only openraft's errors unless the level is `debug`, because openraft logs every protocol
+    // step and each failed call to a member that is down.
     let raft_level = if level == "debug" { level } else { "error" };
     // openraft's `stream_append` also logs calls that fail only because this member is stopping.
     let filter = EnvFilter::new(format!(
@@ -101,7 +102,8 @@ fn open_output(name: &str, rotation: Option<&str>) -> Result<BoxMakeWriter> {
     })
 }
 
-/// One JSON object per line, with etcd's names: `level`, `ts`, `caller`, `msg`, and then the fields.
+/// Formats each log event as one line of JSON, with etcd's keys `level`, `ts`, `caller` and `msg`,
+/// followed by the event's fields.
 struct JsonLines;
 
 impl<S, N> FormatEvent<S, N> for JsonLines

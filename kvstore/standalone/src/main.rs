@@ -135,7 +135,8 @@ async fn run(settings: Settings) -> Result<()> {
     outcome.and(shutdown_result)
 }
 
-/// Announces the store when it is ready. Returns after a signal, or if the store stops by itself.
+/// Reports readiness to the log and to the service manager once the store is ready. Returns after a
+/// shutdown signal, or if the store stops by itself.
 async fn run_until(server: &Server, stop: impl Future<Output = &'static str>) -> Result<()> {
     let mut ended = pin!(async {
         tokio::select! {

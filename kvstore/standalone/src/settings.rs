@@ -52,7 +52,7 @@ struct CertificateFiles {
 pub(crate) struct Settings {
     pub(crate) options: ServerOptions,
     pub(crate) service: ServiceSettings,
-    /// Messages to log at the start.
+    /// The warnings to log at startup.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -369,7 +369,8 @@ fn compaction(values: &Values) -> Result<CompactionMode> {
     }
 }
 
-/// How long history is kept. A number without a unit means hours, and 0 keeps everything.
+/// Parses the retention period of the store's history. A number without a unit means hours, and 0
+/// keeps all history.
 fn retention(text: &str) -> Result<Duration> {
     let hours = text
         .parse::<u32>()

@@ -88,9 +88,9 @@ enum ValueKind {
     AsServer,
     /// A non-negative integer.
     Number,
-    /// An output format.
+    /// The flag's value is the name of an output format.
     Format,
-    /// `true` or `false`. The flag without a value means `true`.
+    /// A boolean value, `true` or `false`. Passing the flag without a value means `true`.
     Switch,
 }
 

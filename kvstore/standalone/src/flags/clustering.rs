@@ -1,4 +1,4 @@
-//! Flags of a cluster.
+//! Defines the command-line flags that configure clustering.
 
 use super::Kind::{Choice, Duration, Number, Switch, Text};
 use super::{Flag, ignored, refused_on_first_start, supported};

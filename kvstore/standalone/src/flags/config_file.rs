@@ -10,7 +10,7 @@ use super::parse::UsageError;
 use super::values::Values;
 use super::{Kind, find, nearest};
 
-/// Sections of the file, and the prefix of the corresponding flags.
+/// The sections of the configuration file, each with the name prefix of the corresponding flags.
 const SECTIONS: [(&str, &str); 4] = [
     ("client-transport-security", ""),
     ("peer-transport-security", "peer-"),
@@ -111,7 +111,8 @@ fn set(
     }
 }
 
-/// The value as text, as on the command line. `None` for a section.
+/// Formats a YAML value as it would be written on the command line. Returns `None` for a section of
+/// the configuration file.
 fn text_of(node: &Node) -> Option<String> {
     Some(match node {
         Node::Switch(value) => value.to_string(),

@@ -1,4 +1,4 @@
-//! Durations in Go's format.
+//! Parses durations that are written in Go's format.
 
 use std::time::Duration;
 

@@ -40,8 +40,8 @@ A switch needs no value: --debug means --debug=true.
 Flags that have, or had, the prefix --experimental- in etcd are accepted with and without it.
 ";
 
-/// All flags in groups, each with a description and its default. Flags without effect are listed with the
-/// reason.
+/// Returns the output of `--help`, which lists all flags by group with their descriptions and
+/// defaults. Flags that have no effect are listed with the reason.
 pub(crate) fn help() -> String {
     let mut text = ABOUT.to_owned();
     for group in GROUPS {
@@ -74,8 +74,8 @@ fn is_unsupported(flag: &Flag) -> bool {
     )
 }
 
-/// Lists the selected flags, grouped by reason. Each flag starts its own line, because scripts
-/// search the help for such lines.
+/// Lists the selected flags, grouped by the reason why they are ignored or refused. Each flag
+/// starts its own line, because scripts search the help for such lines.
 fn list_by_reason(text: &mut String, is_selected: impl Fn(Effect) -> bool) {
     let mut effects: Vec<Effect> = Vec::new();
     for flag in all().filter(|flag| is_selected(flag.effect)) {

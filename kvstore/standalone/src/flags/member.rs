@@ -1,4 +1,4 @@
-//! Flags of a single member.
+//! Defines the command-line flags that configure a single member of the store.
 
 use super::Kind::{Duration, Integer, Number, Switch, Text};
 use super::{Flag, ignored, supported};

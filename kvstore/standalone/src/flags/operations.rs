@@ -1,4 +1,4 @@
-//! Flags of metrics, logs and corruption checks, and those for internals of etcd.
+//! Defines the command-line flags for metrics, logging, corruption checks and etcd's internals.
 
 use super::Kind::{Anything, Choice, Duration, Integer, Number, Switch, Text};
 use super::{Flag, ignored, refused, supported};

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use super::values::{Values, parse_switch};
 use super::{Flag, Kind, config_file, find, nearest};
 
-/// Prefix of all environment variables.
+/// The prefix of all environment variables that set flags.
 const PREFIX: &str = "ETCD_";
-/// Variables for etcd's other programs and scripts. The server ignores them.
+/// The environment variables that are meant for etcd's other programs and scripts. The server
+/// ignores them.
 const VARIABLES_OF_OTHER_PROGRAMS: [&str; 3] =
     ["ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_VERSION"];
 

@@ -1,4 +1,4 @@
-//! Flags of TLS and authentication.
+//! Defines the command-line flags for TLS and authentication.
 
 use super::Kind::{Choice, Number, Switch, Text};
 use super::{Flag, ignored, supported};

@@ -10,7 +10,7 @@ use super::{Effect, Flag, Kind, all, find, parse_duration};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Values {
     given: BTreeMap<&'static str, String>,
-    /// Messages to log at the start.
+    /// The warnings to log at startup.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl Values {
         Some(self.text(name)).filter(|text| !text.is_empty())
     }
 
-    /// Splits the value at commas.
+    /// Returns the value of a flag as a list, split at commas.
     pub(crate) fn list(&self, name: &str) -> Vec<&str> {
         self.text(name)
             .split(',')
@@ -139,7 +139,7 @@ impl Values {
     }
 }
 
-/// Checks a value. The error says which values are valid.
+/// Checks that `value` is valid for `flag`. The error says which values are valid.
 pub(super) fn check(flag: &Flag, value: &str) -> Result<(), String> {
     let expected = match flag.kind {
         Kind::Switch if parse_switch(value).is_none() => "true or false".to_owned(),

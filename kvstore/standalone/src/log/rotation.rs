@@ -18,9 +18,9 @@ struct Settings {
     maxsize: u64,
     /// Number of rotated files to keep. 0 keeps all files.
     maxbackups: u64,
-    /// Days after which old files are deleted.
+    /// The number of days after which rotated log files are deleted.
     maxage: u64,
-    /// Compress old files with gzip.
+    /// Whether rotated log files are compressed with gzip.
     compress: bool,
 }
 

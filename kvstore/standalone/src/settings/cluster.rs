@@ -59,7 +59,8 @@ pub(super) fn restart_options(values: &Values, warnings: &mut Vec<String>) -> Cl
     })
 }
 
-/// Parses `name=URL,name=URL`. A name can occur several times, with different URLs.
+/// Parses a member list of the form `name=URL,name=URL`. A member name can occur several times,
+/// with different URLs.
 fn members(list: &[&str]) -> Result<Vec<InitialMember>> {
     let mut members: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let mut seen_urls = BTreeSet::new();

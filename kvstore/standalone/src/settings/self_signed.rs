@@ -15,8 +15,8 @@ use super::CertificateFiles;
 
 const YEAR: Duration = Duration::from_hours(365 * 24);
 
-/// The certificate and key in `dir`. Creates them if they do not exist, valid for `years` and for the hosts
-/// of `urls`.
+/// Returns the paths of the self-signed certificate and its key in `dir`. If they do not exist,
+/// creates a certificate for the hosts in `urls` that is valid for `years` years.
 pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<CertificateFiles> {
     let certificate = dir.join("cert.pem");
     let key = dir.join("key.pem");

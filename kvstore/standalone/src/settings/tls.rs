@@ -196,7 +196,7 @@ fn peer_verification(
     ))
 }
 
-/// A TLS server with the versions and cipher suites of the flags.
+/// Builds a server's TLS settings, with the TLS versions and cipher suites that the flags specify.
 fn server(
     values: &Values,
     files: CertificateFiles,

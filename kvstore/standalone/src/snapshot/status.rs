@@ -6,10 +6,10 @@ use std::fmt::Write;
 
 use landbridge_kvstore_server::backup::BackupFile;
 
-/// An output format.
+/// The output format of `snapshot status`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Format {
-    /// One line, separated by commas.
+    /// Prints the values on one line, separated by commas.
     #[default]
     Simple,
     Table,
@@ -75,7 +75,7 @@ fn table(headers: [&str; 4], row: &[String; 4]) -> String {
     format!("{border}+\n{header_line}|\n{border}+\n{value_line}|\n{border}+\n")
 }
 
-/// A human-readable size with at least two digits, in units of 1000.
+/// Formats a number of bytes as a human-readable size with at least two digits, in units of 1000.
 fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 
