@@ -1,4 +1,5 @@
-//! Address ranges, a map from disjoint ranges to their owners, and a summary of where addresses are.
+//! Defines IP address ranges, a map from disjoint ranges to their owners, and a count of the
+//! addresses in each /16 (IPv4) or /64 (IPv6) block.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -50,7 +51,8 @@ impl Range {
         }
     }
 
-    /// The [blocks](Self::block) of the first and of the last address of a prefix.
+    /// Returns the /16 or /64 [blocks](Self::block) that contain the first and the last address of
+    /// a prefix.
     pub(crate) fn blocks(self) -> RangeInclusive<Self> {
         let block = |bits: u128| Self::block(Address(bits.to_be_bytes()).into());
         block(self.first)..=block(self.last)
@@ -200,7 +202,8 @@ impl FromIterator<Range> for Ranges<()> {
     }
 }
 
-/// Counts addresses by [block](Range::block). A cluster has few blocks, so that a search skips most clusters quickly.
+/// Counts the addresses in each /16 or /64 [block](Range::block). A cluster uses few blocks, so a
+/// search for an address can skip most clusters quickly.
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks(BTreeMap<Range, usize>);
 

@@ -1,4 +1,5 @@
-//! Decides which nodes are reached through WireGuard, with which keys, and when this node changes its own.
+//! Decides which nodes are reached through WireGuard, which keys they use, and when this node
+//! rotates its own key.
 //!
 //! ```text
 //! configs of clusters ─► Encryption ─┬─► ENCRYPTED map, MTU
@@ -67,7 +68,7 @@ pub struct EncryptionPlan {
     pub clusters: BTreeMap<ClusterName, EncryptionMode>,
     /// The nodes of the clusters in `clusters`, except this node.
     pub nodes: BTreeMap<NodeRef, EncryptedNode>,
-    /// The keys in the record of this node.
+    /// The public WireGuard keys that are published in this node's store record.
     pub published: Option<NodeKeys>,
     pub retired: RetiredKeys,
 }
@@ -79,8 +80,8 @@ pub struct EncryptedNode {
     pub underlay: IpAddr,
     /// The local node's tunnel address, or `None` if it has no address in the same IP family.
     pub source: Option<IpAddr>,
-    /// The address at which the remote agent confirms keys. `None` if health probes cannot reach
-    /// the node either.
+    /// The address at which the remote agent confirms that it has installed a WireGuard key. It is
+    /// `None` if health probes cannot reach the node either.
     pub router: Option<IpAddr>,
     pub keys: Option<NodeKeys>,
     /// The node's possible WireGuard endpoints, in the order in which to try them. Never empty.
@@ -97,8 +98,8 @@ impl EncryptionPlan {
 }
 
 impl Encryption {
-    /// Creates a state in which no cluster is encrypted. The guarded pod CIDRs are restored from
-    /// `actual`, the contents of the `ENCRYPTED` map.
+    /// Creates a state in which no cluster is encrypted. The pod CIDRs that must not receive
+    /// unencrypted packets are restored from `actual`, the contents of the `ENCRYPTED` map.
     pub fn new(own: ClusterName, actual: &BTreeMap<CidrKey, u32>) -> Self {
         let guarded = actual
             .iter()
@@ -144,7 +145,8 @@ impl Encryption {
         self.guarded.keys().copied()
     }
 
-    /// Returns the guarded pod CIDRs that no longer belong to an encrypted cluster.
+    /// Returns the pod CIDRs that are still blocked for unencrypted packets although they no longer
+    /// belong to an encrypted cluster.
     pub(crate) fn former(&self) -> impl Iterator<Item = CidrKey> {
         self.guarded
             .iter()
@@ -155,8 +157,9 @@ impl Encryption {
         self.guarded.values().flatten().min().copied()
     }
 
-    /// Updates the guarded pod CIDRs from the encryption modes. `is_needed` says whether
-    /// unencrypted packets must reach a CIDR, and `has_node` whether a node uses part of a CIDR.
+    /// Derives from the encryption modes which pod CIDRs are blocked for unencrypted packets.
+    /// `is_needed` says whether unencrypted packets must reach a CIDR, and `has_node` whether a
+    /// node uses part of a CIDR.
     pub(crate) fn update_guarded(
         &mut self,
         now: i64,

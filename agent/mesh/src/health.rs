@@ -51,9 +51,11 @@ use self::target::{Change, SentProbe, Target};
 use self::targets::Targets;
 use crate::NodeRef;
 
-/// The time between two probes of the sweep, which gives 30 probes per second.
+/// The time between two probes of the sweep, which probes in turn all nodes that are not probed
+/// continuously. It results in 30 probes per second.
 const SWEEP_INTERVAL: Duration = Duration::from_micros(33_334);
-/// If two nodes of a cluster change within this time, all of its nodes are probed.
+/// If two nodes of a cluster fail or recover within this time, all nodes of that cluster are
+/// probed.
 const ESCALATION_WINDOW: Duration = Duration::from_secs(2);
 /// The number of additional nodes to probe in a cluster when one of its nodes fails or returns.
 const SAMPLES: usize = 4;
@@ -67,7 +69,8 @@ pub struct HealthOptions {
     pub lost: u32,
     /// How long an unreachable target has to reply until it is reachable again. Default: 2 s.
     pub hold_down: Duration,
-    /// Time without a reply until an unreachable target is lost. Default: 5 s.
+    /// The time without a reply after which an unreachable node counts as lost, and connections to
+    /// it are closed. Default: 5 s.
     pub loss_timeout: Duration,
     /// Size of the largest packet that each path should forward, in bytes. Default: 1450.
     pub packet_len: u16,
@@ -132,7 +135,7 @@ pub struct Probe {
     pub address: IpAddr,
     /// Identifies the probe. The reply has the same number.
     pub sequence: u16,
-    /// Size of the IP packet in bytes; `None` for the smallest.
+    /// The size of the probe's IP packet in bytes, or `None` for the minimum size.
     pub len: Option<u16>,
 }
 
@@ -144,35 +147,40 @@ pub struct NodePath {
     pub round_trip: Option<Duration>,
     /// Size of the largest packet that the path forwards, if that is less than [`HealthOptions::packet_len`].
     pub mtu: Option<u16>,
-    /// Whether a probe of the full size was answered, or the limit was found.
+    /// Whether the path MTU is known, because a full-size probe was answered or a lower limit was
+    /// found.
     pub has_known_mtu: bool,
-    /// The shortest of the last round trips.
+    /// The minimum round-trip time of the most recent probes.
     pub delay: Option<Duration>,
-    /// Share of the last probes without a reply.
+    /// The percentage of recent probes that got no reply.
     pub loss_percent: u8,
-    /// Whether the path is lossy or slow, by its own probes alone.
+    /// Whether the path is lossy or slow, judged only by the probes sent on this path.
     pub fault: Option<PathFault>,
     /// Whether the node is probed at every interval. If not, `loss_percent` and `fault` may be stale.
     pub is_watched: bool,
 }
 
-/// Decides when to send probes and notices, and evaluates the replies.
+/// Decides when to send health probes and when to ask other nodes to probe, and evaluates the probe
+/// replies.
 #[derive(Clone, Debug)]
 pub struct Prober {
     options: HealthOptions,
     this_node: NodeRef,
     targets: Targets,
-    /// Since when the roles are outdated, because a target has become reachable or unreachable.
+    /// The time since which the choice of continuously probed nodes has been outdated, because a
+    /// node became reachable or unreachable.
     roles_stale_since: Option<Instant>,
-    /// The last target of the sweep, and when the next one is due. `None` if all targets are watched.
+    /// The node that the round-robin sweep probed last, and when the next sweep probe is due. It is
+    /// `None` if all nodes are probed at every interval.
     sweep: Option<(NodeRef, Instant)>,
-    /// The node of each cluster that changed last, and when.
+    /// For each cluster, the node that most recently failed or recovered, and the time of that
+    /// change.
     last_changes: BTreeMap<ClusterName, (NodeRef, Instant)>,
     notices: NoticeQueue,
 }
 
 impl Prober {
-    /// A prober without targets.
+    /// Creates a prober that has no nodes to probe yet.
     pub fn new(options: HealthOptions, this_node: NodeRef) -> Self {
         Self {
             options,
@@ -254,7 +262,8 @@ impl Prober {
         probes
     }
 
-    /// Returns the notices to send now, each with its receiver. Call it after [`due`](Self::due).
+    /// Returns the notices (requests that another node probe at once) to send now, each with its
+    /// receiver. Call this method after [`due`](Self::due).
     pub fn due_notices(&mut self, now: Instant) -> Vec<(NodeRef, Notice)> {
         self.notices.due(now)
     }
@@ -269,8 +278,8 @@ impl Prober {
         }
     }
 
-    /// Handles a notice from a target. A node in another cluster may only send notices about its
-    /// own cluster.
+    /// Handles a notice, in which another node asks this node to probe a node or cluster at once. A
+    /// node in another cluster may only send notices about its own cluster.
     pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
         let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
         if is_allowed && let Some(sender) = self.targets.get(sender) {
@@ -319,7 +328,8 @@ impl Prober {
             .collect()
     }
 
-    /// Lets tests show that failures are found without the sweep.
+    /// Postpones the round-robin probing of all nodes, so that tests can show that failures are
+    /// detected without it.
     #[cfg(test)]
     pub(crate) fn postpone_sweep(&mut self) {
         self.sweep
@@ -366,7 +376,8 @@ impl Prober {
             },
         );
 
-        // Start the sweep after this node's name, so that nodes sweep different targets at a time.
+        // Start the round-robin sweep after this node's name, so that nodes do not all probe the
+        // same target at once.
         let start = || (self.this_node.clone(), now + SWEEP_INTERVAL);
         self.sweep = has_swept.then(|| self.sweep.take().unwrap_or_else(start));
     }
@@ -389,8 +400,8 @@ impl Prober {
             .update(last_target, |target| target.wake(now, &self.options));
     }
 
-    /// Handles a failure or return that no notice has announced. Probes more nodes in the same
-    /// cluster, and sends a notice to other nodes unless the target's role leaves that to others.
+    /// Handles a node failure or recovery that no other node has reported. Probes more nodes in the
+    /// same cluster, and notifies other nodes unless reporting on this target is left to others.
     fn on_change(&mut self, now: Instant, node: &NodeRef, change: Change) {
         let cluster = &node.cluster;
         let last_change = self
@@ -430,7 +441,7 @@ impl Prober {
         }
     }
 
-    /// Probes the nodes that a notice is about.
+    /// Probes the nodes that a notice reports as having failed or recovered.
     fn check(&mut self, now: Instant, notice: &Notice, only_unreachable: bool) {
         let options = self.options;
         let is_wanted = |target: &Target| !(only_unreachable && target.is_reachable());

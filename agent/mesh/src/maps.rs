@@ -31,13 +31,14 @@ use crate::MapLimits;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapContents {
     pub ipcache: BTreeMap<Address, IpcacheEntry>,
-    /// Entries for the addresses that have no exact match in `ipcache`.
+    /// The identities and nodes of CIDRs, used for addresses that have no exact match in `ipcache`.
     pub cidrs: BTreeMap<CidrKey, IpcacheEntry>,
-    /// CIDRs of all rule sets.
+    /// The CIDRs that the rules of all policy rule sets refer to.
     pub ip_blocks: BTreeMap<BlockKey, BlockEntry>,
-    /// Router addresses that count as the address of their node in `ip_blocks`.
+    /// Maps a node's router address (the gateway of its pods) to the node IP that is looked up in
+    /// `ip_blocks` in its place.
     pub routers: BTreeMap<Address, Address>,
-    /// Other nodes, without free entries of the array.
+    /// The entries of the other nodes in the `NODES` array. Unused array elements are omitted.
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
     /// The destinations that must not receive unencrypted packets. The value is the node number
     /// for an underlay address, and 0 for a pod CIDR.
@@ -50,7 +51,7 @@ pub struct MapContents {
     pub endpoints: BTreeMap<Address, Endpoint>,
     /// Rules of all rule sets. A set that allows nothing has no rules.
     pub policy: BTreeMap<PolicyKey, PolicyEntry>,
-    /// Client ranges of restricted services.
+    /// The allowed client CIDRs of services that set `loadBalancerSourceRanges`.
     pub sources: BTreeSet<SourceKey>,
     pub services: BTreeMap<ServiceKey, ServiceSpec>,
 }
@@ -278,7 +279,8 @@ impl MapContents {
         writes
     }
 
-    /// Returns `actual` with only the rules and CIDRs that stay. Endpoints whose rules change deny everything.
+    /// Returns a copy of `actual` with only the policy rules and CIDRs that are still desired. In
+    /// the copy, endpoints whose rules change deny all traffic.
     fn with_blocked_endpoints(&self, actual: &Self, deletions: bool) -> Self {
         let mut blocked = actual.clone();
         blocked
@@ -315,7 +317,7 @@ impl MapContents {
         blocked
     }
 
-    /// Applies a write in the same way as the maps.
+    /// Applies a write to this in-memory copy, with the same effect that it has on the BPF maps.
     pub fn apply(&mut self, write: &MapWrite) {
         match write {
             MapWrite::SetNode(key, value) => drop(self.nodes.insert(*key, *value)),

@@ -84,7 +84,8 @@ pub struct Mesh {
     hosts: Hosts,
     /// The encryption modes of all clusters.
     encryption: Encryption,
-    /// The epochs that protect reused pod addresses.
+    /// The epochs, which are markers in a cluster's stream of records. They identify the nodes that
+    /// may still attribute a reused address to its previous pod.
     epochs: Epochs,
     /// The drains and traffic shares that operators have set.
     traffic: Traffic,
@@ -92,9 +93,11 @@ pub struct Mesh {
     slow_start: SlowStart,
     /// The numbers of the other nodes in the `NODES` map.
     numbers: NodeNumbers,
-    /// What has changed since the last pass, or `None` if everything has to be recomputed.
+    /// What has changed since the map contents were last computed, or `None` if everything has to
+    /// be recomputed.
     changes: Option<Changes>,
-    /// See [`Mesh::take_external_change`].
+    /// Whether the external addresses of a service may have changed since the last call of
+    /// [`Mesh::take_external_change`].
     are_external_ranges_changed: bool,
     /// Whether the reported problems may be outdated until everything is recomputed.
     has_old_problems: bool,
@@ -135,7 +138,7 @@ impl Default for Settings {
 struct StoreRecords {
     /// Whether all keys of the store are currently known.
     complete: bool,
-    /// Whether all keys have been known at least once.
+    /// Whether the store has been read completely at least once.
     was_complete: bool,
     /// The nodes, identities, IPs and shared services of this cluster.
     own: Records,
@@ -213,24 +216,26 @@ struct Observations {
     address_conflicts: BTreeMap<IpAddr, MacAddress>,
 }
 
-/// Indexes over the records, and results of the last pass.
+/// Indexes over the store records, and results cached from the last computation of the map
+/// contents.
 #[derive(Clone, Debug, Default)]
 struct Caches {
-    /// The peers that have a cluster ID and all sync canaries.
+    /// The connected clusters that have a cluster ID and all sync canaries, the keys that mark each
+    /// kind of record as complete.
     synced_clusters: Arc<[ClusterName]>,
-    /// The peers that have records in each address block.
+    /// The connected clusters that have IP records in each /16 or /64 address block.
     block_users: BlockUsers,
     /// The service ports that routes refer to, computed on first use.
     route_needs: OnceLock<RouteNeeds>,
     /// The topology of this cluster alone, against which other clusters' records are checked.
     own_topology: Option<Topology>,
-    /// The topology at the last pass.
+    /// The nodes and address owners from which the map contents were last computed.
     last_topology: Option<Topology>,
-    /// The results that incremental passes reuse.
+    /// The intermediate results that incremental updates of the map contents reuse.
     last_pass: LastPass,
-    /// The services at the last pass.
+    /// The state of the services when the map contents were last computed.
     services_in_maps: ServicesInMaps,
-    /// The rules for the proxy at the last pass.
+    /// The L7 and mTLS rules for the proxy, as of the last computation of the map contents.
     proxy_rules: Arc<ProxyRules>,
 }
 
@@ -445,7 +450,8 @@ impl Mesh {
         self.observed.address_conflicts = conflicts;
     }
 
-    /// Sets the services that lose their backends in a cluster, for a drill. Returns whether that has changed.
+    /// Sets the services whose backends in a given cluster are withdrawn by a failure drill.
+    /// Returns whether this set has changed.
     pub fn set_withdrawn<'a>(&mut self, parts: impl Iterator<Item = &'a ClusterPart>) -> bool {
         let withdrawn = parts.filter_map(|ClusterPart { cluster, part }| match part {
             Part::Service(service) => Some((service.clone(), cluster.clone())),
@@ -481,7 +487,8 @@ impl Mesh {
         }
     }
 
-    /// When a share of traffic changes next, in milliseconds since 1970.
+    /// Returns when a traffic shift or a slow start next changes the distribution of traffic, in
+    /// milliseconds since 1970.
     pub fn next_traffic_change(&self) -> Option<i64> {
         [
             self.traffic.next_change(),
@@ -538,8 +545,8 @@ impl Mesh {
             )
     }
 
-    /// Returns all current problems: rejected records, and everything that the last pass had to
-    /// ignore.
+    /// Returns all current problems: rejected store records, and everything that had to be ignored
+    /// when the map contents were last computed.
     pub fn problems(&self) -> Vec<Problem> {
         let id_conflicts = self
             .records
@@ -589,13 +596,13 @@ impl Mesh {
             .then_some(record)
     }
 
-    /// Returns the rules for the proxy, as of the last pass. The proxy must receive them before the
-    /// writes of that pass are applied to the maps.
+    /// Returns the proxy rules from the last computation of the map contents. The proxy must
+    /// receive them before the resulting writes are applied to the maps.
     pub const fn proxy_rules(&self) -> &Arc<ProxyRules> {
         &self.caches.proxy_rules
     }
 
-    /// Returns the `toFQDNs` selector that is a peer in a rule set.
+    /// Returns the `toFQDNs` selector that the number `peer` represents in a rule set.
     pub fn name_selector(&self, set: landbridge_bpf_maps::PolicySet, peer: u32) -> Option<&str> {
         self.policies
             .selector(set, peer)
@@ -627,7 +634,8 @@ impl Mesh {
         move |ip| topology.node_with(ip).is_some()
     }
 
-    /// Numbers of the [lost](Reachability::lost) nodes.
+    /// Returns the `NODES` map indexes of the [lost](Reachability::lost) nodes, which have been
+    /// unreachable for so long that connections to them are closed.
     pub fn lost_nodes(&self) -> BTreeSet<NodeNumber> {
         self.observed
             .reachability
@@ -679,8 +687,8 @@ impl Mesh {
         called.collect()
     }
 
-    /// Returns the drains that have taken effect in the maps. `actual` must be the result of the
-    /// last pass, and nothing may have changed since.
+    /// Returns the drains that have taken effect in the maps. `actual` must be the most recently
+    /// computed map contents, and nothing may have changed since.
     pub fn applied_drains(&self, actual: &MapContents) -> BTreeMap<ClusterName, AppliedDrains> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
@@ -697,7 +705,8 @@ impl Mesh {
             .drained_backends(&self.records.services)
     }
 
-    /// Health checks for external load balancers by `healthCheckNodePort`, as of the last pass.
+    /// Returns the health check responses for external load balancers by `healthCheckNodePort`, as
+    /// of the last computation of the map contents.
     pub fn health_checks(&self) -> BTreeMap<NonZeroU16, HealthCheck> {
         let Some(topology) = &self.caches.last_topology else {
             return BTreeMap::new();
@@ -718,8 +727,8 @@ impl Mesh {
         checks.collect()
     }
 
-    /// Returns the load balancer addresses that this node should announce, as of the last pass.
-    /// Returns `None` before the first pass.
+    /// Returns the load balancer addresses that this node should announce, as of the last
+    /// computation of the map contents. Returns `None` before the first computation.
     pub fn announced_here(&self) -> Option<BTreeMap<IpAddr, ClaimKind>> {
         let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
@@ -765,7 +774,8 @@ impl Mesh {
         self.records.peers.get(cluster).map(|peer| &peer.records)
     }
 
-    /// Returns the topology of the last pass, or computes the topology if it may have changed since.
+    /// Returns the cached node topology, or recomputes it if it may have changed since the map
+    /// contents were last computed.
     fn current_topology(&self) -> Cow<'_, Topology> {
         let is_unchanged = self
             .changes

@@ -37,16 +37,18 @@ impl LocalNode {
 pub struct LocalEndpoint {
     /// Interface index of the node's end of the veth pair.
     pub interface: u32,
-    /// MAC address of the pod's end.
+    /// The MAC address of the pod's end of the veth pair.
     pub mac: [u8; 6],
-    /// MAC address of the node's end.
+    /// The MAC address of the node's end of the veth pair.
     pub host_mac: [u8; 6],
     /// Endpoint ID, unique on this node.
     pub id: u16,
     pub pod: NamespacedName,
-    /// Audit mode, see [`Endpoint::AUDIT`](landbridge_bpf_maps::Endpoint::AUDIT).
+    /// Whether traffic that policies would deny is only reported. See
+    /// [`Endpoint::AUDIT`](landbridge_bpf_maps::Endpoint::AUDIT).
     pub is_audited: bool,
-    /// See [`Endpoint::RATE_LIMITED`](landbridge_bpf_maps::Endpoint::RATE_LIMITED).
+    /// Whether packets to the pod have to pass a queueing discipline. See
+    /// [`Endpoint::RATE_LIMITED`](landbridge_bpf_maps::Endpoint::RATE_LIMITED).
     pub is_rate_limited: bool,
 }
 

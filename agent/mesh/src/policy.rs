@@ -95,28 +95,33 @@ pub(crate) struct Policies {
     peer_problems: Vec<Problem>,
     /// Policies that cannot be read, and the pods that they may select.
     unreadable: BTreeMap<NamespacedName, Selector>,
-    /// The subjects of host policies, readable or not.
+    /// The node selectors of all host policies, including the policies that cannot be decoded.
     of_nodes: BTreeMap<NamespacedName, Selector>,
     /// Policies that do not fit into a map, as of the last [`Policies::rule_sets_of`].
     without_room: BTreeMap<NamespacedName, FullMap>,
-    /// Cache: rules with the present identities of their selectors. Filled when a pod needs them. `None` if the
-    /// map has fewer entries than the policy has rules.
+    /// A cache of policy rules whose selectors are resolved to the current identities, filled when
+    /// a pod needs them. A value is `None` if the policy has more rules than fit into the policy
+    /// map.
     resolved: BTreeMap<NamespacedName, BTreeMap<BTreeSet<NamedPort>, Option<Arc<ResolvedPolicy>>>>,
-    /// The [`PolicyContext::pod_families`] of the rules in `resolved`.
+    /// The IP families of local pods ([`PolicyContext::pod_families`]) for which the rules in
+    /// `resolved` were computed.
     pod_families: [bool; 2],
     /// The selectors of the rules in `resolved`.
     selectors: SelectorCache,
-    /// The selectors in `by_address`, with their conditions on identities alone.
+    /// The identities that the selectors in `by_address` match, considering only their conditions
+    /// on identity labels.
     selectors_by_address: SelectorCache,
-    /// Cache: the policies of each subject. A node has few subjects, but a cluster may have many policies.
+    /// A cache of the policies that select each subject (group of local pods with the same rules).
+    /// A node has few subjects, but a cluster may have many policies.
     selected: BTreeMap<Subject, SelectedPolicies>,
     /// Policies that have changed since `selected` was updated.
     changed: BTreeSet<NamespacedName>,
-    /// The pods of this node, as of the last [`Policies::rule_sets_of`].
+    /// The subject (group of pods with the same rules) of each local pod, as of the last
+    /// [`Policies::rule_sets_of`].
     subjects: BTreeMap<NamespacedName, Subject>,
-    /// The policies that select each subject.
+    /// The policies that select each group of local pods with the same rules.
     active: BTreeMap<Subject, ActivePolicies>,
-    /// Ports that egress rules name.
+    /// The ports of destination pods that egress rules refer to by name.
     receivers: Receivers,
     /// Identities for the CIDRs in rules for this node's pods.
     pub(crate) cidr_identities: CidrIdentities,
@@ -126,7 +131,8 @@ pub(crate) struct Policies {
     known: BTreeMap<ClusterName, BTreeSet<u32>>,
 }
 
-/// The policies that select the pods of a subject, readable or not. `labels` are those of its identity.
+/// The policies that select a group of local pods, including policies that cannot be decoded.
+/// `labels` holds the identity labels of these pods.
 #[derive(Clone, Debug)]
 struct SelectedPolicies {
     labels: Labels,
@@ -138,9 +144,10 @@ struct SelectedPolicies {
 struct ResolvedPolicy {
     ingress: Option<RuleSet>,
     egress: Option<RuleSet>,
-    /// See [`Policy::ingress_default_allow`].
+    /// Whether ingress traffic that no rule denies is allowed. See
+    /// [`Policy::ingress_default_allow`].
     ingress_default_allow: bool,
-    /// See [`Policy::egress_default_allow`].
+    /// Whether egress traffic that no rule denies is allowed. See [`Policy::egress_default_allow`].
     egress_default_allow: bool,
 }
 
@@ -176,7 +183,8 @@ impl<'a> PolicyContext<'a> {
 pub(crate) struct EndpointRules {
     pub(crate) ingress: PolicySet,
     pub(crate) egress: PolicySet,
-    /// As in [`Endpoint::port_prefixes`](landbridge_bpf_maps::Endpoint::port_prefixes).
+    /// A bitmap of the port prefix lengths that the pod's rules use, as in
+    /// [`Endpoint::port_prefixes`](landbridge_bpf_maps::Endpoint::port_prefixes).
     pub(crate) port_prefixes: u16,
     pub(crate) ingress_unused_forms: KeyForms,
     pub(crate) egress_unused_forms: KeyForms,
@@ -221,7 +229,8 @@ impl Policies {
         }
     }
 
-    /// Returns the part of a rule set for the proxy, if it has one.
+    /// Returns the L7 and mTLS rules of a rule set, which the proxy enforces, or `None` if there
+    /// are no such rules.
     pub(crate) fn for_proxy(&self, set: PolicySet) -> Option<ProxyRuleSet> {
         self.rule_sets.find(set)?.for_proxy()
     }
@@ -261,14 +270,15 @@ impl Policies {
         !self.receivers.knows(cluster, identity, ports)
     }
 
-    /// Whether rules are about the backends of a service.
+    /// Whether any policy rule selects the backends of the given service.
     pub(crate) fn refer_to(&self, service: &NamespacedName) -> bool {
         self.by_address
             .values()
             .any(|policy| peer_addresses::refer_to(policy, service))
     }
 
-    /// Whether rules need the address of a pod of this cluster. `labels` are those of its identity.
+    /// Whether policy rules match a pod of this cluster by its address. `labels` are the labels of
+    /// the pod's identity.
     pub(crate) fn need_address_of(&self, labels: &Labels, pod: &LocalPod) -> bool {
         self.by_address
             .values()
@@ -484,7 +494,8 @@ impl Policies {
         }
     }
 
-    /// Merges the policies of each subject, and blocks those whose rules do not fit into the maps.
+    /// Merges the policies of each group of local pods, and blocks the groups whose rules do not
+    /// fit into the maps.
     fn merge_within_limits<'a>(
         &mut self,
         subjects: impl Iterator<Item = &'a Subject>,
@@ -512,7 +523,8 @@ impl Policies {
             merged.insert(subject.clone(), self.block(&subject, cidr_map));
         }
 
-        // Without room for known identities, the deny rules of all namespaces would deny too much.
+        // Reserve map entries for the list of known identities. Deny rules also match unlisted
+        // identities, so they would otherwise deny too much in all namespaces.
         let denied = denied_clusters(
             merged
                 .values()
@@ -543,7 +555,8 @@ impl Policies {
         merged
     }
 
-    /// Returns the subjects with a rule set [without room](rule_sets::without_room).
+    /// Returns the groups of local pods that have a rule set which [does not
+    /// fit](rule_sets::without_room) into the map.
     fn without_room_of(
         &self,
         merged: &BTreeMap<Subject, ResolvedPolicy>,
@@ -600,7 +613,8 @@ impl Policies {
         }
     }
 
-    /// Finds the policies that select the pods of each subject.
+    /// Finds the policies that select each subject, which is a group of local pods with the same
+    /// rules.
     fn update_selected(&mut self, subjects: &BTreeMap<Subject, Option<&Labels>>) {
         let changed = std::mem::take(&mut self.changed);
         let mut previous_selection = std::mem::take(&mut self.selected);
@@ -660,9 +674,11 @@ impl Policies {
         self.selected = selected;
     }
 
-    /// Returns the policies that select the pods of a subject.
+    /// Returns the policies that select a subject, which is a group of local pods with the same
+    /// rules.
     ///
-    /// If one of them cannot be read or has no room, it blocks everything, so that the others do not matter.
+    /// A policy that cannot be decoded or does not fit into the maps blocks all traffic of these
+    /// pods, so the other policies do not matter.
     fn selecting(&mut self, subject: &Subject, context: &PolicyContext<'_>) -> ActivePolicies {
         let names = || {
             self.selected
@@ -759,7 +775,7 @@ const fn full_policy_map(size: usize) -> FullMap {
     }
 }
 
-/// The clusters whose unknown pods one of these rules denies.
+/// Returns the clusters in which one of the given rules denies pods whose identity is unknown.
 fn denied_clusters<'a, 'k>(
     rules: impl Iterator<Item = &'k PolicyKey>,
     context: &PolicyContext<'a>,

@@ -1,4 +1,5 @@
-//! Decides which CIDRs of the prefilters a node drops: all except those that would cut it off.
+//! Decides which source CIDRs from `Prefilter` objects a node blocks. CIDRs that would cut the node
+//! off from a destination that it needs are skipped.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,7 +38,8 @@ impl Prefilter {
         self.lists.is_empty()
     }
 
-    /// Returns the sorted keys of the map, and a message for each object that is not fully applied.
+    /// Returns the sorted keys of the prefilter map, and a message for each `Prefilter` object that
+    /// is not fully applied.
     pub fn keys(&self) -> (Vec<PrefilterKey>, Vec<String>) {
         self.keys_within(PREFILTER_LEN as usize)
     }
@@ -75,7 +77,8 @@ impl Prefilter {
         (keys, problems)
     }
 
-    /// Returns the object and the CIDR that drop the packets from an address.
+    /// Returns the `Prefilter` object and the CIDR that cause packets from an address to be
+    /// dropped.
     pub(crate) fn find(&self, address: IpAddr) -> Option<(&ObjectName, IpPrefix)> {
         let cut_off = self.cut_off();
         let mut all_cidrs = self
@@ -85,7 +88,8 @@ impl Prefilter {
         all_cidrs.find(|(_, cidr)| cidr.contains(address) && cut_off(*cidr).is_none())
     }
 
-    /// Returns a function that finds what a CIDR would cut off.
+    /// Returns a function that finds an essential destination which the node could not reach if a
+    /// given CIDR were blocked.
     fn cut_off<'a>(&'a self) -> impl Fn(IpPrefix) -> Option<&'a (IpPrefix, Needed)> {
         // Keep the IP families apart: `::/8` contains the IPv4-mapped addresses, but drops no IPv4.
         let family = |cidr: IpPrefix| usize::from(cidr_key(cidr).address.is_ipv4());

@@ -20,7 +20,7 @@ pub enum ApplyError {
     #[error("key {key:?} has an invalid {part} name")]
     Name {
         key: String,
-        /// `cluster` or `object`.
+        /// Which name in the key is invalid: `cluster` or `object`.
         part: &'static str,
     },
     /// The value has a wrong format, or does not match its key or cluster.
@@ -30,7 +30,8 @@ pub enum ApplyError {
         "key {key} is a copy of a record of this cluster: agents read such records below cilium/state/ only"
     )]
     OwnCluster { key: String },
-    /// This cluster, or a cluster whose name sorts before, has the same ID.
+    /// The cluster ID is already used by the local cluster, or by a cluster whose name sorts
+    /// earlier.
     #[error("cluster {cluster} has the same id {id} as cluster {holder}: change one of them")]
     ClusterId {
         cluster: ClusterName,
@@ -41,7 +42,7 @@ pub enum ApplyError {
     #[error("record {key} claims {address}, which belongs to {owner}")]
     Claim {
         key: String,
-        /// An address or a CIDR.
+        /// The address or CIDR that the record claims.
         address: String,
         owner: AddressOwner,
     },
@@ -69,7 +70,7 @@ impl ApplyError {
     }
 }
 
-/// A problem with records, for as long as it lasts.
+/// A problem with store records, which is reported for as long as it lasts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Problem {
     #[error(
@@ -87,7 +88,7 @@ pub enum Problem {
     )]
     RejectedRecords {
         cluster: ClusterName,
-        /// As in [`ApplyError::reason`].
+        /// The short name of the reason for the rejection, as in [`ApplyError::reason`].
         reason: &'static str,
         /// Number of rejected records.
         records: usize,
@@ -105,7 +106,7 @@ pub enum Problem {
     #[error("node {node} is ignored: its {address} belongs to {owner}")]
     NodeClaim {
         node: NodeRef,
-        /// An address or a CIDR.
+        /// The address or CIDR that the ignored node claims.
         address: String,
         owner: AddressOwner,
     },
@@ -160,7 +161,7 @@ pub enum Problem {
     #[error("service {service} is not reachable at {address}, which belongs to service {holder}")]
     FrontendTaken {
         service: NamespacedName,
-        /// Address, port and protocol.
+        /// The address, port and protocol of the frontend that both services declare.
         address: String,
         holder: NamespacedName,
     },
@@ -172,20 +173,20 @@ pub enum Problem {
         service: NamespacedName,
         cluster: ClusterName,
         port: u16,
-        /// The ports of the backends.
+        /// The ports that the service's backends offer in the other cluster.
         ports: String,
     },
     /// A service uses a port that nodes need for themselves. See `reserved_ports`.
     #[error("service {service} is not reachable at {address}: nodes need this port themselves")]
     ReservedPort {
         service: NamespacedName,
-        /// Address, port and protocol.
+        /// The address, port and protocol of the rejected frontend.
         address: String,
     },
     #[error("service {service} is not reachable at {address}: this address belongs to a pod")]
     PodAddress {
         service: NamespacedName,
-        /// Address, port and protocol.
+        /// The address, port and protocol of the rejected frontend.
         address: String,
     },
     #[error("host port {port} of pod {pod} is not reachable: nodes need this port themselves")]

@@ -1,4 +1,4 @@
-//! The records of one cluster.
+//! Holds the store records of one cluster: its nodes, identities, IPs and services.
 //!
 //! ```text
 //!           cluster ID known ──► decode ─┬─► nodes, identities, ips, services
@@ -42,18 +42,19 @@ pub(crate) struct Records {
     /// Values that are not decoded: with an error if they were rejected, without one while the cluster ID is
     /// unknown.
     undecoded: BTreeMap<RecordName, (Vec<u8>, Option<RecordError>)>,
-    /// Kinds whose records have all arrived.
+    /// The record kinds for which all records of the cluster have been received.
     pub(crate) synced: BTreeSet<Kind>,
 }
 
-/// The needed fields of an [`IpIdentityPair`].
+/// The fields of an [`IpIdentityPair`] record that the agent uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IpOwner {
     pub(crate) identity: NumericIdentity,
     pub(crate) host: Option<IpAddr>,
     /// `namespace/name`. It is a `Box<str>` to save memory, because the mesh may have half a million pods.
     pod: Option<Box<str>>,
-    /// `None` if the pod has no details. Pods with the same identity share details to save memory.
+    /// The pod fields that only policies need, or `None` if the pod has none. Pods with the same
+    /// identity share the value to save memory.
     details: Option<Arc<PodDetails>>,
 }
 
@@ -102,7 +103,7 @@ impl Records {
         self.ip_blocks.may_contain(address)
     }
 
-    /// The blocks of the addresses that have a record.
+    /// Returns the /16 and /64 blocks that contain an address with an IP record.
     pub(crate) fn ip_blocks(&self) -> impl Iterator<Item = Range> {
         self.ip_blocks.iter()
     }
@@ -155,7 +156,7 @@ impl Records {
         is_decoded || self.undecoded.contains_key(name)
     }
 
-    /// Whether there are neither records nor sync marks.
+    /// Whether the cluster has no records, and no record kind is marked as synced.
     pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
             && self.identities.is_empty()
@@ -297,7 +298,7 @@ impl Records {
         }
     }
 
-    /// Takes out all records as values.
+    /// Removes all records and returns them as encoded store values.
     ///
     /// It encodes decoded records again. The cluster ID rarely changes, so that it is not worth the memory to
     /// keep all values.
@@ -351,7 +352,8 @@ impl IpOwner {
             .unwrap_or_default()
     }
 
-    /// See [`IpIdentityPair::pod_labels`].
+    /// Returns the pod labels that are published at the request of other clusters. See
+    /// [`IpIdentityPair::pod_labels`].
     pub(crate) fn pod_labels(&self) -> Option<&BTreeMap<String, Option<String>>> {
         self.details.as_ref().map(|details| &details.pod_labels)
     }

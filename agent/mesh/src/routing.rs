@@ -1,4 +1,4 @@
-//! The records of Gateways and routes, and the search for the rule of a request.
+//! Holds the store records of Gateways and routes, and finds the route rule that matches a request.
 //!
 //! ```text
 //! port ─► listener, by host name ─┐
@@ -22,7 +22,7 @@ use landbridge_kvstore_schema::{
 use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
 
-/// All records below [`RoutingKey::prefix`].
+/// The Gateways, routes and certificates that are stored under [`RoutingKey::prefix`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Routing {
@@ -39,7 +39,7 @@ pub(crate) struct RouteNeeds {
     pub(crate) consumers: BTreeMap<ObjectName, BTreeSet<BackendPort>>,
 }
 
-/// [`Routing`], prepared for searches.
+/// Lookup tables that are built from [`Routing`] to find the route for a request.
 #[derive(Debug, Default)]
 pub struct RouteTables {
     /// The listeners of each Gateway, by port number and by whether the port is a UDP port.
@@ -54,7 +54,7 @@ pub struct RoutedListener {
     pub routes: RouteTable,
 }
 
-/// The routes of one parent.
+/// The routes that are attached to one Gateway listener or service port.
 #[derive(Debug, Default)]
 pub struct RouteTable(ByHost<Paths>);
 
@@ -105,7 +105,7 @@ impl Routing {
         })
     }
 
-    /// Sets a record, or deletes it.
+    /// Sets or deletes a Gateway, route or certificate record.
     pub(crate) fn apply(
         &mut self,
         name: RoutingKey,
@@ -262,7 +262,8 @@ impl RouteTables {
         self.listeners_by_host(gateway, port)?.fitting(host).next()
     }
 
-    /// Returns the routes for the clients in a namespace. `None` if the service gets all their requests.
+    /// Returns a service's routes for the clients in a namespace, or `None` if all their requests
+    /// go directly to the service.
     pub fn of_service(
         &self,
         port: &BackendPort,
@@ -282,7 +283,8 @@ impl RouteTables {
 }
 
 impl RouteTable {
-    /// Returns the best match. `header` returns the values of a header, joined by commas.
+    /// Returns the route entry that best matches a request. `header` returns the values of a
+    /// request header, joined by commas.
     pub fn find<'h>(
         &self,
         request: &RoutedRequest<'_>,
@@ -310,7 +312,8 @@ impl RouteTable {
         })
     }
 
-    /// Returns the match for a connection with this server name, or without one.
+    /// Returns the route entry for a connection with the given server name, or for a connection
+    /// that has no server name.
     pub fn for_connection(&self, host: &str) -> Option<&RouteEntry> {
         self.find(
             &RoutedRequest {
@@ -398,7 +401,8 @@ pub fn changed_path(path: &str, change: Option<&PathChange>, prefix: &str) -> St
 }
 
 impl RouteEntry {
-    /// Returns a copy that does not need its table. It has no compiled patterns.
+    /// Returns a copy of the route entry that can outlive its route table. The copy has no compiled
+    /// regular expressions.
     #[must_use]
     pub fn matched(&self) -> Self {
         Self {

@@ -65,7 +65,7 @@ pub(crate) use changes::{ChangedFrontends, ServicesInMaps};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSummary {
     pub name: NamespacedName,
-    /// Empty for a headless service.
+    /// The addresses of the service. The list is empty for a headless service.
     pub addresses: Vec<IpAddr>,
     /// Whether the service uses backends of other clusters.
     pub global: bool,
@@ -77,9 +77,9 @@ pub struct ServiceSummary {
 /// Number of backends in a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendCount {
-    /// Ready and draining backends.
+    /// The number of ready and draining backends.
     pub known: usize,
-    /// Ready backends on reachable nodes.
+    /// The number of ready backends on reachable nodes.
     pub healthy: usize,
 }
 
@@ -91,7 +91,7 @@ pub struct HealthCheck {
     pub ready: usize,
 }
 
-/// The inputs for the backends of services.
+/// The inputs from which the backends of services are computed.
 pub(crate) struct Services<'a> {
     pub(crate) local: &'a LocalNode,
     pub(crate) topology: &'a Topology,
@@ -154,7 +154,8 @@ impl<'a> Services<'a> {
         let mut failovers = BTreeMap::new();
         let mut without_backends = BTreeSet::new();
 
-        // Services without room are not updated, so their next slow start step would stay due.
+        // Forget the slow starts of services that do not fit into the maps. These services are not
+        // updated, so their next slow start step would stay due.
         slow_start.retain(|name| served_names.contains(name));
         for (name, service) in served {
             let settings = settings_of(service, ids[name]);
@@ -167,7 +168,7 @@ impl<'a> Services<'a> {
                 });
             problems.extend(self.other_ports(name, service));
 
-            // The room is only committed if all frontends of the service fit.
+            // Map entries are reserved for the service only if all of its frontends fit.
             let mut service_specs: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
             let mut room_left = room;
             let mut full_map = None;
@@ -257,8 +258,8 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Returns the services whose frontends and client ranges fit into the maps, and takes the room for them. Passes
-    /// the others to `reject`, with the map that has no room.
+    /// Returns the services whose frontends and client ranges fit into the maps, and reserves map
+    /// entries for them. Passes each other service to `reject`, together with the map that is full.
     ///
     /// The smallest namespaces come first, so that many small services count like a large one.
     fn with_room(
@@ -398,7 +399,8 @@ impl<'a> Services<'a> {
         count_backends(ready.map(|(address, _)| address))
     }
 
-    /// Returns all backends that `service` may use, with their present shares and the health of their clusters.
+    /// Returns all backends that `service` may use, each with the fraction of its normal traffic
+    /// that it currently gets, and the health of their clusters.
     fn current_candidates<'s>(
         &'s self,
         name: &NamespacedName,
@@ -741,7 +743,7 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
     is_only_for_weights
 }
 
-/// The entries of a frontend in `backends` and `tables`.
+/// Returns the number of entries that a frontend needs in the `backends` and `tables` maps.
 fn room_of(spec: &ServiceSpec) -> (usize, usize) {
     let keeps_positions = spec.settings.affinity_seconds > 0;
     let positions = spec.backends.len()

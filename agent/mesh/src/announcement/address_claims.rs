@@ -26,7 +26,8 @@ pub type MacAddress = [u8; 6];
 const QUESTIONS: u8 = 3;
 /// How long to wait for the reply to an ARP or NDP request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
-/// How long to wait before asking again after another machine has replied.
+/// How long to wait before repeating an ARP or NDP request for an address that another machine
+/// holds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How often a node checks that no other machine uses an address that the node holds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -38,25 +39,27 @@ const DEFENCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times a newly taken address is announced, in case an announcement is lost.
 const ANNOUNCEMENTS: u8 = 3;
 
-/// Why a node wants an address.
+/// The reason why a node wants to hold a load balancer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimKind {
     /// The node owns the address of a service, which the datapath serves without any process.
     Service,
     /// The node owns the address of a Gateway. It answers for the address only while its proxy runs.
     Gateway,
-    /// The owner of a Gateway's address has no agent. This node takes the address while the owner does not answer for it.
+    /// The agent is down on the node that owns a Gateway's address. This node takes the address
+    /// while the owner does not answer ARP or NDP requests for it.
     GatewayStandby,
 }
 
-/// What to do for an address.
+/// An action that the agent has to perform for a load balancer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimAction {
     /// Ask the network who has the address.
     Ask(IpAddr),
     /// Start answering ARP and NDP requests for the address.
     Take(IpAddr),
-    /// Make sure that this node still answers: another program may have changed the kernel's settings.
+    /// Make sure that this node still answers ARP and NDP requests for the address, because another
+    /// program may have changed the kernel's settings.
     Confirm(IpAddr),
     /// Tell the network that this node has the address.
     Announce(IpAddr),
@@ -64,7 +67,7 @@ pub enum ClaimAction {
     Release(IpAddr),
 }
 
-/// The addresses that this node has or wants.
+/// The load balancer addresses that this node holds or is trying to take.
 #[derive(Clone, Debug)]
 pub struct AddressClaims {
     /// MAC addresses of this node.
@@ -130,7 +133,7 @@ impl AddressClaims {
         }
     }
 
-    /// Sets the addresses that this node should have.
+    /// Sets the load balancer addresses that this node should hold.
     pub fn set_wanted(
         &mut self,
         now: Instant,
@@ -182,7 +185,8 @@ impl AddressClaims {
                         actions.push(ClaimAction::Announce(*address));
                     }
                     actions.extend([ClaimAction::Confirm(*address), ClaimAction::Ask(*address)]);
-                    // A standby has to notice soon that the owner answers again.
+                    // A standby node only fills in for the owner of the address, so it has to
+                    // notice quickly when the owner answers ARP or NDP requests again.
                     let is_standby = claim.kind == ClaimKind::GatewayStandby;
                     claim.next = now
                         + if *announcements > 0 || is_standby {
@@ -196,7 +200,8 @@ impl AddressClaims {
         actions
     }
 
-    /// Handles an answer: the machine with the MAC address `owner` has `address`.
+    /// Handles an ARP or NDP reply in which the machine with the MAC address `owner` claims
+    /// `address`.
     pub fn on_answer(
         &mut self,
         now: Instant,
@@ -217,7 +222,8 @@ impl AddressClaims {
         });
 
         let is_held = matches!(claim.state, State::Held { .. });
-        // A node with an agent would have given up after the first announcement.
+        // If the other node had a running agent, it would have released the address after this
+        // node's first announcement.
         let must_yield = claim.kind == ClaimKind::GatewayStandby
             && now.duration_since(since) >= DEFENCE_INTERVAL;
         if is_held && !must_yield && self.own.first().is_some_and(|own| *own < owner) {
@@ -233,12 +239,13 @@ impl AddressClaims {
         is_held.then_some(ClaimAction::Release(address))
     }
 
-    /// When [`due`](Self::due) has to be called next. `None` without addresses.
+    /// Returns when [`due`](Self::due) has to be called next, or `None` if the node claims no
+    /// addresses.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.claims.values().map(|claim| claim.next).min()
     }
 
-    /// Returns the addresses that this node has.
+    /// Returns the load balancer addresses that this node currently holds.
     pub fn held(&self) -> BTreeSet<IpAddr> {
         let held = self
             .claims
@@ -247,14 +254,16 @@ impl AddressClaims {
         held.map(|(address, _)| *address).collect()
     }
 
-    /// Returns the addresses that this node has as a standby.
+    /// Returns the Gateway addresses that this node has taken over because their owner stopped
+    /// answering.
     pub fn taken_over(&self) -> BTreeSet<IpAddr> {
         let mut held = self.held();
         held.retain(|address| self.claims[address].kind == ClaimKind::GatewayStandby);
         held
     }
 
-    /// Returns the wanted addresses that other machines have had for some time. For a standby, that is not a conflict.
+    /// Returns the addresses that this node wants but that other machines have held for some time.
+    /// Addresses for which this node is only the standby do not count as conflicts.
     pub fn conflicts(&self, now: Instant) -> BTreeMap<IpAddr, MacAddress> {
         let conflicts = self
             .claims

@@ -30,7 +30,7 @@ use crate::services::Services;
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// What the choice of a node needs to know about Gateways.
+/// The Gateway state that is needed to choose the node that announces a load balancer address.
 pub(crate) struct Gateways<'a> {
     /// The Services of all Gateways.
     pub(crate) services: BTreeSet<NamespacedName>,
@@ -55,7 +55,8 @@ struct Rank {
 }
 
 impl Services<'_> {
-    /// Returns the addresses that this node announces, or stands by for.
+    /// Returns the load balancer addresses that this node announces, or would take over if their
+    /// owner stopped answering.
     pub(crate) fn announced_here(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
@@ -71,7 +72,8 @@ impl Services<'_> {
                 continue;
             }
             let is_gateway = gateways.services.contains(name);
-            // After agent and proxy have died, the store still has the backend that was lost with the proxy's namespace.
+            // After the agent and the proxy have died, the store still lists the Gateway backend
+            // that disappeared with the proxy's network namespace.
             let is_own_backend =
                 |(address, _): (&IpAddr, _)| gateways.endpoints.contains_key(address);
             if is_gateway && !service.all_backends().any(is_own_backend) {

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::{EncryptedNode, EncryptionPlan};
 use crate::{NodeRef, Reachability};
 
-/// Keeps the mapping of a NAT alive. The value is that of WireGuard's documentation.
+/// The keepalive interval that keeps NAT mappings open. The value comes from the WireGuard
+/// documentation.
 pub const KEEPALIVE_SECONDS: u16 = 25;
 /// A session ends after this time (WireGuard paper, section 6.1: Reject-After-Time).
 const SESSION_LIFETIME: Duration = Duration::from_mins(3);
@@ -28,9 +29,10 @@ const MAX_DELAY: Duration = Duration::from_secs(6);
 /// The number of attempts that force a handshake by adding the peer again. Later attempts leave
 /// the handshake to WireGuard.
 const FAST_ATTEMPTS: u32 = 4;
-/// The maximum number of peers to add again in one step. Removing a peer takes milliseconds.
+/// The maximum number of WireGuard peers that one reconciliation removes and adds again to force a
+/// handshake. Removing a peer takes milliseconds.
 const MAX_RESTARTS: usize = 32;
-/// Devices know the time of a handshake only roughly.
+/// The tolerance for comparing handshake times, which WireGuard devices report only approximately.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(300);
 /// The maximum number of nodes or problems that a report lists.
 const MAX_REPORTED: usize = 3;
@@ -56,7 +58,7 @@ pub enum PeerChange {
         address: Option<IpAddr>,
         endpoint: Option<SocketAddr>,
     },
-    /// Starts a handshake, unless the peer has a session or one is under way.
+    /// Starts a handshake, unless the peer already has a session or a handshake is in progress.
     Handshake(PublicKey),
     Remove(PublicKey),
 }
@@ -84,7 +86,8 @@ struct KeyChange {
 
 #[derive(Clone, Copy, Debug)]
 struct Session {
-    /// The time of the last handshake. Before the first, the time when the node entered the plan.
+    /// The time of the last handshake, or the time when the node was added to the desired WireGuard
+    /// configuration if there has been no handshake yet.
     last_handshake: Instant,
     is_valid: bool,
     attempt: Option<Attempt>,
@@ -100,7 +103,8 @@ struct Attempt {
 type DevicePeers<'a> = BTreeMap<PublicKey, &'a DevicePeer>;
 
 impl Peers {
-    /// Starts with the [endpoints](Peers::learned) of an earlier agent.
+    /// Creates the peer state from the WireGuard [endpoints](Peers::learned) that the previous
+    /// agent process learned.
     pub fn new(learned: BTreeMap<IpAddr, SocketAddr>) -> Self {
         Self {
             learned,
@@ -177,7 +181,8 @@ impl Peers {
                 self.learned.insert(node.underlay, endpoint);
             }
 
-            // Without a valid session, start an attempt, or move on when an attempt has timed out.
+            // Without a valid session, start a handshake attempt, or start the next attempt if the
+            // current attempt has timed out.
             let learned = self.learned.get(&node.underlay).copied();
             let first_delay = if own_keys.current > keys.current {
                 HIGHER_KEY_DELAY
@@ -362,12 +367,13 @@ impl Peers {
         accepted
     }
 
-    /// Whether the device accepts a key of a node, as of the last step.
+    /// Whether the WireGuard device accepts the given key of a node, as of the last reconciliation.
     pub fn knows(&self, node: &NodeRef, key: PublicKey) -> bool {
         self.owners.get(&key) == Some(node)
     }
 
-    /// When the next attempt is due, and whether a handshake is expected any moment. `None` if all nodes have a session.
+    /// Returns when the next handshake attempt is due, and whether a handshake is expected at any
+    /// moment. Returns `None` if all nodes have a WireGuard session.
     pub fn next_attempt(&self) -> Option<(Instant, bool)> {
         let attempts = || self.nodes.values().filter_map(|session| session.attempt);
         let deadline = attempts().map(|attempt| attempt.deadline).min()?;
@@ -382,7 +388,8 @@ impl Peers {
         self.problems.iter().take(MAX_REPORTED).cloned()
     }
 
-    /// The sessions with each cluster, as of the last step.
+    /// Returns the state of the WireGuard sessions with each cluster, as of the last
+    /// reconciliation.
     pub fn paths(
         &self,
         now: Instant,
@@ -430,7 +437,8 @@ impl Peers {
     }
 }
 
-/// Returns the endpoint for an attempt. An endpoint that has worked before is tried first, twice.
+/// Returns the WireGuard endpoint for a handshake attempt. An endpoint that has worked before is
+/// used for the first two attempts.
 fn candidate(node: &EncryptedNode, learned: Option<SocketAddr>, attempt: u32) -> SocketAddr {
     let others = node
         .endpoints

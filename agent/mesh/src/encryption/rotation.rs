@@ -1,4 +1,5 @@
-//! Decides when this node may use its next key: WireGuard has only one at a time.
+//! Decides when this node may switch to its next private key. A WireGuard device can use only one
+//! private key at a time.
 //!
 //! ```text
 //! publish the next key ─► ask each agent whether its device has it ─► all say yes ─► switch
@@ -12,7 +13,8 @@ use std::time::{Duration, Instant};
 use crate::NodeRef;
 
 const ANSWER_LIFETIME: Duration = Duration::from_secs(2);
-/// For this long, agents are asked at the fast interval, while the key propagates through the stores.
+/// How long other agents are polled at the short interval for whether they have the new key, while
+/// the key propagates through the stores.
 const FAST_TIME: Duration = Duration::from_secs(10);
 const FAST_INTERVAL: Duration = Duration::from_millis(200);
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,8 +58,9 @@ impl Rotation {
     ) -> RotationStep {
         let reachable: Vec<_> = reachable.collect();
         if reachable.iter().all(|node| self.answers.contains_key(node)) {
-            // Expire answers only after every node has answered. Otherwise, a single silent node
-            // would cause all other nodes to be asked again and again.
+            // Expire the confirmations of the new key only after every node has confirmed it.
+            // Otherwise, a single silent node would cause all other nodes to be asked again and
+            // again.
             self.answers
                 .retain(|_, answered_at| now - *answered_at < ANSWER_LIFETIME);
             self.next_question = now;
@@ -88,7 +91,8 @@ impl Rotation {
         self.next_question
     }
 
-    /// Returns the nodes that have not answered, once the rotation is at least two seconds old.
+    /// Returns the nodes that have not confirmed the new key, once the rotation is at least two
+    /// seconds old.
     pub fn waits_for(&self, now: Instant) -> impl Iterator<Item = &NodeRef> {
         let is_overdue = now - self.started >= ANSWER_LIFETIME;
         is_overdue.then_some(&self.missing).into_iter().flatten()

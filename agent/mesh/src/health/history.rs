@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-/// A path is lossy with this many gaps in the last [`WINDOW`] probes. That takes about 5 s with 30 % loss in each direction, and
-/// 10 s with 10 %.
+/// A path is lossy if the last [`WINDOW`] probes contain this many separate runs of losses.
+/// Detection takes about 5 s with 30 % loss in each direction, and 10 s with 10 %.
 const GAPS: u32 = 4;
 const WINDOW: u32 = 32;
 /// A lossy path recovers after this many consecutive probes are answered, which takes about 20 s.
@@ -77,12 +77,13 @@ impl History {
         self.is_slow
     }
 
-    /// The shortest of the last round trips.
+    /// Returns the minimum round-trip time of the most recent probes.
     pub(super) fn delay(&self) -> Option<Duration> {
         self.round_trips.iter().flatten().min().copied()
     }
 
-    /// Share of the last probes that were lost; 0 if they are a single gap.
+    /// Returns the percentage of recent probes that were lost, or 0 if all losses were consecutive,
+    /// which indicates an outage.
     pub(super) fn loss_percent(&self) -> u8 {
         if self.gaps(WINDOW) < 2 {
             return 0;

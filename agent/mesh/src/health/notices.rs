@@ -1,4 +1,5 @@
-//! Notices between nodes, and the queue that paces them.
+//! Defines notices, which ask other nodes to probe a failed or recovered node at once, and the
+//! queue that limits their send rate.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,7 +16,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How many times each notice is sent, in case packets are lost.
 const COPIES: u8 = 2;
 
-/// Asks other nodes to probe now. Its text is `CLUSTER/NODE` or `CLUSTER`.
+/// A message that asks other nodes to probe a node or a cluster at once. Its text format is
+/// `CLUSTER/NODE` or `CLUSTER`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// The node has stopped or started to reply.
@@ -64,7 +66,7 @@ pub(super) struct NoticeQueue {
 struct Broadcast {
     notice: Notice,
     receivers: Vec<NodeRef>,
-    /// Number of receivers that have the current copy.
+    /// The number of receivers to which the current repetition of the notice has been sent.
     sent: usize,
     copies_left: u8,
 }

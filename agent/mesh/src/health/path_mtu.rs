@@ -45,9 +45,9 @@ impl PathMtus {
 /// A binary search for the largest packet that a path forwards.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathMtu {
-    /// Size that the path should forward.
+    /// The packet size in bytes that the path is expected to forward.
     full: u16,
-    /// The largest size that was answered.
+    /// The largest probe size that got a reply, in bytes.
     works: u16,
     /// The smallest size that was not answered. It is larger than `full` if no size has failed.
     fails: u16,
@@ -84,7 +84,8 @@ impl PathMtu {
         is_new
     }
 
-    /// The size of the next probe. If the result is known, it is the full size again, in case the path has changed.
+    /// Returns the size of the next MTU probe. Once the search has finished, the full size is
+    /// probed again, in case the path has changed.
     pub(super) const fn next_len(self) -> u16 {
         if self.fails > self.full || self.has_ended() {
             self.full

@@ -24,12 +24,12 @@ pub struct PathQuality {
     /// The [`ServiceSettings::timeout_shift`] of each cluster. Nearby clusters have the maximum
     /// shift and are omitted.
     pub timeout_shifts: BTreeMap<ClusterName, u8>,
-    /// Whether this node is the cause of its bad paths.
+    /// Whether this node itself is the cause of its lossy or slow paths to other nodes.
     pub is_own_fault: bool,
 }
 
 impl PathQuality {
-    /// Returns the state before the first probe, in which no cluster is proven.
+    /// Returns the state before the first probe, in which the paths to all clusters are untested.
     pub fn unproven() -> Self {
         Self {
             proven: Some(BTreeSet::new()),

@@ -1,24 +1,28 @@
-//! Decides which targets a node watches. All nodes of a cluster apply the same rules, so they need no agreement.
+//! Decides which targets a node watches, which means probes at every interval. All nodes of a
+//! cluster apply the same rules, so they do not need to coordinate.
 //!
 //! - In its own cluster, a node watches the next nodes by name. So each node has several watchers.
 //! - The nodes of a cluster share the other clusters: each takes the next *slots* of a list that has all clusters in turn.
 
 use crate::NodeRef;
 
-/// With at most this many targets, all are watched, which takes fewer than 100 probes per second.
+/// Up to this number of targets, every target is probed at every interval, which takes fewer than
+/// 100 probes per second.
 const WATCH_ALL: usize = 28;
-/// The number of reachable successors by name that a node watches in its own cluster. As many
-/// immediate successors are watched even if they are unreachable.
+/// Within its own cluster, a node continuously probes this many reachable nodes that follow it in
+/// name order. The same number of immediate successors are probed even if they are unreachable.
 const SUCCESSORS: usize = 4;
-/// The number of slots that a node takes. It takes more if a cluster would otherwise be unwatched.
+/// The number of slots that a node takes, each of which assigns it a node of another cluster to
+/// probe continuously. A node takes more slots if a cluster would otherwise be left out.
 const SLOTS: usize = 12;
-/// Number of nodes that send notices about one node of another cluster.
+/// The number of local nodes that notify the others when a given node of another cluster fails or
+/// recovers.
 const REPORTERS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
-    /// The target is probed by the sweep and after a notice. Other nodes are notified of a change
-    /// that these probes find, because they do not know of it yet.
+    /// The target is probed only in the round-robin sweep and when another node asks for it. Other
+    /// nodes are notified of a change that these probes find, because they do not know of it yet.
     Swept,
     /// The target is probed at every interval, and sending notices is left to other nodes.
     Watched,
@@ -26,8 +30,9 @@ pub(super) enum Role {
     Reported,
 }
 
-/// Returns the role of each target. `targets` is sorted by name, and pairs each node with whether
-/// it is reachable.
+/// Returns each target's role, which determines how often this node probes it and whether this node
+/// reports its failure. `targets` is sorted by name, and pairs each node with whether it is
+/// reachable.
 pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<Role> {
     let default_role = if targets.len() <= WATCH_ALL {
         Role::Watched
@@ -61,7 +66,8 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
         return roles;
     }
 
-    // The position of this node among the reachable local nodes determines its slots.
+    // This node's index among the reachable local nodes determines which nodes of other clusters it
+    // probes continuously.
     let rank = earlier_nodes.iter().filter(is_reachable).count();
     let slots = SLOTS.max(
         peer_clusters

@@ -1,4 +1,4 @@
-//! The probes of one node, and its state.
+//! Tracks the health probes sent to one node, and whether that node is reachable.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -20,10 +20,11 @@ const SIZED_PROBES: u16 = 4;
 pub(super) struct Target {
     address: IpAddr,
     role: Role,
-    /// Replaces `role` with the next reply.
+    /// The probing role that replaces `role` when the target next replies.
     next_role: Role,
     state: State,
-    /// `None` while the target waits for its turn in the sweep.
+    /// When the next probe is due, or `None` while the target waits for its turn in the round-robin
+    /// sweep.
     next_probe: Option<Instant>,
     last_probe: Option<Instant>,
     next_sequence: u16,
@@ -37,12 +38,12 @@ pub(super) struct Target {
     lost: u32,
     /// When the first probe since the last reply was sent.
     first_lost: Option<Instant>,
-    /// When `lost` reached [`HealthOptions::lost`].
+    /// When the number of unanswered probes reached the threshold [`HealthOptions::lost`].
     limit_reached: Option<Instant>,
     /// There is a sign that the node has failed, so it gets less time to reply.
     is_suspect: bool,
-    /// When a notice announced the change that the next probes may find. An announced change is not
-    /// reported to other nodes again.
+    /// When another node announced the failure or recovery that the next probes may find. An
+    /// announced change is not reported to other nodes again.
     announced_at: Option<Instant>,
     round_trip: Option<Duration>,
     is_lost: bool,
@@ -77,7 +78,7 @@ pub(super) struct SentProbe {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// No reply yet. Counts as reachable.
+    /// The target has not replied yet, and counts as reachable.
     New,
     Reachable,
     Unreachable,
@@ -175,8 +176,9 @@ impl Target {
         }
     }
 
-    /// Changes the role. A target that may be failing keeps a higher role until its next reply,
-    /// because this node may soon have to send a notice about it.
+    /// Changes the role, which determines how closely the target is monitored. A target that may be
+    /// failing keeps a higher role until its next reply, because this node may soon have to report
+    /// its failure.
     pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;
         self.next_role = role;
@@ -204,7 +206,8 @@ impl Target {
         }
     }
 
-    /// Whether the target is not watched, and a probe could find this change.
+    /// Whether the target is not probed continuously, and an extra probe could detect the given
+    /// failure or recovery.
     pub(super) fn could_show(&self, change: Change) -> bool {
         let prior_state = if change == Change::Failed {
             State::Reachable
@@ -214,21 +217,24 @@ impl Target {
         self.role == Role::Swept && self.state == prior_state
     }
 
-    /// Probes a target of the sweep out of turn, because it may have changed.
+    /// Probes a target ahead of its turn in the round-robin sweep, because it may have failed or
+    /// recovered.
     pub(super) fn suspect(&mut self, probe_time: Instant, options: &HealthOptions) {
         self.is_suspect |= self.could_show(Change::Failed);
         self.wake(probe_time, options);
     }
 
     pub(super) fn on_notice(&mut self, probe_time: Instant, options: &HealthOptions) {
-        // A watched target that still replies can only fail after others have probed it.
+        // If a continuously probed target still replies, it can only fail after the other nodes
+        // have probed it for this notice. Such a failure does not count as already announced.
         if self.role == Role::Swept || self.lost >= 2 {
             self.announced_at = Some(probe_time);
         }
         self.suspect(probe_time, options);
     }
 
-    /// Returns true once if the probes show [`Change::Failed`], unless a notice has announced it.
+    /// Returns `true` once when probes detect [`Change::Failed`], unless another node has already
+    /// announced the failure.
     pub(super) fn take_failure(&mut self, now: Instant, options: &HealthOptions) -> bool {
         let is_overdue = |sent| now > sent + options.interval + self.round_trip.unwrap_or_default();
         let has_failed = self.state == State::Reachable
@@ -289,7 +295,8 @@ impl Target {
         Some(SentProbe { sequence, len })
     }
 
-    /// Whether the target is watched, or its state is about to change.
+    /// Whether the target needs further probes, because it is monitored continuously or its
+    /// reachability is about to change.
     fn needs_probes(&self, now: Instant, options: &HealthOptions) -> bool {
         let is_stable = match self.state {
             State::New | State::Recovering(_) => false,
@@ -358,7 +365,8 @@ impl Target {
             .is_some_and(|announced_at| sent_at <= announced_at + options.interval);
         let gap = now.saturating_duration_since(self.silent_since);
         if self.is_suspect && gap < options.timeout() {
-            // The path has only become slower. A watched target would still be reachable.
+            // The path has only become slower. With the normal timeout of a continuously probed
+            // target, the node would still count as reachable.
             self.state = State::Reachable;
         }
         let change =

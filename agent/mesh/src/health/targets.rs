@@ -75,7 +75,7 @@ impl Targets {
         }
     }
 
-    /// Changes one target. `None` for an unknown node.
+    /// Applies a change to the probe state of one node. Returns `None` if the node is unknown.
     pub(super) fn update<T>(
         &mut self,
         node: &NodeRef,
@@ -107,7 +107,7 @@ impl Targets {
         }
     }
 
-    /// The earliest deadline of a target.
+    /// Returns the earliest time at which a probe or a timeout is due for any target.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.indexes.schedule.first().map(|(deadline, _)| *deadline)
     }

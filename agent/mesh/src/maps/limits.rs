@@ -13,16 +13,17 @@
 /// names in the agent's `--map-size` flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapLimits {
-    /// The CIDRs of policies and of nodes.
+    /// The maximum number of CIDRs of policies and nodes.
     pub cidrs: usize,
-    /// Policy rules.
+    /// The maximum number of policy rules.
     pub policy: usize,
-    /// Frontends.
+    /// The maximum number of service frontends.
     pub services: usize,
     pub backends: usize,
-    /// Parts of Maglev lookup tables.
+    /// The maximum number of map entries for Maglev lookup tables. Each entry holds a part of a
+    /// table.
     pub tables: usize,
-    /// Client ranges of services.
+    /// The maximum number of allowed client CIDRs across all services.
     pub sources: usize,
 }
 
@@ -36,12 +37,12 @@ impl MapLimits {
         sources: usize::MAX,
     };
 
-    /// The part of `cidrs` for policies. The rest is for nodes.
+    /// Returns the number of `cidrs` entries that policies may use. The rest is reserved for nodes.
     pub(crate) const fn policy_cidrs(&self) -> usize {
         self.cidrs / 4 * 3
     }
 
-    /// The part of the maps for services.
+    /// Returns the number of entries that services may use in each map.
     ///
     /// The rest of `services` is for addresses of nodes. The rest of `backends` and `tables` is for changes: a
     /// service gets its new backends before it loses the old ones.

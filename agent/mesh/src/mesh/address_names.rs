@@ -18,7 +18,7 @@ use crate::{MeshNode, NodeRef};
 pub enum AddressName {
     Pod {
         cluster: ClusterName,
-        /// `None` if the record of the pod is missing or has no valid name.
+        /// The pod name, or `None` if the pod's record is missing or has no valid name.
         pod: Option<NamespacedName>,
     },
     Node(NodeRef),
@@ -31,7 +31,8 @@ pub enum AddressName {
 }
 
 impl Mesh {
-    /// Returns the names of `addresses`, as of the last pass. Omits unknown addresses.
+    /// Returns the names of the objects that owned `addresses` when the map contents were last
+    /// computed. Omits unknown addresses.
     pub fn address_names(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, AddressName> {
         let mut names = BTreeMap::new();
         let mut unnamed_addresses = BTreeSet::new();
@@ -110,7 +111,7 @@ impl Mesh {
             .collect()
     }
 
-    /// Explains the verdict on a packet, as of the last pass.
+    /// Explains the policy verdict on a packet, using the most recently computed rules.
     ///
     /// `None` if no policy selects the pod in this direction, or if the pod is not on this node.
     pub fn explain_policy(&self, question: &PolicyLookup) -> Option<PolicyExplanation> {

@@ -1,4 +1,4 @@
-//! Applies changes of keys in the store.
+//! Updates the mesh state when a key in the store is written or deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +90,8 @@ impl Mesh {
         })
     }
 
-    /// Applies a change of a state record of this cluster.
+    /// Applies a change to one of this cluster's state records, such as a node, identity, IP or
+    /// service record.
     fn apply_own(
         &mut self,
         key: &str,
@@ -132,7 +133,7 @@ impl Mesh {
             return self.epochs.apply_copy(peer, key, value);
         }
 
-        // cilium/cache/<kind>/v1/<cluster>/…
+        // The key has the format `cilium/cache/<kind>/v1/<cluster>/…`.
         let Some(cluster) = key.split('/').nth(4) else {
             return Ok(());
         };
@@ -593,7 +594,8 @@ impl Mesh {
             peer.records.set_id(id);
         }
 
-        // Records are valid only with the ID of their cluster.
+        // A record's validity depends on its cluster's ID, so the index of IP records has to be
+        // rebuilt.
         self.caches.block_users = BlockUsers::new(
             self.records
                 .peers

@@ -20,7 +20,8 @@ pub struct WantedCertificates {
 }
 
 impl Mesh {
-    /// Returns the certificates that the node needs, as of the last pass.
+    /// Returns the mTLS certificates that the node needs for the most recently computed policy
+    /// rules.
     pub fn wanted_certificates(&self) -> WantedCertificates {
         let rules = &self.caches.proxy_rules;
         let mut pods = BTreeMap::new();
@@ -29,7 +30,8 @@ impl Mesh {
             .iter()
             .filter(|(_, pod)| rules.needs_certificate(pod))
         {
-            // The apiserver signs only for a pod that still has a record.
+            // The apiserver signs a certificate only for a pod that still has a record in the
+            // store.
             if let Some(endpoint) = self.observed.endpoints.get(address)
                 && (self.records.pods.contains_key(&endpoint.pod)
                     || !pods.contains_key(&pod.identity))

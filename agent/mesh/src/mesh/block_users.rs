@@ -10,7 +10,8 @@ use landbridge_kvstore_schema::ClusterName;
 use crate::address_ranges::Range;
 use crate::records::Records;
 
-/// The peers by [address block](Range::block). Most blocks are used by a single peer.
+/// The connected clusters that have IP records in each /16 or /64 [address block](Range::block).
+/// Most blocks are used by a single cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BlockUsers(BTreeMap<Range, BTreeSet<ClusterName>>);
 

@@ -1,4 +1,5 @@
-//! Records what has changed, so that a [pass](super::pass) does not compute the addresses of all pods again.
+//! Tracks what has changed, so that a [pass](super::pass), which is one computation of the map
+//! contents, does not have to recompute the addresses of all pods.
 //!
 //! | change | computed again |
 //! |---|---|
@@ -29,7 +30,7 @@ use super::hosts::KUBERNETES_API;
 use crate::nodes::ipcache::{is_single, node_of};
 use crate::{NodeRef, PathQuality, Reachability};
 
-/// What has changed since the last pass.
+/// The inputs that have changed since the map contents were last computed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
     /// The records of these remote nodes have changed.
@@ -53,22 +54,23 @@ pub(super) struct BackendNode {
     is_this_node: bool,
     is_reachable: bool,
     fault: Option<PathFault>,
-    /// Share of new connections, see [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
+    /// The fraction of its normal new connections that the node receives, where
+    /// [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL) means 100%.
     share: u32,
 }
 
 impl Mesh {
-    /// Computes everything at the next call of [`Mesh::pass`].
+    /// Makes the next call of [`Mesh::pass`] recompute all map contents.
     pub fn recompute(&mut self) {
         self.changes = None;
     }
 
-    /// Whether [`Mesh::pass`] will compute everything.
+    /// Whether the next call of [`Mesh::pass`] will recompute all map contents.
     pub const fn needs_everything(&self) -> bool {
         self.changes.is_none()
     }
 
-    /// Whether [`Mesh::pass`] will compute the rules of this node.
+    /// Whether the next call of [`Mesh::pass`] will recompute this node's policy rules.
     pub(crate) fn needs_policies(&self) -> bool {
         self.changes.as_ref().is_none_or(|changes| changes.policies)
     }
@@ -84,7 +86,8 @@ impl Mesh {
         }
     }
 
-    /// Marks services for the next pass if the reachability of a node has changed. See the table of this module.
+    /// Marks services for recomputation if the reachability of a node has changed. The table in the
+    /// module documentation lists the affected services.
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
         let nodes = self
             .observed
@@ -94,7 +97,8 @@ impl Mesh {
         self.note_paths(&nodes.map(|node| node.cluster.clone()).collect());
     }
 
-    /// Marks services for the next pass if the quality of a path has changed.
+    /// Marks the affected services for recomputation if the quality of the path to a node has
+    /// changed.
     pub(super) fn note_quality(&mut self, next: &PathQuality) {
         let previous = &self.observed.quality;
         let nodes = previous.degraded.keys().chain(next.degraded.keys());
@@ -117,7 +121,8 @@ impl Mesh {
         );
     }
 
-    /// Marks the services that depend on the paths to the nodes of `clusters`.
+    /// Marks for recomputation the services that depend on the network paths to the nodes of
+    /// `clusters`.
     fn note_paths(&mut self, clusters: &BTreeSet<ClusterName>) {
         let Some(changes) = &mut self.changes else {
             return;
@@ -135,8 +140,8 @@ impl Mesh {
         }));
     }
 
-    /// Marks what depends on a changed record of `cluster`. `old_node` is the result of
-    /// [`Mesh::backend_node`] before the change.
+    /// Marks for recomputation the map entries that depend on a changed record of `cluster`.
+    /// `old_node` is the result of [`Mesh::backend_node`] before the change.
     pub(super) fn note_change(
         &mut self,
         cluster: &ClusterName,
@@ -176,7 +181,7 @@ impl Mesh {
         }
     }
 
-    /// Marks the policy rules for the next pass if they depend on a changed record of `cluster`.
+    /// Marks the policy rules for recomputation if they depend on a changed record of `cluster`.
     /// `was_in_rules` is the result of [`Mesh::is_in_rules`] before the change.
     pub(super) fn note_rules(
         &mut self,
@@ -296,7 +301,8 @@ impl Mesh {
         }
     }
 
-    /// Marks the services of Gateways, because the addresses that this node claims may change.
+    /// Marks the services of Gateways for recomputation, because the load balancer addresses that
+    /// this node claims may change.
     pub(super) fn note_gateway_addresses(&mut self) {
         if let Some(changes) = &mut self.changes {
             changes
@@ -305,7 +311,7 @@ impl Mesh {
         }
     }
 
-    /// Records a change of the shares that services send to their backends.
+    /// Records that the distribution of service traffic among backends has changed.
     pub(super) fn note_traffic(&mut self) {
         if let Some(changes) = &mut self.changes {
             changes
@@ -315,7 +321,7 @@ impl Mesh {
     }
 
     /// Returns the state of the node that hosts the address of an IP record. Returns `None` for
-    /// other kinds of records, and if the next pass recomputes everything anyway.
+    /// other kinds of records, and if a full recomputation is pending anyway.
     pub(super) fn backend_node(
         &self,
         cluster: &ClusterName,

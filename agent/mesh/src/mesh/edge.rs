@@ -150,7 +150,8 @@ impl Mesh {
             part: "object",
         })?;
 
-        // Marking the policies gives the next pass a larger scope than `PassScope::Entries`.
+        // Marking the policies as changed makes the next computation of the map contents report a
+        // larger scope than `PassScope::Entries`.
         self.note_policies();
         self.records.prefilters.remove(&name);
         if let Some(value) = value {

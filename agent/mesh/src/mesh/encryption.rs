@@ -1,4 +1,5 @@
-//! Derives the inputs of [encryption](crate::encryption) from the records.
+//! Derives the inputs of WireGuard [encryption](crate::encryption) from the node and cluster
+//! records in the store.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -153,7 +154,7 @@ impl Mesh {
         self.recompute();
     }
 
-    /// Computes the `ENCRYPTED` map, after the nodes have their numbers.
+    /// Computes the `ENCRYPTED` map. The nodes must already have their indexes in the `NODES` map.
     pub(super) fn all_encrypted(&mut self, topology: &Topology) -> BTreeMap<CidrKey, u32> {
         // A pod CIDR may be as wide as the network of the nodes, such as 10.0.0.0/8.
         let is_needed = |cidr: IpPrefix| {

@@ -1,7 +1,9 @@
 //! Finds the nodes that may still mistake a local pod for an earlier pod with the same address.
 //!
-//! A cluster that has never confirmed an epoch, such as one with Cilium, counts as current. It could otherwise never reach a reused
-//! address again.
+//! A *fence* blocks traffic between the pod and such a node until the node confirms a recent enough
+//! *epoch*, which is a marker in this cluster's stream of records. A cluster that has never
+//! confirmed an epoch, such as a Cilium cluster, counts as up to date. It could otherwise never
+//! reach a reused address again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,23 +16,29 @@ use landbridge_kvstore_schema::{
 use super::Mesh;
 use crate::{ApplyError, MeshNode, NodeRef, Problem};
 
-/// The epochs of all clusters, and what depends on them.
+/// The epochs (markers in a cluster's stream of records) that clusters have published, that nodes
+/// have confirmed, and that local pods require.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Epochs {
     own: Epoch,
     of_peers: BTreeMap<ClusterName, u64>,
-    /// The epochs of this cluster that the nodes of each cluster have applied.
+    /// How far the nodes of each cluster have applied this cluster's records, expressed as epochs.
     confirmations: BTreeMap<ClusterName, Confirmations>,
-    /// See [`Mesh::set_required_epochs`].
+    /// The epoch (marker in the record stream) that other nodes must confirm to reach each pod. See
+    /// [`Mesh::set_required_epochs`].
     required: BTreeMap<u32, u64>,
 }
 
-/// The contents of the maps `FENCES` and `STALE_NODES`. Both are empty while all nodes are current enough.
+/// The contents of the `FENCES` and `STALE_NODES` maps, which block traffic between pods with
+/// reused addresses and nodes with outdated records. Both maps are empty while all nodes are
+/// sufficiently up to date.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fences {
-    /// The required epoch, by the interface index of the pod.
+    /// The epoch (marker in the record stream) that a node must have confirmed to reach each pod,
+    /// keyed by the pod's interface index.
     pub pods: BTreeMap<u32, u64>,
-    /// The confirmed epoch, by the underlay addresses of the node.
+    /// The last epoch (marker in the record stream) that each lagging node has confirmed, keyed by
+    /// the node's underlay addresses.
     pub stale_nodes: BTreeMap<Address, u64>,
 }
 
@@ -40,7 +48,8 @@ struct StaleNode<'a> {
 }
 
 impl Epochs {
-    /// Applies the epoch of this cluster. The last epoch stays if the store loses it.
+    /// Updates this cluster's epoch, the latest marker in its record stream. The previous epoch is
+    /// kept if the store loses the key.
     pub(super) fn apply_own(&mut self, value: Option<&[u8]>) -> Result<(), ApplyError> {
         if let Some(value) = value {
             self.own = Epoch::decode(Epoch::KEY, value)?;
@@ -63,7 +72,8 @@ impl Epochs {
         Ok(())
     }
 
-    /// Applies the confirmations of a cluster. They stay if the store loses them, because its nodes are as stale as before.
+    /// Updates how far the nodes of a cluster have confirmed this cluster's records. The
+    /// confirmations are kept if the store loses them, because the nodes are as stale as before.
     pub(super) fn apply_confirmations(
         &mut self,
         reader: ClusterName,
@@ -83,12 +93,13 @@ impl Epochs {
 }
 
 impl Mesh {
-    /// Returns the current epoch of this cluster.
+    /// Returns this cluster's current epoch, the latest marker in its stream of records.
     pub const fn epoch(&self) -> Epoch {
         self.epochs.own
     }
 
-    /// Returns the last known epoch of each cluster. The node has applied them when the writes of the next pass have succeeded.
+    /// Returns the last epoch (marker in the record stream) received from each cluster. The epochs
+    /// count as applied once the next computed map writes have succeeded.
     pub fn epochs(&self) -> BTreeMap<ClusterName, u64> {
         let mut epochs = self.epochs.of_peers.clone();
         if self.epochs.own.number > 0 {
@@ -116,12 +127,14 @@ impl Mesh {
             .pod()
     }
 
-    /// Sets the epoch that other nodes must have confirmed to exchange packets with a pod, by the interface index of the pod.
+    /// Sets the epoch (marker in the record stream) that other nodes must have confirmed to
+    /// exchange packets with each pod. The key is the pod's interface index.
     pub fn set_required_epochs(&mut self, required: BTreeMap<u32, u64>) {
         self.epochs.required = required;
     }
 
-    /// Returns the fences for the nodes of the last pass.
+    /// Returns the map entries that isolate pods with reused addresses from nodes with outdated
+    /// records. It uses the nodes from the last computation of the map contents.
     pub fn fences(&self) -> Fences {
         let stale_nodes = self.stale_nodes();
         let oldest = stale_nodes.iter().map(|stale| stale.confirmed).min();
@@ -140,7 +153,8 @@ impl Mesh {
         fences
     }
 
-    /// Returns the other nodes that have not confirmed an epoch which a pod of this node requires.
+    /// Returns the other nodes that have not confirmed this cluster's records as far as a pod on
+    /// this node requires.
     fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
         let epochs = self.epochs.required.values().copied();
         let Some(required) = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max() else {
@@ -174,7 +188,8 @@ impl Mesh {
         stale_nodes
     }
 
-    /// Returns why the pod at `interface` exchanges no packets with the address `peer`, if a fence is the reason.
+    /// Explains why the pod at `interface` cannot exchange packets with the address `peer`, if the
+    /// reason is that the peer's node may still mistake the pod for an earlier pod.
     pub(super) fn fence_towards(
         &self,
         pod: &NamespacedName,
@@ -187,8 +202,9 @@ impl Mesh {
         self.fence_problem(pod, interface, stale)
     }
 
-    /// Returns a problem for the first pod that is fenced off from a reachable node. Unreachable
-    /// nodes are ignored, because a fence makes no difference to them.
+    /// Returns a problem for the first pod that is isolated from a reachable node because that
+    /// node's records are outdated. Unreachable nodes are ignored, because the isolation makes no
+    /// difference to them.
     pub(super) fn problem_of_fences(&self) -> Option<Problem> {
         let stale_nodes = self.stale_nodes();
         let oldest = stale_nodes

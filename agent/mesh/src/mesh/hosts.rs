@@ -30,7 +30,8 @@ pub struct HostSettings {
     pub exemptions: BTreeSet<Exemption>,
 }
 
-/// The host firewall's settings, and the `EXEMPTIONS` and `NODE_ADDRESSES` maps at the last pass.
+/// The host firewall's settings, and the most recently computed contents of the `EXEMPTIONS` and
+/// `NODE_ADDRESSES` maps.
 #[derive(Clone, Debug)]
 pub(super) struct Hosts {
     pub(super) settings: HostSettings,
@@ -55,7 +56,7 @@ impl Mesh {
         self
     }
 
-    /// Returns the ports that stay open with these policies.
+    /// Returns the ports that are exempt from the host firewall under the given policies.
     pub(super) fn exemptions(
         &self,
         policies: &Policies,

@@ -1,4 +1,5 @@
-//! A pass computes the parts of the maps that [changes](super::changes) affect.
+//! Implements a *pass*: one computation of the BPF map entries that recent
+//! [changes](super::changes) affect.
 //!
 //! ```text
 //! nodes ─┬─► endpoints, policies and CIDRs ─► addresses ─┬─► desired part ─┐
@@ -26,17 +27,18 @@ use crate::nodes::topology::Topology;
 use crate::services::ChangedFrontends;
 use crate::{MapContents, MapWrite, MeshNode, NodeRef, Problem};
 
-/// Result of [`Mesh::pass`].
+/// The result of one computation of the map contents by [`Mesh::pass`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pass {
     /// The writes that lead to the desired contents, in the right order.
     pub writes: Vec<MapWrite>,
     pub scope: PassScope,
-    /// The other nodes that have changed. Empty if everything was computed.
+    /// The remote nodes that have changed. The list is empty after a full recomputation.
     pub nodes: Vec<NodeChange>,
 }
 
-/// A remote node before and after a pass. A version is `None` if the node is unknown or ignored.
+/// A remote node before and after an update of the map contents. A version is `None` if the node is
+/// unknown or ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeChange {
     pub name: NodeRef,
@@ -51,24 +53,26 @@ impl NodeChange {
     }
 }
 
-/// How much a pass has computed.
+/// How much of the map contents an update has recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PassScope {
-    /// Single addresses and services. Nodes, endpoints, health checks and announced addresses are the same as before.
+    /// Only individual addresses and services were recomputed. Nodes, endpoints, health checks and
+    /// announced addresses are unchanged.
     Entries,
-    /// Single nodes, the policies or all services, but not the addresses of all pods.
+    /// Individual nodes, the policies or all services were recomputed, but not the addresses of all
+    /// pods.
     Parts,
     Everything,
 }
 
-/// Results of earlier passes that incremental passes reuse.
+/// Intermediate results that incremental updates of the map contents reuse.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LastPass {
-    /// See [`ipcache::Ipcache::cidrs`].
+    /// The ipcache entries of the IP records that cover a CIDR. See [`ipcache::Ipcache::cidrs`].
     cidr_records: BTreeMap<CidrKey, IpcacheEntry>,
-    /// See [`ipcache::Ipcache::has_cidr_records`].
+    /// Whether any IP record covers a CIDR. See [`ipcache::Ipcache::has_cidr_records`].
     has_cidr_records: bool,
-    /// See [`Mesh::host_ports`].
+    /// The host ports of this node's pods, as returned by [`Mesh::host_ports`].
     host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
     node_problems: Vec<Problem>,
     endpoint_problems: Vec<Problem>,
@@ -76,7 +80,7 @@ pub(super) struct LastPass {
     service_problems: Vec<Problem>,
 }
 
-/// The entries that an incremental pass compares: their desired state and their state in the maps.
+/// The desired and the actual state of the map entries that an incremental update compares.
 #[derive(Default)]
 struct Difference {
     desired: MapContents,
@@ -160,7 +164,8 @@ impl Mesh {
         problems.chain(address_problems).chain(service_problems)
     }
 
-    /// Runs an incremental pass. Returns `None` if everything has to be recomputed.
+    /// Recomputes only the map entries whose inputs have changed. Returns `None` if everything has
+    /// to be recomputed.
     fn partial_pass(&mut self, actual: &MapContents) -> Option<Pass> {
         if !self.records.complete {
             return None;
@@ -223,8 +228,8 @@ impl Mesh {
         })
     }
 
-    /// Adds the endpoints, policy rules and host firewall entries to the difference. Also marks the
-    /// addresses and host ports of changed endpoints in `changes`.
+    /// Adds the endpoints, policy rules and host firewall entries to the map entries to compare.
+    /// Also marks the addresses and host ports of changed endpoints in `changes`.
     fn compute_policies(
         &mut self,
         topology: &Topology,
@@ -263,8 +268,8 @@ impl Mesh {
         changes.all_services |= self.host_ports() != self.caches.last_pass.host_ports;
     }
 
-    /// Adds the ipcache entries of the changed addresses to the difference. A local pod takes
-    /// precedence over a node address, and a node address over an IP record.
+    /// Adds the ipcache entries of the changed addresses to the map entries to compare. A local pod
+    /// takes precedence over a node address, and a node address over an IP record.
     fn compute_addresses(
         &mut self,
         topology: &Topology,
@@ -337,8 +342,8 @@ impl Mesh {
         (first_entry, has_claims)
     }
 
-    /// Adds the frontends of the changed services to the difference. Returns `None` if all services
-    /// have to be recomputed.
+    /// Adds the frontends of the changed services to the map entries to compare. Returns `None` if
+    /// all services have to be recomputed.
     fn compute_changed_services(
         &mut self,
         topology: &Topology,

@@ -48,7 +48,8 @@ impl Mesh {
         pods.collect()
     }
 
-    /// Returns the keys of the map `ROUTE_CONSUMERS`, for the services of the last pass.
+    /// Returns the keys of the `ROUTE_CONSUMERS` map for the most recently computed services. A
+    /// consumer is a pod whose namespace has its own routes for a service in another namespace.
     pub fn route_consumers(&self) -> BTreeSet<RouteConsumer> {
         let ids = self.caches.services_in_maps.ids();
         let consumers = self
@@ -66,7 +67,8 @@ impl Mesh {
         consumers.take(ROUTE_CONSUMERS_LEN as usize).collect()
     }
 
-    /// Returns the services for the proxy. `actual` is the result of the last pass, and `previous` is what the proxy has now.
+    /// Returns the services that the proxy balances. `actual` holds the most recently computed map
+    /// contents, and `previous` holds the services that the proxy currently uses.
     pub fn balanced_services(
         &self,
         actual: &MapContents,

@@ -26,7 +26,7 @@ use crate::nodes::topology::{Claim, MeshNode, Topology};
 use crate::records::{IpOwner, Records};
 use crate::{LocalNode, Problem};
 
-/// The entry of an address of this node.
+/// The ipcache entry for each of this node's own addresses.
 const HOST: IpcacheEntry = IpcacheEntry {
     identity: identity::HOST,
     node: NodeNumber::NONE,
@@ -40,7 +40,7 @@ pub(crate) struct Ipcache<'a> {
     /// Whether another CNI connects pods to this node.
     has_other_cni: bool,
     pub(crate) addresses: BTreeMap<Address, IpcacheEntry>,
-    /// The entries of the records that cover a CIDR instead of a single address.
+    /// The ipcache entries for the IP records that cover a CIDR instead of a single address.
     pub(crate) cidrs: BTreeMap<CidrKey, IpcacheEntry>,
     /// Whether any record covers a CIDR. Landbridge publishes no such records, but Cilium may.
     pub(crate) has_cidr_records: bool,
@@ -168,7 +168,8 @@ impl<'a> Ipcache<'a> {
         }
     }
 
-    /// Returns the entry for a record; `None` while its node is unknown.
+    /// Returns the ipcache entry for an IP record, or `None` while the node that hosts the address
+    /// is unknown.
     ///
     /// # Errors
     /// The address belongs to another cluster.
@@ -196,9 +197,10 @@ impl<'a> Ipcache<'a> {
             {
                 Some(NodeNumber::NONE)
             }
-            // The local node has no number, so its pods yield `None`. They already have entries.
+            // The local node has no index in the `NODES` map, so its pods yield `None`. They
+            // already have ipcache entries.
             (Some(node), _) => self.numbers.get(&node.name),
-            // Without a host, the underlay routes the address.
+            // If the IP record names no host, the underlay network routes the address.
             (None, None) => Some(NodeNumber::NONE),
             (None, Some(_)) => None,
         };
@@ -209,7 +211,7 @@ impl<'a> Ipcache<'a> {
     }
 }
 
-/// The entry of a pod of this node.
+/// Returns the ipcache entry for a pod on this node.
 pub(crate) const fn local_entry(endpoint: &Endpoint) -> IpcacheEntry {
     IpcacheEntry {
         identity: endpoint.identity,
@@ -217,7 +219,7 @@ pub(crate) const fn local_entry(endpoint: &Endpoint) -> IpcacheEntry {
     }
 }
 
-/// The entries for the pod CIDRs of another node.
+/// Returns the ipcache entries for the pod CIDRs of another node.
 pub(crate) fn pod_cidrs(
     number: NodeNumber,
     node: &MeshNode,
@@ -232,7 +234,7 @@ pub(crate) fn pod_cidrs(
         .map(move |cidr| (cidr_key(*cidr), entry))
 }
 
-/// The entry for addresses that are reserved for services.
+/// The ipcache entry for addresses that are reserved for services.
 pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry {
     identity: identity::UNKNOWN,
     node: NodeNumber::NONE,

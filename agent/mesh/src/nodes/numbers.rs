@@ -19,7 +19,8 @@ use crate::nodes::topology::MeshNode;
 #[derive(Clone, Debug)]
 pub(crate) struct NodeNumbers {
     used: BTreeMap<NodeRef, NodeNumber>,
-    /// Numbers from the maps whose node is not known yet, because maps have no node names.
+    /// The node numbers that were found in the `NODES` map at startup and are not yet matched to a
+    /// node, because the map stores no node names.
     found: BTreeSet<(NodeEntry, NodeNumber)>,
     /// The free numbers below `end`. All numbers from `end` upwards are free as well.
     gaps: BTreeSet<NodeNumber>,
@@ -108,7 +109,8 @@ impl NodeNumbers {
         self.gaps.pop_first()
     }
 
-    /// The number of a node; `None` for this node and for nodes without a number.
+    /// Returns a node's index in the `NODES` map, or `None` for this node and for nodes without an
+    /// index.
     pub(crate) fn get(&self, node: &NodeRef) -> Option<NodeNumber> {
         self.used.get(node).copied()
     }

@@ -48,12 +48,12 @@ pub struct MeshNode {
     pub is_cilium: bool,
     /// The node's public WireGuard keys.
     pub keys: Option<NodeKeys>,
-    /// See [`Node::wireguard_endpoints`].
+    /// The WireGuard endpoints from the node's record. See [`Node::wireguard_endpoints`].
     pub endpoints: Vec<SocketAddr>,
 }
 
 impl MeshNode {
-    /// Converts a record; `None` if the node has no usable address.
+    /// Builds a node from its store record. Returns `None` if the node has no usable address.
     pub(crate) fn new(cluster: &ClusterName, cluster_id: ClusterId, node: &Node) -> Option<Self> {
         let ips_of_type = |address_type: AddressType| {
             node.addresses
@@ -155,7 +155,8 @@ impl MeshNode {
         self.internal.iter().copied().chain(external)
     }
 
-    /// Returns the node's [claims](Self::claims) as address ranges.
+    /// Returns the pod CIDRs and underlay addresses that the node [claims](Self::claims), as
+    /// address ranges.
     fn ranges(&self) -> impl Iterator<Item = Range> {
         self.claims().map(|claim| Range::prefix(claim.covered()))
     }
@@ -190,7 +191,7 @@ pub(crate) struct Topology {
     local: ClusterName,
     /// Service addresses of this cluster.
     services: Ranges<()>,
-    /// See [`Topology::new`].
+    /// Whether tunnels end at a node's IPv6 address if it has one. See [`Topology::new`].
     prefers_ipv6: bool,
     nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
     /// Pod CIDRs and underlay addresses, with their node.
@@ -359,14 +360,15 @@ impl Topology {
         Some(node)
     }
 
-    /// The owner of an address in `range`, if a new node of `cluster` cannot have it.
+    /// Returns the owner of an address in `range` that prevents a new node of `cluster` from using
+    /// the range.
     fn owner(&self, cluster: &ClusterName, range: Range) -> Option<AddressOwner> {
         let node = self.nodes_in(range).next().map(|node| node.name.clone());
         node.map(AddressOwner::Node)
             .or_else(|| self.owner_besides_nodes(cluster, range))
     }
 
-    /// The owner of an address in `range` that no node has, but that `cluster` cannot have either.
+    /// Returns an owner other than a node that prevents `cluster` from using an address in `range`.
     fn owner_besides_nodes(&self, cluster: &ClusterName, range: Range) -> Option<AddressOwner> {
         if *cluster == self.local {
             None
@@ -410,7 +412,7 @@ impl Topology {
         self.ranges.overlapping(range).map(Arc::as_ref)
     }
 
-    /// Why other nodes are ignored.
+    /// Returns the problems that explain why nodes were left out of the topology.
     pub(crate) fn problems(&self) -> &[Problem] {
         &self.problems
     }

@@ -62,7 +62,8 @@ impl IpBlock {
     }
 }
 
-/// The positions of `range` and of the CIDRs within it, which follow it directly.
+/// Returns the indexes in `sorted` of `range` and of the CIDRs that it contains, which sort
+/// directly after it.
 fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
     let start = sorted.partition_point(|cidr| *cidr < range);
     start..start + sorted[start..].partition_point(|cidr| range.contains(cidr.network()))
@@ -160,7 +161,7 @@ impl AddressRules {
     pub(super) fn numbered(&self, limit: usize) -> Option<NumberedRules> {
         let mut cidrs: BTreeSet<IpPrefix> =
             self.0.values().flatten().flat_map(IpBlock::cidrs).collect();
-        // In the map, IPv4 addresses are within IPv6.
+        // The BPF map stores IPv4 addresses as a range within the IPv6 address space.
         let all_of_ipv4 = all_of_family(Ipv4Addr::UNSPECIFIED.into());
         if cidrs
             .iter()
@@ -170,7 +171,8 @@ impl AddressRules {
         }
         let cidrs: Vec<IpPrefix> = cidrs.into_iter().collect();
 
-        // For each CIDR, the positions in `ports` that apply outside of the mesh, and inside.
+        // For each CIDR, collect the indexes into `ports` that apply to addresses outside the mesh,
+        // and the indexes that apply to addresses inside it.
         let ports: Vec<&Ports> = self.0.keys().collect();
         let mut applying = vec![[Vec::new(), Vec::new()]; cidrs.len()];
         let mut remaining_steps = limit.saturating_mul(4).saturating_add(cidrs.len());

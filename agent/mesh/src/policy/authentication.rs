@@ -1,4 +1,5 @@
-//! mTLS that the other end of a connection requires, and the CAs of all clusters.
+//! Applies the mTLS requirements of the other end of a connection to local pods, and tracks the CAs
+//! of all clusters.
 //!
 //! ```text
 //! policy of the server: "clients need mTLS at port 80" ─► rule set of the server: ingress   (`resolution`)
@@ -39,16 +40,17 @@ pub(crate) struct Authentication {
     rules: BTreeMap<ClusterName, Vec<AuthenticationRule>>,
     /// The trust bundle of each cluster, including the local cluster.
     bundles: BTreeMap<ClusterName, Arc<TrustDomain>>,
-    /// The subjects of the rules that select pods of this node.
+    /// The cached subject selectors of the mTLS rules whose peers include pods of this node.
     selectors: SelectorCache,
-    /// The first rule that was left out, as of the last [`Authentication::extend`].
+    /// The problem for the first mTLS rule that was left out in the last
+    /// [`Authentication::extend`].
     pub(super) problem: Option<Problem>,
 }
 
-/// A rule that selects a pod of this node.
+/// An mTLS rule whose peers include a pod of this node.
 struct Mirrored<'a> {
     rule: &'a AuthenticationRule,
-    /// `None` for a clusterwide policy.
+    /// The namespace of the rule's policy, or `None` for a cluster-wide policy.
     namespace: Option<ObjectName>,
     /// The pods that the rule's subject selects. Each combination with a port becomes a key.
     pods: Vec<(PeerKind, u32)>,
@@ -94,7 +96,8 @@ impl Authentication {
         self.selectors = SelectorCache::default();
     }
 
-    /// Adds to the rule sets of this node's pods what the other ends require. `room` is the number of free entries in the map.
+    /// Adds the mTLS requirements of the other ends of connections to the rule sets of this node's
+    /// pods. `room` is the number of free entries in the policy map.
     pub(super) fn extend(
         &mut self,
         merged: &mut BTreeMap<Subject, ResolvedPolicy>,
@@ -199,7 +202,8 @@ impl<'a> Mirrored<'a> {
     ) -> Self {
         let mut pods = Vec::new();
         context.pods(&rule.subject, false, selectors, &mut pods);
-        // The apiserver appends this condition, and removes those on other namespaces.
+        // The last namespace condition of the selector names the policy's namespace, because the
+        // apiserver appends that condition and removes conditions on other namespaces.
         let namespace = rule
             .subject
             .expressions
@@ -223,7 +227,8 @@ fn selects(rule: &AuthenticationRule, labels: &Labels) -> bool {
     rule.peers.iter().any(|peer| peer.selects(labels))
 }
 
-/// Adds the keys of one cluster's rules to those of a pod for ingress and egress. Returns the first rule without room.
+/// Adds the policy keys for one cluster's mTLS rules to a pod's ingress and egress keys. Returns
+/// the first rule that does not fit.
 fn add_keys<'a, 'r>(
     rules: impl Iterator<Item = &'a Mirrored<'r>>,
     added: &mut [Vec<PolicyKey>; 2],

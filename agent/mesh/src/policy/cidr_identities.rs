@@ -21,7 +21,8 @@ pub(crate) struct CidrIdentities {
 
 impl CidrIdentities {
     pub(super) fn new(mut ranges: BTreeSet<IpPrefix>) -> Self {
-        // A rule for all of IPv4 also applies to the identity of the world, which IPv6 addresses must not have then.
+        // A rule for `0.0.0.0/0` also matches the world identity, so IPv6 addresses must get a
+        // different identity in that case.
         if ranges.contains(&all_of_family(Ipv4Addr::UNSPECIFIED.into())) {
             ranges.insert(all_of_family(Ipv6Addr::UNSPECIFIED.into()));
         }
@@ -90,7 +91,8 @@ impl CidrIdentities {
     }
 }
 
-/// A hash of the CIDR, so that it is the same after a restart of the agent.
+/// Returns the identity of a CIDR. It is a hash of the CIDR, so that it stays the same when the
+/// agent restarts.
 fn identity_of(
     CidrKey {
         prefix_len,

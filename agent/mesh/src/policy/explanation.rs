@@ -35,7 +35,8 @@ pub struct PolicyLookup {
 /// The verdict of the policies on a packet, and its reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PolicyExplanation {
-    /// `None` if no rule matches. The packet is denied then.
+    /// The verdict of the matching rules, or `None` if no rule matches, in which case the packet is
+    /// denied.
     pub verdict: Option<PolicyVerdict>,
     /// The policies with this verdict. If no rule matches, all policies that select the pod in this
     /// direction.
@@ -214,7 +215,7 @@ const ANY_SET: PolicySet = PolicySet(1);
 /// Records the most specific rules that match during a lookup.
 struct MatchRecorder<'a> {
     rules: [&'a RuleSet; 2],
-    /// See [`PolicyKey::known`].
+    /// Whether the policy map lists the peer's identity as known. See [`PolicyKey::known`].
     is_known: bool,
     allowing: Cell<PolicyMatch>,
     denying: Cell<PolicyMatch>,

@@ -51,7 +51,7 @@ impl Policies {
         };
     }
 
-    /// Returns this node as a subject, if a policy selects it.
+    /// Returns this node as a subject to compute rule sets for, if a host policy selects it.
     pub(super) fn host_subject(&self, context: &PolicyContext<'_>) -> Option<Subject> {
         let node = context.records.nodes().get(&context.local.node);
         let no_labels = BTreeMap::new();

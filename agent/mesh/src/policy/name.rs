@@ -6,7 +6,7 @@ use std::fmt;
 
 use landbridge_kvstore_schema::NamespacedName;
 
-/// Takes the place of the namespace in the records of cluster-wide policies.
+/// The placeholder that replaces the namespace in the record names of cluster-wide policies.
 pub(super) const CLUSTERWIDE: &str = "clusterwide";
 
 /// A rule of a policy.
@@ -14,7 +14,7 @@ pub(super) const CLUSTERWIDE: &str = "clusterwide";
 pub struct PolicyName {
     /// Kind of the Kubernetes object.
     pub kind: &'static str,
-    /// `None` for a cluster-wide policy.
+    /// The namespace of the policy, or `None` for a cluster-wide policy.
     pub namespace: Option<String>,
     pub name: String,
     /// Number of the rule, starting with 1.
@@ -22,7 +22,7 @@ pub struct PolicyName {
 }
 
 impl PolicyName {
-    /// Finds the rule of a record.
+    /// Derives the policy name and the rule number from the name of a store record.
     ///
     /// The namespace of a record can have a suffix: `.rule-<n>` from the second rule, `.spec-<n>`, or
     /// `.kubernetes`.

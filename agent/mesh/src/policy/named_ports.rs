@@ -24,7 +24,8 @@ use super::PolicyContext;
 use crate::nodes::ipcache::is_single;
 use crate::records::{IpOwner, Records};
 
-/// Pods of this node with the same rules: all have these labels, and these numbers for names in ingress rules.
+/// A group of local pods that get the same policy rules, because they have the same labels and the
+/// same numbers for the port names in ingress rules.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subject {
     pub(crate) identity: NumericIdentity,
@@ -36,7 +37,8 @@ pub(crate) struct Subject {
 /// The ports of pods that egress rules refer to by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Receivers {
-    /// The names in rules, and whether rules select their receivers by address.
+    /// The port names in egress rules, each with whether a rule selects the destination pods by
+    /// address.
     names: BTreeMap<String, bool>,
     /// The named ports of each cluster. Clusters without matching ports have no entry.
     clusters: BTreeMap<ClusterName, ClusterPorts>,
@@ -49,7 +51,7 @@ struct ClusterPorts {
     by_name: BTreeMap<String, BTreeMap<NumericIdentity, Ports>>,
     /// Whether any entry of `by_name` is [`Ports::ByAddress`].
     has_addresses: bool,
-    /// Number of the ports that are [`Ports::Same`].
+    /// The number of named ports on which all pods of an identity agree ([`Ports::Same`]).
     count: usize,
 }
 
@@ -62,10 +64,12 @@ pub(super) enum Ports {
 }
 
 impl Receivers {
-    /// Finds the ports with the names in egress rules of `policies`, and returns whether they have changed.
+    /// Resolves the port names in the egress rules of `policies`, and returns whether the resulting
+    /// ports have changed.
     ///
-    /// It looks at the pods of all clusters for a new name. Otherwise only at [noted](Self::note_cluster) clusters, and at those
-    /// with ports by address.
+    /// A new port name requires a scan of the pods in all clusters. Otherwise, the scan covers only
+    /// the clusters that are [marked as changed](Self::note_cluster) or whose ports are tracked per
+    /// pod address.
     pub(super) fn update<'a>(
         &mut self,
         policies: impl Iterator<Item = &'a Policy>,
@@ -99,7 +103,8 @@ impl Receivers {
         let changed = std::mem::take(&mut self.changed);
         let mut has_changed = false;
         for (cluster, records) in context.all_records() {
-            // Addresses also depend on the nodes that own them.
+            // Always rescan clusters whose ports are tracked per pod address, because the addresses
+            // also depend on the nodes that own them.
             if has_new_name || changed.contains(cluster) || self.has_addresses(cluster) {
                 let ports = context.ports_in(cluster, records, &self.names);
                 has_changed |= self.clusters.remove(cluster) != ports;
@@ -128,7 +133,8 @@ impl Receivers {
             .flatten()
     }
 
-    /// Whether a pod changes nothing, because its identity is known to have these ports.
+    /// Whether a pod's named ports are already recorded for its identity, so that the pod does not
+    /// change any rule.
     pub(super) fn knows(
         &self,
         cluster: &ClusterName,
@@ -146,7 +152,7 @@ impl Receivers {
         })
     }
 
-    /// Whether pods with this identity have one of the ports.
+    /// Whether pods with this identity have a port that an egress rule refers to by name.
     pub(super) fn contains(&self, cluster: &ClusterName, identity: NumericIdentity) -> bool {
         let mut by_identity = self
             .clusters
@@ -156,7 +162,8 @@ impl Receivers {
         by_identity.any(|identities| identities.contains_key(&identity))
     }
 
-    /// Number of the ports in a cluster that do not depend on addresses.
+    /// Returns the number of named ports in a cluster that are tracked per identity instead of per
+    /// pod address.
     pub(super) fn count(&self, cluster: &ClusterName) -> usize {
         self.clusters.get(cluster).map_or(0, |ports| ports.count)
     }
@@ -194,7 +201,8 @@ impl PolicyContext<'_> {
                 .collect()
         };
 
-        // A policy can have more names than all pods together.
+        // Collect the port names that pods actually use, because a policy can list more names than
+        // all pods together.
         let used: BTreeSet<&str> = pods
             .iter()
             .flat_map(|(_, ports)| *ports)
@@ -259,7 +267,8 @@ impl PolicyContext<'_> {
     }
 }
 
-/// Returns the ports with a name, by identity. Those [by address](Ports::ByAddress) have no addresses yet.
+/// Returns the ports with the given name for each identity. The addresses of ports that are tracked
+/// [by address](Ports::ByAddress) are not filled in yet.
 fn ports_by_identity(
     name: &str,
     by_address: bool,
@@ -327,7 +336,7 @@ pub(super) fn subjects<'a>(
         .collect()
 }
 
-/// The names in ingress rules.
+/// Returns the port names that the ingress rules of `policies` use.
 pub(super) fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<&'a str> {
     let rules = policies.flat_map(|policy| policy.ingress.iter().flatten());
     rules

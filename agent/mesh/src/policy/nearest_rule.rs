@@ -42,7 +42,8 @@ const CLUSTER_WEIGHT: u32 = 2;
 const PORT_WEIGHT: u32 = 3;
 const LABEL_WEIGHT: u32 = 4;
 const NAMESPACE_WEIGHT: u32 = 5;
-/// The rule is about another kind of peer.
+/// The weight of a mismatch in which the rule selects a different kind of peer than the connection
+/// has.
 const KIND_WEIGHT: u32 = 20;
 
 fn total_weight(differences: &[Difference]) -> u32 {
@@ -181,7 +182,8 @@ struct Peer<'a> {
 }
 
 impl Peer<'_> {
-    /// Returns the differences to a rule; `None` if the rule can match nothing.
+    /// Returns how the connection differs from what a rule allows, or `None` if the rule can match
+    /// nothing.
     fn compare(self, rule: &PolicyRule) -> Option<Vec<Difference>> {
         let mut differences = match rule.own_peers() {
             None => Vec::new(),

@@ -31,23 +31,26 @@ pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
     selectors(policy).any(|(_, selector)| selector.may_select(labels))
 }
 
-/// Whether rules depend on an address of another cluster. `labels` are those of its identity.
+/// Whether a policy's rules depend on a pod address in another cluster. `labels` are the labels of
+/// the pod's identity.
 pub(super) fn depend_on(policy: &Policy, labels: &Labels, owner: &IpOwner) -> bool {
-    // Rules that deny also depend on whether the cluster has any such address.
+    // A deny rule also depends on whether the cluster has any address whose identity the selector
+    // may match.
     selectors(policy).any(|(rule, selector)| {
         selector.may_select(labels)
             && (rule.deny || selector.selects_remote(labels, owner) != Some(false))
     })
 }
 
-/// Whether a rule is about the backends of a service.
+/// Whether a rule of the policy selects the backends of the given service.
 pub(super) fn refer_to(policy: &Policy, service: &NamespacedName) -> bool {
     rules(policy)
         .flat_map(|rule| &rule.services)
         .any(|name| is_named(service, name))
 }
 
-/// Whether a rule selects the pod by a label that identities leave out. `labels` are those of its identity.
+/// Whether a rule selects the pod by a label that is not part of identities. `labels` are the
+/// labels of the pod's identity.
 pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool {
     selectors(policy)
         .any(|(_, ByAddress { selector, .. })| selector::selects_pod(selector, labels, &pod.labels))
@@ -154,7 +157,8 @@ impl<'a> ByAddress<'a> {
             .all(|condition| condition.holds(identity))
     }
 
-    /// Selects all pods in these clusters that may match.
+    /// Returns a broader selector for all pods in `clusters` whose identity labels may match this
+    /// selector.
     fn by_identity_in(self, clusters: Vec<String>) -> Selector {
         let key = LabelKey {
             source: Some("k8s".to_owned()),
@@ -208,7 +212,8 @@ struct RemotePods {
 }
 
 impl PolicyContext<'_> {
-    /// `identities` are those that the selector may match, in all clusters.
+    /// Returns the addresses of the pods in a remote cluster that a selector matches. `identities`
+    /// holds the identities in all clusters that the selector may match.
     fn remote_addresses_of(
         &self,
         policy: &NamespacedName,
@@ -275,7 +280,8 @@ impl PolicyContext<'_> {
         let ips = self.records.ips().iter().filter(|(ip, _)| is_single(**ip));
         let selected = ips.filter(|(_, owner)| {
             let pod = owner.pod().and_then(|pod| self.pods.get(&pod));
-            // The record of the address may still have an earlier identity, but only a change of the pod computes the rules.
+            // Take the identity from the pod record. The IP record may still hold an earlier
+            // identity, and only a change of the pod causes the rules to be recomputed.
             pod.and_then(|pod| Some((pod, identities.get(&NumericIdentity(pod.identity))?)))
                 .is_some_and(|(pod, labels)| selector::selects_pod(selector, labels, &pod.labels))
         });

@@ -66,7 +66,8 @@ impl ProxyRules {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxiedPod {
-    /// See [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag).
+    /// A value that distinguishes the pod from an earlier pod with the same address. See
+    /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag).
     pub tag: u16,
     #[serde(default)]
     pub identity: u32,
@@ -77,7 +78,7 @@ pub struct ProxiedPod {
     pub is_audited: bool,
 }
 
-/// A rule set, as far as it is about ports with rules for layer 7.
+/// The part of a rule set that covers ports with L7 rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRuleSet {
@@ -86,7 +87,7 @@ pub struct ProxyRuleSet {
     pub ports: Vec<(u8, RangeInclusive<u16>)>,
     /// The selectors of `toFQDNs`.
     pub selectors: BTreeMap<DnsPattern, NameSelector>,
-    /// Whether any of its connections has mTLS.
+    /// Whether the rule set requires mTLS for any connection.
     #[serde(default)]
     pub(super) needs_certificate: bool,
     /// Each policy key with its verdict and its indexes into `lists`, sorted by key.
@@ -99,10 +100,11 @@ pub struct ProxyRuleSet {
 /// The fields of a [`PolicyKey`] without its set, in the same order.
 pub(super) type Key = (u32, [u8; 2], u8, u8, u8);
 
-/// The requests that a rule allows. Many keys share them.
+/// The L7 requests that a rule allows. Many policy keys share the same list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleList {
-    /// The record of its policy. `None` for DNS, so that namespaces with the same rules share a rule set.
+    /// The record name of the policy that the rules come from. It is `None` for DNS rules, so that
+    /// namespaces with the same rules share a rule set.
     pub record: Option<NamespacedName>,
     pub rules: Arc<Layer7Rules>,
 }
@@ -112,7 +114,7 @@ pub struct RuleList {
 pub struct Allowed {
     /// Whether a rule without L7 restrictions matches, which allows every request.
     pub everything: bool,
-    /// Positions in [`ProxyRuleSet::lists`].
+    /// The indexes into [`ProxyRuleSet::lists`] of the L7 rule lists that apply to the connection.
     pub lists: BTreeSet<usize>,
     /// The connection must have mTLS.
     pub is_authenticated: bool,
@@ -128,7 +130,8 @@ pub struct NameSelector {
 }
 
 impl ProxyRuleSet {
-    /// Returns what a connection may carry. `selectors` are the numbers that match the names of the peer's address.
+    /// Returns the requests that are allowed on a connection. `selectors` holds the numbers of the
+    /// `toFQDNs` selectors that match the DNS names of the peer's address.
     ///
     /// `None` if no peer has rules for layer 7 or mTLS at the port.
     pub fn find(
@@ -159,7 +162,8 @@ impl ProxyRuleSet {
             set: self,
             lists: RefCell::default(),
         };
-        // The programs check unknown pods for each packet.
+        // Skip the rules for pods with unknown identities, because the BPF programs check them for
+        // each packet.
         let unused_forms = KeyForms(self.unused_forms | KeyForms::UNKNOWN_PODS.0);
         let verdicts = [peer].iter().chain(selectors).fold(0, |verdicts, peer| {
             let mut query = PolicyQuery {
@@ -206,7 +210,7 @@ impl ProxyRuleSet {
     }
 }
 
-/// Collects the lists of the rules that match.
+/// Collects the L7 rule lists of all rules that match during a policy lookup.
 struct Finder<'a> {
     set: &'a ProxyRuleSet,
     lists: RefCell<BTreeSet<usize>>,
@@ -264,7 +268,7 @@ pub(super) const fn key_of(key: &PolicyKey) -> Key {
     )
 }
 
-/// Returns the ports of a key.
+/// Returns the port range that a policy key covers.
 pub(super) fn ports_of(key: &PolicyKey) -> RangeInclusive<u16> {
     let first = u16::from_be_bytes(key.port);
     first
@@ -274,7 +278,8 @@ pub(super) fn ports_of(key: &PolicyKey) -> RangeInclusive<u16> {
                 .unwrap_or_default()
 }
 
-/// Returns [`NameSelector::number`]. It is a hash, so that learned addresses keep their meaning when rules change.
+/// Returns the [`NameSelector::number`] of a `toFQDNs` selector. It is a hash, so that addresses
+/// learned from DNS stay associated with the selector when rules change.
 pub(super) fn number_of(selector: &DnsPattern) -> u32 {
     identity::FIRST_NAME | hash(selector.as_str().as_bytes())
 }

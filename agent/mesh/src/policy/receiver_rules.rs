@@ -24,14 +24,15 @@ const MAX_PORTS: usize = 4 * MAX_ADDRESSES;
 
 /// Pods that a rule applies to.
 struct Receiver<'a> {
-    /// `None` for all pods with the identity.
+    /// The address of a single pod, or `None` for all pods with the identity.
     address: Option<IpAddr>,
     identity: NumericIdentity,
     ports: &'a BTreeSet<NamedPort>,
 }
 
 impl PolicyContext<'_> {
-    /// Adds rules for the ports that pods have under the names in an egress rule.
+    /// Resolves the port names in an egress rule to the ports of the destination pods, and adds
+    /// rules for these ports.
     pub(super) fn add_receiver_rules(
         &self,
         rule: &PolicyRule,

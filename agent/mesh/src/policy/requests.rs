@@ -23,7 +23,7 @@ pub struct HttpMatcher {
 /// The parts of an L7 request that flows record and that users can give on the command line.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
-    /// The target is the path with the query.
+    /// An HTTP request, whose target consists of the path and the query.
     Http {
         method: String,
         host: Option<String>,

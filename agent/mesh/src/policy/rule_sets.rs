@@ -326,7 +326,8 @@ impl RuleSet {
         self.by_address.extend(&other.by_address);
     }
 
-    /// Makes the set ready for the maps. Returns `None` if its CIDRs need more than `limit` rules.
+    /// Converts the CIDR rules of the set to BPF map entries. Returns `None` if the CIDRs need more
+    /// than `limit` rules.
     pub(super) fn number_cidrs(&mut self, limit: usize) -> Option<()> {
         let NumberedRules { blocks, rules } =
             std::mem::take(&mut self.by_address).numbered(limit)?;
@@ -343,12 +344,13 @@ impl RuleSet {
         self.blocks.keys().copied()
     }
 
-    /// As in [`Endpoint::port_prefixes`](landbridge_bpf_maps::Endpoint::port_prefixes).
+    /// Returns a bitmap of the port prefix lengths that the rules use, as in
+    /// [`Endpoint::port_prefixes`](landbridge_bpf_maps::Endpoint::port_prefixes).
     pub(super) const fn port_prefixes(&self) -> u16 {
         self.port_prefixes
     }
 
-    /// The key forms that no rule has.
+    /// Returns the forms of policy key that no rule in the set uses, so that lookups can skip them.
     pub(super) const fn unused_forms(&self) -> KeyForms {
         self.unused_forms
     }
@@ -420,7 +422,8 @@ impl RuleSets {
             .chain([PolicySet::DENY_ALL])
             .collect();
 
-        // Sorted, so that IDs do not depend on the order of endpoints if hashes collide.
+        // The rule sets are sorted, so that their IDs do not depend on the order of endpoints if
+        // hashes collide.
         for rule_set in rule_sets
             .filter(|rule_set| rule_set.len() > 0)
             .collect::<BTreeSet<_>>()

@@ -7,22 +7,23 @@ use landbridge_kvstore_schema::{
     Backend, ClusterService, LocalPort, NamespacedName, Ports, ServicePort, Zone,
 };
 
-/// The needed fields of a [`ClusterService`].
+/// The fields of a [`ClusterService`] record that the agent uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RemoteService {
-    /// The addresses of the backends. Most services have one group, or one for each zone.
+    /// The backend addresses, grouped by their settings. Most services have one group, or one group
+    /// per zone.
     groups: Box<[(BackendSettings, Box<[IpAddr]>)]>,
-    /// See [`ClusterService::not_ready`].
+    /// The number of the service's pods that are not ready. See [`ClusterService::not_ready`].
     pub(crate) not_ready: u32,
     /// One address of the service with its ports. `None` for a headless service.
     frontend: Option<Box<(IpAddr, PortList)>>,
 }
 
-/// The needed fields of a [`Backend`].
+/// The fields of a remote [`Backend`] that the agent uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BackendSettings {
     pub(crate) ports: PortList,
-    /// See [`Zone::for_zones`].
+    /// The zones whose clients should prefer the backend. See [`Zone::for_zones`].
     pub(crate) for_zones: Box<[String]>,
 }
 

@@ -64,13 +64,15 @@ pub(crate) struct Candidates<'a> {
 pub(crate) struct Member<'a> {
     pub(crate) name: &'a ClusterName,
     pub(crate) is_peer: bool,
-    /// See [`level`](crate::services::failover::level).
+    /// The failover priority of the cluster, where 0 is the best. See
+    /// [`level`](crate::services::failover::level).
     pub(crate) level: usize,
     /// The weight of the cluster, if the service has cluster weights.
     pub(crate) weight: Option<u32>,
     /// The health of the cluster's IPv4 backends and IPv6 backends, in this order.
     pub(crate) health: [Health; 2],
-    /// See [`ServiceSettings::timeout_shift`].
+    /// How many times the initial SYN retransmission timeout is halved for this cluster. See
+    /// [`ServiceSettings::timeout_shift`].
     pub(crate) timeout_shift: u8,
 }
 
@@ -79,7 +81,7 @@ pub(crate) struct Candidate<'a> {
     /// The backend's share of its normal traffic: less than [`Ramp::ALL`] during a drain or a slow
     /// start, and 0 if the backend is out of service.
     pub(crate) share: u32,
-    /// Out of service because of a drain that was forced for its service.
+    /// Whether a forced drain for its service has taken the backend out of service.
     pub(crate) is_removed: bool,
     pub(crate) location: Location,
     pub(crate) is_draining: bool,
@@ -145,13 +147,13 @@ impl Candidate<'_> {
     }
 }
 
-/// The index in [`Member::health`].
+/// Returns the index of an IP family in [`Member::health`].
 const fn family(is_ipv4: bool) -> usize {
     if is_ipv4 { 0 } else { 1 }
 }
 
 impl Candidates<'_> {
-    /// Reduces the shares of backends that have just become healthy.
+    /// Applies slow start, which reduces the traffic of backends that have just become healthy.
     pub(crate) fn start_slowly(&mut self, shares: &BTreeMap<IpAddr, u32>) {
         for backend in &mut self.backends {
             if !backend.is_healthy() {
@@ -169,7 +171,7 @@ impl Candidates<'_> {
         }
     }
 
-    /// Adds the backends to the health of their clusters.
+    /// Counts each backend in the health statistics of its cluster.
     pub(crate) fn count(&mut self) {
         for backend in self.backends.iter().filter(|backend| !backend.is_draining) {
             let Some(cluster) = self.clusters.get_mut(&backend.cluster) else {
@@ -187,7 +189,7 @@ impl Candidates<'_> {
         }
     }
 
-    /// Returns the health of all clusters in a level.
+    /// Returns the combined backend health of all clusters at one failover priority level.
     ///
     /// A peer can claim any number of unhealthy backends. That number is capped at the number of
     /// healthy backends in the level, so that the peer cannot move connections away from the other
@@ -317,7 +319,8 @@ impl Candidates<'_> {
         standby
     }
 
-    /// Returns the candidates that have the port of a frontend.
+    /// Returns the candidate backends that serve the port of a frontend, grouped by how suitable
+    /// they are for new connections.
     fn by_condition(&self, frontend: &Frontend<'_>) -> Conditions<'_> {
         let Frontend {
             key:
@@ -435,7 +438,8 @@ impl Candidates<'_> {
         backends
     }
 
-    /// Divides a level into the nearest backends and the others, with the capacity of each.
+    /// Splits the backends of a failover priority level into the nearest backends and the others,
+    /// and returns the capacity of each group.
     fn by_distance(
         &self,
         backends: &Level<'_>,
@@ -570,7 +574,8 @@ impl Candidates<'_> {
         })
     }
 
-    /// Describes the ready backends of a level that are behind a bad path, such as "2 backends in b are unreachable".
+    /// Describes the ready backends of a failover priority level whose network path is faulty, such
+    /// as "2 backends in b are unreachable".
     fn bad_paths(&self, level: usize, is_ipv4: bool) -> Option<String> {
         const MAX_CLAUSES: usize = 3;
         let mut counts: BTreeMap<(&ClusterName, &str), usize> = BTreeMap::new();
@@ -605,6 +610,7 @@ impl Candidates<'_> {
     }
 }
 
-/// Candidates by their condition, and then by the level of their cluster.
+/// Candidate backends, grouped by their suitability for new connections and then by the failover
+/// priority of their cluster.
 type Conditions<'a> = BTreeMap<Condition, BTreeMap<usize, Level<'a>>>;
 type Level<'a> = BTreeMap<Destination, &'a Candidate<'a>>;

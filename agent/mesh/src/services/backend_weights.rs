@@ -1,4 +1,5 @@
-//! Converts the loads of groups, the weights of clusters, and the shares of backends to weights of single backends.
+//! Computes the weight of each backend from the load of its group, the weight of its cluster, and
+//! any drain or slow start.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,9 @@ pub(crate) struct BackendShare {
     pub(crate) cluster: u16,
     /// Weight of the cluster, if the service has weights. At most a million.
     pub(crate) weight: Option<u32>,
-    /// Less than [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL) while the backend is being drained, or has just become healthy.
+    /// The fraction of its normal traffic that the backend gets. It is less than
+    /// [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL) while the backend is being drained, or
+    /// has just become healthy.
     pub(crate) share: u32,
 }
 
@@ -63,7 +66,8 @@ pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
     backends
 }
 
-/// Returns backend weights in proportion to the cluster weights and backend shares, not yet reduced.
+/// Returns backend weights in proportion to the cluster weights and the traffic fraction of each
+/// backend. The weights are not yet reduced to the smallest integers.
 fn scaled(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
     let mut counts: BTreeMap<u16, u64> = BTreeMap::new();
     for backend in backends.values() {

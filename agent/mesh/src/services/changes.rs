@@ -24,7 +24,7 @@ pub(crate) struct ServicesInMaps {
     /// How often services declare an address, as cluster IP or external address.
     declared: BTreeMap<IpAddr, usize>,
     external: BTreeSet<IpAddr>,
-    /// See [`frontends::holders`].
+    /// The service that owns all ports of each load balancer address. See [`frontends::holders`].
     holders: BTreeMap<Address, NamespacedName>,
     /// The free entries in the maps. `None` if a service did not fit, which forces a full
     /// recomputation, because a change to any other service may make room for it.
@@ -35,7 +35,8 @@ pub(crate) struct ServicesInMaps {
     pub(crate) without_backends: BTreeSet<NamespacedName>,
 }
 
-/// Result of [`Services::changed_frontends`].
+/// The recomputed frontends of the changed services, as returned by
+/// [`Services::changed_frontends`].
 #[derive(Default)]
 pub(crate) struct ChangedFrontends {
     pub(crate) frontends: Frontends,
@@ -80,7 +81,8 @@ impl ServicesInMaps {
         }
     }
 
-    /// See [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
+    /// Returns the numeric ID of each service. See
+    /// [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
     pub(crate) fn ids(&self) -> &BTreeMap<NamespacedName, u32> {
         &self.ids
     }
@@ -197,7 +199,8 @@ impl Services<'_> {
         Some(changes)
     }
 
-    /// Returns the service if it has no other frontends than cluster IPs, and none where a host port may be.
+    /// Returns the service if all of its frontends are cluster IPs, and no frontend can collide
+    /// with a host port.
     fn with_cluster_ips_only<'s>(&self, service: &'s LocalService) -> Option<&'s LocalService> {
         let has_others = service.external != ExternalAccess::default()
             || service.ports.iter().any(|port| port.node_port.is_some())

@@ -21,7 +21,8 @@ const MAX_LAST_RESORTS: usize = 10;
 pub struct DrainedBackend {
     pub service: NamespacedName,
     pub address: SocketAddr,
-    /// The share of the backend's connections that may stay open over time. `None` keeps them all.
+    /// The fraction of the backend's connections that may stay open, as a function of time. With
+    /// `None`, all connections stay open.
     pub close: Option<Ramp>,
 }
 
@@ -119,7 +120,8 @@ impl Services<'_> {
         Some((cluster, node.map(|node| node.node.clone())))
     }
 
-    /// Returns the backends on this node that its cluster has drained or is draining, and the generation of that record.
+    /// Returns the backends on this node that are drained or being drained, and the generation of
+    /// the local cluster's drain record.
     pub(crate) fn drained_backends(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,

@@ -17,10 +17,12 @@
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 
-/// The distance between tiers of levels. It is larger than any cluster preference of a service.
+/// The offset that moves a cluster to a lower tier of failover priority. It is larger than any
+/// cluster preference of a service.
 const TIER: usize = 1 << 20;
 
-/// Returns the level of a cluster for the clients of cluster `local_cluster`; 0 is the best.
+/// Returns the failover priority level of a cluster for clients in `local_cluster`. Level 0 is the
+/// most preferred.
 ///
 /// Clusters with a weight are in the first level, because an operator wants them to share the connections.
 ///
@@ -45,11 +47,12 @@ pub(crate) fn level(
 /// State of the backends of a cluster, or of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Health {
-    /// Backends that should serve, healthy or not. Terminating ones do not count.
+    /// The number of backends that should serve, whether healthy or not. Terminating backends do
+    /// not count.
     pub(crate) known: u64,
     pub(crate) healthy: u64,
-    /// Sum of the shares of healthy backends. A backend has [`Ramp::ALL`] unless it is being drained, or has just become
-    /// healthy.
+    /// The sum of the traffic fractions of all healthy backends. A backend contributes
+    /// [`Ramp::ALL`] unless it is being drained, or has just become healthy.
     pub(crate) shares: u64,
     pub(crate) largest_share: u32,
     /// Whether a backend has just become healthy.
@@ -107,7 +110,8 @@ impl Health {
     }
 }
 
-/// Returns the load of each level, from its capacity. Only the proportions count.
+/// Distributes the load over the failover priority levels according to their capacities. Only the
+/// ratios between the results matter.
 pub(crate) fn loads(capacities: &[u32]) -> Vec<u32> {
     let mut remaining_load = Ramp::ALL;
     let load = |capacity: &u32| {

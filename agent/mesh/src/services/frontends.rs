@@ -62,8 +62,8 @@ impl Frontend<'_> {
         self.key.is_node_port() && external.traffic == TrafficPolicy::Local
     }
 
-    /// The key of the same address and port for internal clients. Its owner has the address and port for all
-    /// clients.
+    /// Returns the key of the same address and port for internal clients. The service that owns
+    /// this key owns the address and port for all clients.
     pub(crate) fn internal_key(&self) -> ServiceKey {
         ServiceKey {
             scope: ServiceKey::INTERNAL,
@@ -187,7 +187,7 @@ pub(super) fn at(
     })
 }
 
-/// Returns a key for each IP protocol.
+/// Returns a service map key for each IP protocol of a port.
 fn keys(
     address: Address,
     number: NonZeroU16,

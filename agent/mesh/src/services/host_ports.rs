@@ -15,7 +15,7 @@ use crate::services::can_translate;
 use crate::services::reserved_ports::ReservedPorts;
 use crate::{FullMap, LocalEndpoint, Problem, ServiceSpec};
 
-/// What host ports need to know about this node.
+/// The properties of this node that are needed to compute the frontends of host ports.
 pub(crate) struct ThisNode<'a> {
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) reserved: ReservedPorts<'a>,

@@ -16,8 +16,8 @@ pub(crate) const LOCALHOSTS: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::LOCALHOST),
 ];
 
-/// Returns the marks for the addresses of `nodes` that belong to `cluster`, and for `localhosts`; none if no service has a
-/// `NodePort`.
+/// Returns the service map entries that enable node ports at `localhosts` and at the addresses of
+/// the `nodes` that belong to `cluster`. Returns no entries if no service has a `NodePort`.
 pub(crate) fn node_marks<'a>(
     cluster: &ClusterName,
     nodes: impl Iterator<Item = &'a MeshNode>,

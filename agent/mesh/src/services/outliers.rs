@@ -38,20 +38,22 @@ use crate::services::backend_weights::Destination;
 const MEMORY: Duration = Duration::from_mins(10);
 /// Maximum number of ejected backends in the report of a service.
 const MAX_REPORTED: usize = 8;
-/// Maximum number of allowances for individual external clients, so that the allowances of pods still fit.
+/// The maximum number of allowances (map entries that limit new connections to a backend) for
+/// individual external clients. The limit leaves space for the allowances of pods.
 const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
-/// Maximum number of inquiries in an interval.
+/// The maximum number of queries per interval that ask a backend's node why traffic went
+/// unanswered.
 const MAX_INQUIRIES: usize = 128;
-/// How long the Gateway that a client used is remembered. The client's unanswered packets are
-/// settled after three intervals.
+/// How long the Gateway that a client used is remembered. The outcome of the client's unanswered
+/// packets becomes final after three intervals.
 const GATEWAY_MEMORY: Duration = Duration::from_secs(5);
 
 /// One port of a backend. A TCP port and a UDP port with the same number are different backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendId {
-    /// `::` for results that belong to no backend.
+    /// The backend address, or `::` for connection results that belong to no backend.
     pub address: Address,
-    /// Network byte order.
+    /// The backend port in network byte order.
     pub port: [u8; 2],
     pub is_udp: bool,
 }
@@ -94,12 +96,14 @@ pub struct CalledService {
     pub in_service: usize,
 }
 
-/// What one client has seen of one backend in an interval.
+/// The connection results between one client and one backend in one interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendResults {
-    /// The proxy counts each request that it balances like a connection.
+    /// The number of connections with each result. The proxy counts each request that it balances
+    /// as a connection.
     pub connects: ConnectStats,
-    /// See [`ConnectErrors::server_errors`].
+    /// The number of requests that failed with a server error. See
+    /// [`ConnectErrors::server_errors`].
     pub server_errors: u64,
 }
 
@@ -130,7 +134,8 @@ impl std::ops::AddAssign for BackendResults {
 /// A backend that is ejected for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EjectionKey {
-    /// A pod, an external client, [`BackendKey::NODE`] or [`BackendKey::OUTSIDE`].
+    /// The client for which the backend is ejected: a pod, an external client, [`BackendKey::NODE`]
+    /// or [`BackendKey::OUTSIDE`].
     pub client: IpAddr,
     pub backend: SocketAddr,
     pub is_udp: bool,
@@ -151,15 +156,16 @@ pub struct EjectionDetails {
 pub struct Outliers {
     /// The services that clients call, by service ID ([`BackendKey::service`]).
     services: BTreeMap<u32, Service>,
-    /// The tags of this node's pods, by address. Any other client is the node itself or an external client.
+    /// The addresses of this node's pods, each with a tag that distinguishes pods which reuse the
+    /// address. Any other client is the node itself or an external client.
     pods: BTreeMap<Address, u16>,
-    /// Open TCP connections at the last count.
+    /// The number of open TCP connections to each backend when they were last counted.
     open: BTreeMap<Destination, u32>,
     recent_datagrams: RecentDatagrams,
     /// The Gateway through which each client recently got no answer from a backend, with the time
     /// of the last report.
     gateways: BTreeMap<Pair, (IpAddr, Instant)>,
-    /// The number of intervals so far.
+    /// The number of measurement intervals that have been processed.
     intervals: usize,
 }
 
@@ -167,7 +173,8 @@ pub struct Outliers {
 enum Client {
     /// A pod of this node, or [`BackendKey::NODE`].
     Internal(Address),
-    /// All external clients together. Results have this client if the datapath had no room for the address.
+    /// All external clients together. Connection results are attributed to this client if the
+    /// datapath had no room to track the client's address.
     AllExternal,
     External(Address),
 }
@@ -254,12 +261,14 @@ impl Outliers {
         self.services.keys().copied().collect()
     }
 
-    /// Returns the tag of the pod of this node that has an address.
+    /// Returns the tag of the local pod with the given address. The tag distinguishes the pod from
+    /// earlier pods with that address.
     pub fn pod_tag(&self, address: &Address) -> Option<u16> {
         self.pods.get(address).copied()
     }
 
-    /// Whether a key has an unknown service or backend, so that [`Outliers::set_services`] has to come before its results.
+    /// Whether a map key refers to an unknown service or backend. If so, [`Outliers::set_services`]
+    /// must be called before the key's connection results are processed.
     pub fn is_unknown(&self, key: &BackendKey) -> bool {
         if key.service == BackendKey::UNKNOWN_SERVICE {
             return false;
@@ -323,7 +332,7 @@ impl Outliers {
         });
     }
 
-    /// Returns all backends to service.
+    /// Forgets all failures, so that ejected backends receive traffic again.
     pub fn forget_failures(&mut self) {
         for service in self.services.values_mut() {
             service.settlement.forget_pending();
@@ -331,8 +340,9 @@ impl Outliers {
         }
     }
 
-    /// Notes that the client of `key` has called its backend through the Gateway with this address, and has got no answer. An
-    /// inquiry then asks about the Gateway, because the policies of the backend never see the client.
+    /// Records that the client of `key` called its backend through the Gateway with this address,
+    /// and got no answer. The backend's node is then asked whether a policy denies the Gateway,
+    /// because the backend's policies never see the client.
     pub fn note_gateway(&mut self, now: Instant, key: &BackendKey, gateway: IpAddr) {
         let pair = Pair {
             client: Client::of(key.client, &self.pods),
@@ -341,7 +351,7 @@ impl Outliers {
         self.gateways.insert(pair, (gateway, now));
     }
 
-    /// Handles the results of one [`Outliers::INTERVAL`].
+    /// Processes the connection results that were counted during one [`Outliers::INTERVAL`].
     pub fn observe(&mut self, now: Instant, results: &BTreeMap<BackendKey, BackendResults>) {
         self.intervals = self.intervals.wrapping_add(1);
         self.gateways
@@ -365,7 +375,8 @@ impl Outliers {
             add(key.service, Pair { client, backend }, *counts);
         }
 
-        // The proxy knows no service if it fails a connection that the datapath has already counted as accepted.
+        // When the proxy fails a connection that the datapath has already counted as accepted, it
+        // does not know the service. Find the service by the client and the backend.
         for (key, counts) in results {
             if key.service != BackendKey::UNKNOWN_SERVICE {
                 continue;
@@ -398,7 +409,8 @@ impl Outliers {
         self.recent_datagrams.observe(external_results);
     }
 
-    /// Returns the questions to ask the nodes of backends after an interval. Their answers count if they arrive within a second.
+    /// Returns the queries about unanswered traffic to send to the nodes of backends after an
+    /// interval. An answer counts only if it arrives within a second.
     pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
         // The services take turns, so that one with many silent backends cannot starve the others.
         let mut candidates = Vec::new();
@@ -424,7 +436,7 @@ impl Outliers {
             .collect()
     }
 
-    /// Handles the answer of the node that has the backend of an inquiry.
+    /// Handles the reply of a backend's node to a query about unanswered traffic.
     pub fn apply_answer(&mut self, now: Instant, inquiry: &Inquiry, answer: &InquiryAnswer) {
         let address = match inquiry.client {
             InquiryClient::Node => BackendKey::NODE,
@@ -451,7 +463,8 @@ impl Outliers {
         }
     }
 
-    /// Returns what this node has seen of the backend of an inquiry, for its answer.
+    /// Returns the UDP traffic that this node has recently counted for a backend, to answer another
+    /// node's query about that backend.
     pub fn recent_datagrams(&self, inquiry: &Inquiry) -> DatagramCounts {
         self.recent_datagrams.counts(inquiry.backend_id())
     }
@@ -495,7 +508,8 @@ impl Outliers {
             .collect()
     }
 
-    /// Whether the proxy has to obey an allowance. Connection limits are only for the datapath.
+    /// Whether the proxy has to enforce the allowance (cap on new connections) with this key.
+    /// Limits on open connections are enforced only by the datapath.
     pub fn is_for_proxy(&self, key: &BackendKey) -> bool {
         self.services.contains_key(&key.service)
     }

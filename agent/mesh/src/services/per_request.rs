@@ -31,13 +31,16 @@ pub struct BalancedServices {
     /// Each backend of a route, with each IP family of this node's pods.
     pub backends: Vec<(RouteTarget, BalancedFrontend)>,
     pub gateways: BTreeMap<NamespacedName, GatewayEndpoint>,
-    /// The namespace of each pod on this node, which selects its consumer routes and its quota. Older proxies know the field by
-    /// its former name.
+    /// The namespace of each pod on this node, which determines the pod's quota and the
+    /// namespace-specific routes that apply to its requests. Older proxies know the field by its
+    /// former name.
     #[serde(rename = "consumers")]
     pub pod_namespaces: BTreeMap<IpAddr, ObjectName>,
-    /// Numbers of the nodes that do not reply to probes. Requests do not wait for them if they can be repeated.
+    /// The `NODES` map indexes of the nodes that do not reply to probes. Requests that can be
+    /// retried do not wait for these nodes.
     pub unreachable: BTreeSet<u32>,
-    /// Numbers of the nodes that have not replied for a long time. No request waits for them.
+    /// The `NODES` map indexes of the nodes that have not replied to probes for a long time. No
+    /// request waits for these nodes.
     pub lost: BTreeSet<u32>,
     /// The current identities of pods that are no longer backends, but may still have open connections.
     pub former_backends: BTreeMap<IpAddr, u32>,
@@ -64,7 +67,8 @@ pub struct GatewayEndpoint {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BalancedFrontend {
-    /// See [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
+    /// The numeric ID of the service. See
+    /// [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
     pub service: u32,
     /// The service port, used to look up the frontend's routes. `None` for the backend of a route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -91,7 +95,8 @@ pub struct BalancedBackend {
 }
 
 impl BalancedServices {
-    /// Notes what has become of the pods that `previous` knew as backends. `maps` tell whether they still exist.
+    /// Records which backends in `previous` have left their service or been deleted. `maps` is used
+    /// to check whether their pods still exist.
     ///
     /// `is_in_mesh` says whether an address is in the pod CIDR of a known node. Nothing is known about any other address.
     pub(crate) fn follow_backends(

@@ -32,8 +32,9 @@ impl Default for PortSettings {
     }
 }
 
-/// The store (2379, 2380, and 2479, 2480 beside the etcd of kubeadm), the admin API and the health checks of Landbridge, the
-/// Kubernetes API server, the kubelet, and the health checks of etcd and of the control plane.
+/// The reserved TCP ports. They belong to the store (2379 and 2380, or 2479 and 2480 alongside
+/// kubeadm's etcd), the Landbridge admin API and health checks, the Kubernetes API server, the
+/// kubelet, and the health checks of etcd and the control plane.
 const TCP_PORTS: [u16; 16] = [
     2379, 2380, 2381, 2390, 2391, 2392, 2479, 2480, 6443, 9879, 9880, 10_248, 10_250, 10_256,
     10_257, 10_259,
@@ -49,7 +50,7 @@ const UDP: u8 = 17;
 pub(crate) struct ReservedPorts<'a> {
     pub(crate) ports: PortSettings,
     pub(crate) topology: &'a Topology,
-    /// Addresses of this node that its record may not have.
+    /// The addresses of this node, which may be missing from its node record.
     pub(crate) own: &'a BTreeSet<IpAddr>,
     /// Where this agent reaches the store.
     pub(crate) store: &'a BTreeSet<SocketAddr>,
@@ -78,7 +79,7 @@ impl ReservedPorts<'_> {
             .is_some_and(|node| !node.has(address))
     }
 
-    /// Whether no service can have this address and port.
+    /// Whether this address and port are reserved, so that no service may use them.
     pub(crate) fn has(self, frontend: &ServiceKey) -> bool {
         let address = IpAddr::from(frontend.address);
         let port = u16::from_be_bytes(frontend.port);

@@ -20,9 +20,11 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{NamespacedName, Ramp};
 
-/// Share of a backend that has just become healthy, as Envoy's `min_weight_percent`.
+/// The fraction of its normal traffic that a backend gets when it has just become healthy, like
+/// Envoy's `min_weight_percent`.
 const FIRST_SHARE: u32 = Ramp::ALL / 10;
-/// Steps of a ramp of 20 seconds or more, see [`Ramp`].
+/// The number of steps in which traffic increases during a slow start of 20 seconds or more. See
+/// [`Ramp`].
 const MAX_STEPS: u32 = 20;
 
 /// The backends in their slow start, by service, with the time when each became healthy, in milliseconds since 1970.
@@ -69,7 +71,8 @@ impl SlowStart {
         starting.collect()
     }
 
-    /// Sets the healthy backends of a service. Returns the shares of those that became healthy less than `seconds` ago.
+    /// Sets the healthy backends of a service. Returns the traffic fraction of each backend that
+    /// became healthy less than `seconds` ago.
     pub(crate) fn update(
         &mut self,
         service: &NamespacedName,
@@ -85,7 +88,8 @@ impl SlowStart {
 
         let previous_starts = self.services.get(service).map(|backends| &backends.since);
         let duration = i64::from(seconds) * 1000;
-        // Backends that start within one step share their further steps, and each step costs one write.
+        // Backends that become healthy within the same step ramp up together, because each step
+        // costs one map write.
         let step = duration / i64::from(seconds.min(MAX_STEPS));
         let this_step = now - now.rem_euclid(step);
         let ramp = |start: i64| Ramp {
@@ -128,7 +132,8 @@ impl SlowStart {
         self.restored.retain(|service, _| exists(service));
     }
 
-    /// When a share changes next, in milliseconds since 1970.
+    /// Returns when the traffic fraction of a backend in slow start changes next, in milliseconds
+    /// since 1970.
     pub(crate) fn next_change(&self) -> Option<i64> {
         self.services
             .values()
@@ -136,8 +141,8 @@ impl SlowStart {
             .min()
     }
 
-    /// Returns the services whose shares must be recomputed at `now`. If the clock was set back,
-    /// these are all services with a slow start in progress.
+    /// Returns the services whose backend weights must be recomputed at `now`. If the clock was set
+    /// back, these are all services with a slow start in progress.
     pub(crate) fn due(
         &self,
         now: i64,

@@ -19,11 +19,12 @@ use crate::{MapContents, MapWrite, ServiceSpec};
 
 const TCP: u8 = 6;
 
-/// What has happened to backends, besides what the maps say.
+/// The changes to backends that cannot be derived from the current map contents.
 #[derive(Debug, Default)]
 pub struct BackendEvents {
     pub lost_nodes: BTreeSet<NodeNumber>,
-    /// The addresses whose identity has changed recently. To a node that was behind, a reused address looks like this.
+    /// The addresses whose identity has changed recently. A node that lagged behind the store sees
+    /// the reuse of an address as such a change.
     pub relabelled: BTreeSet<Address>,
 }
 

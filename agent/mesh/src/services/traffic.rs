@@ -1,4 +1,4 @@
-//! The shares of clusters, nodes and services in new connections, at the present time.
+//! Computes the fraction of new connections that each cluster, node and service currently receives.
 //!
 //! | decided by | record | applies to |
 //! |---|---|---|
@@ -11,12 +11,14 @@ use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, Drains, NamespacedName, ObjectName, Ramp, TrafficRecords,
 };
 
-/// Shares change at multiples of this time only. Each change computes all services, and a peer may publish thousands of ramps.
+/// Traffic fractions change only at multiples of this interval. Each change recomputes all
+/// services, and a connected cluster may publish thousands of gradual changes.
 const STEP_MILLIS: i64 = 250;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
-    /// A cluster that takes nothing out of service has no entry.
+    /// The store records that drain or shift traffic. A cluster that takes nothing out of service
+    /// has no entry.
     records: TrafficRecords,
     /// Services that a drill leaves without their backends in a cluster.
     withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
@@ -54,9 +56,10 @@ impl Traffic {
             .any(|withdrawn| (&withdrawn.0, &withdrawn.1) == (service, cluster))
     }
 
-    /// Sets the time in milliseconds since 1970. Returns whether shares may have changed.
+    /// Sets the current time in milliseconds since 1970. Returns whether the distribution of
+    /// traffic may have changed.
     pub(crate) fn set_time(&mut self, now: i64) -> bool {
-        // Shares may also change if the clock was set back.
+        // The distribution of traffic may also change if the clock was set back.
         let is_due = self.next_change.is_some_and(|next| next <= now)
             || (now < self.now && self.ramps().next().is_some());
         self.now = now;
@@ -75,7 +78,7 @@ impl Traffic {
         self.now
     }
 
-    /// When a share changes next, in milliseconds since 1970.
+    /// Returns when the distribution of traffic changes next, in milliseconds since 1970.
     pub(crate) const fn next_change(&self) -> Option<i64> {
         self.next_change
     }
@@ -128,7 +131,7 @@ impl Traffic {
             .unwrap_or(Ramp::ALL)
     }
 
-    /// Returns the weights of clusters that replace those of the service.
+    /// Returns the cluster weights that override the weights configured on the service.
     pub(crate) fn weights(&self, service: &NamespacedName) -> Option<BTreeMap<ClusterName, u32>> {
         let weights = self.records.clients.weights.get(service)?.iter();
         Some(

@@ -1,4 +1,5 @@
-//! Runs connections that this node has seen against changed policies, for `clusterctl policy preview`.
+//! Evaluates the connections that this node has observed against changed policies, for
+//! `clusterctl policy preview`.
 //!
 //! It computes the rule sets twice on copies of the policies, so the maps and the mesh stay as they are.
 
@@ -48,13 +49,13 @@ pub struct ChangedVerdict {
     /// The index of the connection in the list that was passed to [`Mesh::preview`].
     pub connection: usize,
     pub effect: Effect,
-    /// The side whose policies make the difference.
+    /// Whether the ingress or the egress policies cause the verdict to change.
     pub direction: Direction,
     /// The policies that decide now.
     pub policies: Vec<PolicyName>,
 }
 
-/// Result of [`Mesh::preview`].
+/// The predicted effect of a policy change on this node, as returned by [`Mesh::preview`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preview {
     pub changes: Vec<ChangedVerdict>,

@@ -76,7 +76,7 @@ pub enum Destination {
 /// What the sender's node does with the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Departure {
-    /// The steps until there is an address to send packets to.
+    /// The trace steps that lead up to resolving the destination to an address.
     pub steps: Vec<Step>,
     /// One path for each backend of a service, or a single path for other destinations. The list is
     /// empty if one of `steps` fails.
@@ -106,15 +106,15 @@ pub struct Step {
     pub kind: StepKind,
     /// What happens, in one clause.
     pub text: String,
-    /// `None` if the connection passes.
+    /// The reason why the connection fails at this step, or `None` if it passes.
     pub obstacle: Option<Obstacle>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StepKind {
-    /// The sender and its address.
+    /// The step that resolves the sender to its address.
     Source,
-    /// The destination and its address.
+    /// The step that resolves the destination to its address.
     Destination,
     /// The selection of a backend.
     Service,
@@ -128,13 +128,13 @@ pub enum StepKind {
     Route,
     /// The prefilter, which drops packets by source address at the uplinks.
     Prefilter,
-    /// The check of the sender at the receiver's node.
+    /// The step in which the receiver's node checks that the source is not spoofed.
     Arrival,
     /// The policies of the receiver.
     Ingress,
     /// The L7 policies of the sender or the receiver.
     Proxy,
-    /// The certificates of both sides.
+    /// The step that checks the mTLS certificates of the sender and the receiver.
     Mtls,
 }
 
@@ -148,7 +148,7 @@ pub struct Obstacle {
     pub nearest: Option<NearestRule>,
     /// Advice on how to make the connection succeed.
     pub advice: String,
-    /// What a policy would have to allow.
+    /// The policy rule that would have to be added to allow the connection.
     pub missing_rule: Option<MissingRule>,
 }
 

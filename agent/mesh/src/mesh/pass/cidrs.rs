@@ -50,9 +50,9 @@ impl Mesh {
         announced.map(|address| cidr_key(IpPrefix::host(*address)))
     }
 
-    /// Adds the affected entries of `CIDRS` and `ROUTERS` to the difference. Omits the nodes that
-    /// have not changed and overlap no relevant CIDR. `old_cidrs` holds the CIDRs that policies
-    /// referred to at the last pass.
+    /// Adds the affected entries of `CIDRS` and `ROUTERS` to the map entries to compare. Omits the
+    /// nodes that have not changed and overlap no relevant CIDR. `old_cidrs` holds the CIDRs that
+    /// policies referred to in the previous computation.
     pub(super) fn compute_cidrs(
         &self,
         topology: &Topology,
@@ -126,7 +126,7 @@ impl Mesh {
     }
 }
 
-/// The keys that a node may have in the maps.
+/// Returns the CIDR keys under which the BPF maps may hold entries for a node.
 fn keys_of(node: &MeshNode) -> impl Iterator<Item = CidrKey> {
     node.pod_cidrs
         .iter()

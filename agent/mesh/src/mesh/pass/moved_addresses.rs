@@ -11,7 +11,8 @@ use crate::nodes::topology::Topology;
 use crate::records::Records;
 use crate::{MapContents, Mesh};
 
-/// An incremental pass may always update this many addresses, which is enough for a full node.
+/// An incremental map update may always cover this many addresses, which is enough for all pods of
+/// a full node.
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
@@ -39,7 +40,8 @@ impl Mesh {
                 cidrs.extend(self.follow_nodes(&nodes, changes));
             }
 
-            // For many addresses, one pass over all records is faster.
+            // If many addresses are affected, a full recomputation from all IP records is faster
+            // than an incremental update.
             let limit =
                 (actual.ipcache.len() / (1 + self.records.peers.len())).max(MIN_ADDRESS_LIMIT);
             if cidrs.len() > limit {
@@ -66,7 +68,7 @@ impl Mesh {
         Some((topology, nodes))
     }
 
-    /// Brings the topology of the last pass up to date, and returns the nodes that have changed.
+    /// Updates the cached node topology, and returns the nodes that have changed.
     fn update_topology(
         &self,
         topology: &mut Topology,
@@ -144,8 +146,8 @@ impl Mesh {
     }
 
     /// Adds the node numbers, encryption entries and node port marks of the changed nodes to the
-    /// difference. Returns `None` if node numbers have run out, or if the address ranges that are
-    /// guarded against unencrypted traffic may change.
+    /// map entries to compare. Returns `None` if node numbers have run out, or if the address
+    /// ranges that are blocked for unencrypted traffic may change.
     fn compute_nodes(
         &mut self,
         nodes: &[NodeChange],

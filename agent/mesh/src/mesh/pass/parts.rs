@@ -1,4 +1,5 @@
-//! Computes the parts of the map contents that a pass can replace independently of each other.
+//! Computes the parts of the map contents that an incremental update can replace independently of
+//! each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,7 +32,8 @@ impl Mesh {
         }
     }
 
-    /// Pairs each node with its number. Omits this node and any other node that has no number.
+    /// Pairs each node with its index in the `NODES` map. Omits this node and any other node that
+    /// has no index.
     pub(in crate::mesh) fn with_numbers<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -164,7 +166,8 @@ impl Mesh {
         (services, sources)
     }
 
-    /// See [`node_ports::node_marks`].
+    /// Returns the service map entries that make node ports reachable at the addresses of other
+    /// nodes. See [`node_ports::node_marks`].
     pub(super) fn node_marks<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,

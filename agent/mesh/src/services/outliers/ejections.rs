@@ -32,22 +32,25 @@ const FAILURE_WINDOW: Duration = Duration::from_mins(1);
 const MAX_EJECTION: Duration = Duration::from_mins(5);
 /// How long a backend gets a limited number of connections after its ejection ends.
 const TRIAL: Duration = Duration::from_secs(6);
-/// A stall shows only when its client gives up. So the trial of a hanging backend stays at its lowest rate for this much longer.
+/// A stalled connection is detected only when its client gives up. After an ejection, a hanging
+/// backend therefore stays at the lowest connection rate for this much longer.
 const STALL_DELAY: Duration = Duration::from_secs(2);
 /// An ejected backend gets no traffic, so nothing shows whether it has recovered. After this time without a failure, it gives its
 /// place to a backend that is failing now, if `max-ejected` has no room for both.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 
-/// How many failures of one external host count for the shared state.
+/// The maximum number of failures from one external host that count towards ejecting a backend for
+/// all external clients.
 const FAILURES_PER_HOST: u64 = 2;
 /// How many external hosts must see a backend fail before it is ejected for all of them.
 const MIN_HOSTS: usize = 3;
-/// How many external hosts must see a backend on trial fail. The threshold is lower, because such a
-/// backend gets only a few connections.
+/// How many external hosts must see a backend fail during the trial period after an ejection. The
+/// threshold is lower, because such a backend gets only a few connections.
 const MIN_HOSTS_ON_TRIAL: usize = 2;
-/// The shared state remembers this many hosts for each backend, and ignores the failures of further hosts.
+/// The maximum number of external hosts whose failures count towards ejecting a backend for all
+/// external clients. Failures of further hosts are ignored.
 const MAX_HOSTS: usize = 1024;
-/// Maximum number of states of individual external clients for one service.
+/// The maximum number of failure states that one service tracks for individual external clients.
 const MAX_EXTERNAL_SUSPECTS: usize = 1024;
 
 /// The backends of one service that have failed recently, for each client.
@@ -56,7 +59,8 @@ pub(super) struct Ejections {
     suspects: BTreeMap<Pair, Suspect>,
 }
 
-/// A backend that is ejected or on trial for a client.
+/// A backend that is ejected for a client, or that gets limited traffic in the trial period after
+/// an ejection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EjectedBackend {
     pub(super) pair: Pair,
@@ -64,7 +68,7 @@ pub(super) struct EjectedBackend {
     pub(super) allowance: u32,
     pub(super) cause: EjectionCause,
     pub(super) last_failure: Instant,
-    /// See [`Outcome::is_denied`].
+    /// Whether a policy at the backend drops the client's packets. See [`Outcome::is_denied`].
     pub(super) is_denied: bool,
 }
 
@@ -83,31 +87,34 @@ struct Suspect {
     has_recovered: bool,
 }
 
-/// The results since failures have outnumbered successes.
+/// The connection results of a backend since its failures began to outnumber its successes.
 #[derive(Clone, Debug, Default)]
 struct Streak {
     failures: u64,
     successes: u64,
     has_refusals: bool,
-    /// For the shared state: the failures that were counted for each external host.
+    /// The number of failures counted for each external host. It is used only in the state that all
+    /// external clients share.
     hosts: BTreeMap<Client, u64>,
 }
 
 /// The successes and errors of a suspect backend in one interval.
 #[derive(Debug, Default)]
 struct Evidence {
-    /// Accepted connections minus stalled connections, which were counted as accepted before.
+    /// The number of accepted connections minus the number of stalled connections, which were
+    /// counted as accepted earlier.
     successes: i64,
-    /// See [`Outcome::is_served`].
+    /// Whether the backend has sent a response that was not an error. See [`Outcome::is_served`].
     is_served: bool,
     errors: ConnectErrors,
-    /// For the shared state: the errors other than refusals, by external host. They are not part of `errors`.
+    /// The errors other than refusals for each external host, used only in the state that all
+    /// external clients share. They are not part of `errors`.
     errors_of_hosts: Vec<(Client, ConnectErrors)>,
     is_denied: bool,
 }
 
 impl Ejections {
-    /// Handles the outcomes of an interval.
+    /// Updates the ejections from the final connection results of an interval.
     pub(super) fn observe(
         &mut self,
         now: Instant,
@@ -122,7 +129,8 @@ impl Ejections {
 
         let mut outliers = Vec::new();
         for (pair, evidence) in collect_evidence(outcomes) {
-            // A socket selects its own pod before any program knows the client, so that pod cannot be avoided.
+            // Socket-level load balancing selects the client's own pod as the backend before any
+            // BPF program knows the client, so an ejection cannot avoid that pod.
             let is_own_pod = pair.backend.address == pair.client.address();
             if is_own_pod || !can_eject(service, pair.backend) {
                 continue;
@@ -160,9 +168,11 @@ impl Ejections {
         self.suspects.retain(|pair, _| !is_gone(pair.client));
     }
 
-    /// Ejects a backend for a client, if `max-ejected` has room or a stale ejection can make room.
+    /// Ejects a backend for a client if the `max-ejected` limit allows it, or if an ejection
+    /// without recent failures can be ended to make room.
     fn eject(&mut self, now: Instant, service: &CalledService, pair: Pair) {
-        // A backend that fails its trial keeps its place. Otherwise two dead backends would keep replacing each other.
+        // A backend that fails in the trial period after its ejection keeps its place within
+        // `max-ejected`. Otherwise two dead backends would keep replacing each other.
         let may_exceed_limit = self.may_exceed_limit(now, service, pair);
         let is_on_trial = self
             .suspects
@@ -177,7 +187,8 @@ impl Ejections {
             suspect.eject(now, base_time);
         }
 
-        // An external client obeys its own ejections and the shared ones. Together, they must leave it a backend.
+        // An external client is subject to its own ejections and to the ejections for all external
+        // clients. Together, they must leave the client at least one backend.
         let affected: BTreeSet<Pair> = match pair.client {
             Client::Internal(_) => return,
             Client::External(_) => BTreeSet::from([pair]),
@@ -199,7 +210,8 @@ impl Ejections {
         }
     }
 
-    /// Whether a backend may be ejected beyond `max-ejected`, which it may if it refuses and is not the last backend.
+    /// Whether a backend may be ejected beyond `max-ejected`. This is allowed if it refuses
+    /// connections and is not the last backend.
     ///
     /// The limit keeps the load of struggling backends from overwhelming the others. A backend that refuses carries no load.
     fn may_exceed_limit(&self, now: Instant, service: &CalledService, pair: Pair) -> bool {
@@ -243,7 +255,8 @@ impl Ejections {
         true
     }
 
-    /// Returns the pods that count towards the same limit as `pair`, each with the time of its last failure.
+    /// Returns the ejected pods that count towards the same `max-ejected` limit as `pair`, each
+    /// with the time of its last failure.
     fn ejected_pods(&self, now: Instant, pair: Pair) -> BTreeMap<Address, Instant> {
         let first = Pair {
             client: pair.client,
@@ -320,7 +333,8 @@ fn shares_limit(pair: Pair, other: Pair) -> bool {
         && pair.backend.address.is_ipv4() == other.backend.address.is_ipv4()
 }
 
-/// Assigns the outcomes of an interval to the states that they count for.
+/// Attributes the connection results of an interval to the individual clients and to the state that
+/// all external clients share.
 fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Evidence> {
     let mut evidence: BTreeMap<Pair, Evidence> = BTreeMap::new();
     for (pair, outcome) in outcomes {
@@ -390,7 +404,7 @@ impl Suspect {
         }
     }
 
-    /// Adds the evidence of an interval. Returns whether it has new failures.
+    /// Adds the successes and errors of an interval. Returns whether they include new failures.
     fn add(&mut self, now: Instant, evidence: Evidence) -> bool {
         // Results that arrive during an ejection belong to connections that were opened before it.
         if self.allowance(now) == Some(0) {
@@ -423,7 +437,8 @@ impl Suspect {
             self.is_denied = evidence.is_denied;
         }
 
-        // On trial, the backend accepts more and more connections before the first ones stall.
+        // In the trial period after an ejection, a hanging backend accepts more and more
+        // connections before the first stalls are detected.
         let stalls_on_trial = self.is_on_probation(now) && errors.stalled > 0;
         if self.streak.successes >= self.streak.failures && !stalls_on_trial {
             self.streak = Streak::default();
@@ -431,7 +446,8 @@ impl Suspect {
         count_failures(&errors) > 0
     }
 
-    /// Whether a single failure ejects the backend again. This includes its trial.
+    /// Whether a single failure ejects the backend again, which is also the case during the trial
+    /// period after an ejection.
     fn is_on_probation(&self, now: Instant) -> bool {
         let has_just_returned = self
             .returns_at

@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{BackendId, BackendResults, Client, Pair};
 
-/// A question about the traffic of one client to one backend.
+/// A query that asks a backend's node why the traffic of one client to that backend went
+/// unanswered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Inquiry {
@@ -36,7 +37,7 @@ pub struct Inquiry {
 pub enum InquiryClient {
     /// The packets have the client's own address: a pod, or an external client with direct server return.
     Direct(IpAddr),
-    /// The node that asks.
+    /// The client is the node that sends the query.
     Node,
     /// An external client. If the backend is on another node, the packets have the address of the node that asks.
     Forwarded(IpAddr),
@@ -64,7 +65,7 @@ pub struct DatagramCounts {
 #[serde(rename_all = "camelCase")]
 pub struct InquiryMessage {
     pub inquiry: Inquiry,
-    /// `None` in a question.
+    /// The answer of the backend's node, or `None` if the message is a query.
     pub answer: Option<InquiryAnswer>,
 }
 
@@ -102,7 +103,8 @@ impl From<DatagramCounts> for BackendResults {
     }
 }
 
-/// The UDP traffic of external clients in the last two intervals, for the answers of this node.
+/// The UDP traffic of external clients in the last two intervals, which this node reports when
+/// other nodes ask about its backends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentDatagrams {
     current: BTreeMap<BackendId, BackendResults>,

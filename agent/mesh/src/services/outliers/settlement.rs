@@ -1,4 +1,5 @@
-//! Turns the raw counts of an interval into final outcomes. Most of this is about silence, which is not always a failure.
+//! Turns the raw connection counters of an interval into final outcomes. Most of the logic handles
+//! unanswered traffic (silence), which is not always a failure.
 //!
 //! | silence | counts |
 //! |---|---|
@@ -23,21 +24,23 @@ use landbridge_kvstore_schema::ConnectErrors;
 use super::inquiries::InquiryAnswer;
 use super::{BackendResults, CalledService, Client, MEMORY, Pair};
 
-/// Unanswered SYNs and datagrams are settled this many intervals after they were counted.
+/// The number of intervals after which the outcome of an unanswered SYN or datagram becomes final.
 const PENDING_INTERVALS: u64 = 2;
-/// For this many intervals, an answer covers the requests that are settled: two intervals for the requests before it, and two for the
-/// second in which the flow cache may hide further replies.
+/// For this many intervals after a backend replies, requests whose outcome becomes final count as
+/// answered. Two intervals cover the requests before the reply, and two cover the second in which
+/// the flow cache may hide further replies.
 const COVERED_INTERVALS: u64 = PENDING_INTERVALS + 2;
 /// A UDP port is known to reply once a backend has replied in this many intervals, without silence in between. The handshake of
 /// an otherwise one-way protocol, such as syslog over DTLS, is shorter.
 const REPLYING_INTERVALS: u32 = 3;
-/// How long the statement that a policy denies a client is valid.
+/// How long a report from a backend's node that a policy denies a client remains valid.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The final results of one client with one backend in an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// Negative if connections that were counted in an earlier interval have turned out to be refused.
+    /// The number of accepted connections. It is negative if connections that were counted in an
+    /// earlier interval have turned out to be refused.
     pub(super) accepted: i64,
     /// Whether the backend has sent a response that was not an error.
     pub(super) is_served: bool,
@@ -46,7 +49,7 @@ pub(super) struct Outcome {
     pub(super) is_denied: bool,
 }
 
-/// The state that is needed to settle the results of one service.
+/// The state that is needed to turn the raw connection counters of one service into final outcomes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settlement {
     /// Number of the current interval. Intervals can be longer than planned on a busy node, so they are counted and not timed.
@@ -61,11 +64,13 @@ pub(super) struct Settlement {
     /// Until when a policy is known to deny a client at a backend. The denial of an external client also counts for its
     /// [`Client::group`], unless that is in `allowed`.
     denials: BTreeMap<Pair, Instant>,
-    /// Until when some client of a group is known to be allowed.
+    /// The time until which policies are known to allow at least one client of a group to reach a
+    /// backend.
     allowed: BTreeMap<Pair, Instant>,
 }
 
-/// The clients that expect responses once one of them has got a response.
+/// A group of clients that are all assumed to expect responses from a service once one of them has
+/// received a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Audience {
     /// The TCP connections of a pod or of the node.
@@ -88,7 +93,7 @@ impl Audience {
     }
 }
 
-/// When an [`Audience`] has got responses.
+/// Tracks when a group of clients ([`Audience`]) has received responses from the service.
 #[derive(Clone, Copy, Debug)]
 struct Responses {
     first_interval: u64,
@@ -101,7 +106,8 @@ struct Pending {
     failed: Unsettled,
 }
 
-/// The counts of the last two intervals, which late answers can still take back.
+/// The failure counts of the last two intervals, which late replies from the backend can still
+/// cancel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Unsettled {
     older: i64,
@@ -118,7 +124,7 @@ impl Unsettled {
             count - taken
         };
 
-        // Late answers cancel the oldest counts first.
+        // Late replies from the backend cancel the oldest pending failures first.
         let settled = deduct(self.older);
         self.older = deduct(self.newer);
         self.newer = deduct(new.max(0));
@@ -131,11 +137,11 @@ impl Unsettled {
 struct Answers {
     /// The last interval with a SYN-ACK or a UDP reply.
     answered_in: Option<u64>,
-    /// The last interval with a response.
+    /// The last interval in which the backend sent a response.
     responded_in: Option<u64>,
     /// With direct server return: the last interval in which the backend's node has reported the UDP traffic.
     reported_in: Option<u64>,
-    /// The last interval with a refusal.
+    /// The last interval in which the backend refused traffic.
     refused_in: Option<u64>,
     /// Number of intervals with UDP replies since the last silence.
     replying_intervals: u32,
@@ -193,7 +199,8 @@ impl Settlement {
         outcomes
     }
 
-    /// Returns the pairs whose silence is about to be settled, and which only the backend's node can explain.
+    /// Returns the client and backend pairs whose unanswered traffic is about to get its final
+    /// outcome, and can only be explained by the backend's node.
     ///
     /// For each backend, a single external client represents all external clients: the client with
     /// the most unanswered packets, preferring clients that are not known to be denied.
@@ -224,7 +231,8 @@ impl Settlement {
         !is_denied && !is_one_way && !self.is_answering(pair)
     }
 
-    /// Handles the answer to an inquiry. It is ignored unless the client is waiting for that backend.
+    /// Handles the reply of a backend's node to a query about unanswered traffic. The reply is
+    /// ignored unless the client is waiting for that backend.
     pub(super) fn apply_answer(
         &mut self,
         now: Instant,
@@ -359,7 +367,8 @@ impl Settlement {
         let is_observable = !has_dsr || self.is_recent(pair, |answers| answers.reported_in);
 
         if self.is_answering(pair) {
-            // The replies have not passed this node, so the requests stand for them.
+            // With direct server return, the replies bypass this node, so count the requests in
+            // their place.
             if has_dsr {
                 accepted = accepted.max(requests.cast_signed());
             }
@@ -388,8 +397,9 @@ impl Settlement {
         self.responses.contains_key(&Audience::of(pair))
     }
 
-    /// Whether replies were already expected when the datagrams that are settled now were counted. No inquiry was made about earlier
-    /// datagrams, so a policy may have dropped them.
+    /// Whether the port was already known to reply when the datagrams that are now being judged
+    /// were counted. The backend's node was not asked about earlier datagrams, so a policy may have
+    /// dropped them.
     fn expected_replies(&self, pair: Pair) -> bool {
         let responses = self.responses.get(&Audience::of(pair));
         responses
@@ -400,7 +410,8 @@ impl Settlement {
         self.is_recent(pair, |answers| answers.answered_in)
     }
 
-    /// Whether an event of the backend covers the requests that are settled in this interval.
+    /// Whether an event of the backend, such as a reply or a refusal, is recent enough to apply to
+    /// the requests whose outcome becomes final in this interval.
     fn is_recent(&self, pair: Pair, event: impl Fn(&Answers) -> Option<u64>) -> bool {
         let interval = self.answers.get(&pair.group()).and_then(event);
         interval.is_some_and(|interval| self.interval <= interval + COVERED_INTERVALS)

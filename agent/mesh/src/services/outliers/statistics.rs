@@ -20,7 +20,8 @@ use super::{BackendId, CalledService, Client, MEMORY, Pair};
 const WINDOW: Duration = Duration::from_secs(10);
 /// Minimum number of errors that counts as a problem, unless no connection was accepted.
 const MIN_ERRORS: u64 = 3;
-/// For each interval, the errors of this many clients are kept apart. One of them is the worst client.
+/// The number of clients whose errors are tracked individually in each interval, in order to find
+/// the client with the most errors.
 const MAX_CLIENTS: usize = 16;
 /// A backend that has served another client within this time is not hanging.
 const SILENCE_GRACE: Duration = Duration::from_secs(5);
@@ -34,7 +35,8 @@ pub(super) struct Statistics {
     recent: VecDeque<Interval>,
     /// The last two hosts that each backend has served, the latest first. The default key stands for the whole service.
     served: BTreeMap<BackendId, [Option<Served>; 2]>,
-    /// The hosts that have ejected a backend which works for others, with the cause and the last time at which that was so.
+    /// The client hosts for which a backend was ejected although it works for other hosts, each
+    /// with the cause and the last time that this was observed.
     troublemakers: BTreeMap<Client, (EjectionCause, Instant)>,
     total_accepted: u64,
     total_errors: ConnectErrors,
@@ -56,7 +58,7 @@ struct Served {
 }
 
 impl Statistics {
-    /// Adds the outcomes of an interval.
+    /// Adds the final connection results of an interval to the service's statistics.
     pub(super) fn observe(
         &mut self,
         now: Instant,
@@ -116,7 +118,7 @@ impl Statistics {
             .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
     }
 
-    /// Whether a client may have caused failures that silence does not explain.
+    /// Whether a client's own requests may have caused failures other than unanswered packets.
     fn can_cause_failures(&self, pair: Pair) -> bool {
         // A Gateway rejects the requests beyond a client's own limit before it selects a backend.
         if pair.backend.address.is_none() {
@@ -169,8 +171,9 @@ impl Statistics {
         }
     }
 
-    /// Whether a client has probably caused the failure that it has had at `failed_at`. That is so if the backend has served
-    /// another client since then or shortly before `now`, or if only a troublemaker uses the backend.
+    /// Whether a client has probably caused its own failure at `failed_at`. This is assumed if the
+    /// backend has served another client since then or shortly before `now`, or if the backend's
+    /// only client has already caused the ejection of a working backend.
     pub(super) fn is_fault_of_client(
         &self,
         now: Instant,
@@ -202,14 +205,15 @@ impl Statistics {
         Some(served.at)
     }
 
-    /// Notes the hosts that have ejected a backend which has served other hosts since.
+    /// Records the client hosts for which a backend was ejected that has served other hosts since.
     pub(super) fn update_troublemakers(
         &mut self,
         now: Instant,
         ejected: impl Iterator<Item = EjectedBackend>,
     ) {
         for ejection in ejected {
-            // Silence is left out, because packet loss causes it as well.
+            // Ejections for unanswered packets are not blamed on the client, because packet loss
+            // causes them as well.
             let is_inducible = matches!(
                 ejection.cause,
                 EjectionCause::Stalled | EjectionCause::ServerErrors

@@ -35,29 +35,29 @@ pub struct FirstPacket {
 /// How a packet reaches the node of its receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// From a pod of the same node, or from the node itself.
+    /// The packet comes from a pod on the receiver's node, or from that node itself.
     SameNode,
-    /// Through a tunnel.
+    /// The packet arrives through a tunnel from another node.
     Tunnel {
         /// Address of the sender's node, where the tunnel begins.
         source: Address,
         /// Identity of the sender in the tunnel header.
         identity: u32,
     },
-    /// Through the network between the nodes, without a tunnel.
+    /// The packet arrives over the network between the nodes, without a tunnel.
     Underlay,
 }
 
 /// How a packet leaves the sender's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// To the node itself or one of its pods.
+    /// The packet is delivered to the sender's own node or one of its pods.
     SameNode,
-    /// To the tunnel that ends at this address.
+    /// The packet is sent through the tunnel that ends at this address.
     Tunnel(Address),
-    /// To another node, without a tunnel.
+    /// The packet is routed directly to another node, without a tunnel.
     Direct,
-    /// To an address outside of the mesh, or to the address of another node.
+    /// The packet goes to an address outside the mesh, or to the IP of another node.
     Outside,
 }
 
@@ -299,7 +299,8 @@ pub(super) fn service_at(
     };
 
     match maps.service(&key) {
-        // This address stands for all nodes. A client that uses it means its own host.
+        // In a node port key, the wildcard address stands for all nodes. A client that connects to
+        // this address means its own host.
         Some(_) if key.is_node_port() => None,
         Some(service) => Some(service),
         None if ports.node_ports.contains(port) => {

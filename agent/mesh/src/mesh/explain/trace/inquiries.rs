@@ -1,4 +1,5 @@
-//! Evaluates the policies of this node for an [inquiry](crate::services::outliers::inquiries).
+//! Evaluates this node's policies for an [inquiry](crate::services::outliers::inquiries), which
+//! asks whether a policy explains why a backend does not answer a client.
 
 use std::net::IpAddr;
 
@@ -17,7 +18,8 @@ pub enum PolicyFinding {
     Allowed,
     /// The backend and its policies are on this other node.
     Elsewhere(NodeRef),
-    /// The backend is outside of the mesh, or the node that asks may not speak for the client.
+    /// The result is unknown, because the backend is outside the mesh or the requesting node is not
+    /// allowed to ask about this client.
     Unknown,
 }
 

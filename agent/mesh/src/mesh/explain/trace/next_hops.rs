@@ -19,7 +19,7 @@ pub struct NextHop {
     pub step: Step,
     /// The pod that stands for the Gateway on this node. `None` for the route of a service.
     pub gateway: Option<NamespacedName>,
-    /// `None` if the traffic ends at the route.
+    /// The service port that the route forwards to, or `None` if the traffic ends at the route.
     pub backend: Option<BackendPort>,
     /// The traced request as the backend receives it, such as `GET http://web/admin`.
     pub request: Option<String>,

@@ -30,7 +30,7 @@ pub struct MissingRule {
     pub port: u16,
 }
 
-/// The other side of a [`MissingRule`].
+/// The peer that a suggested [`MissingRule`] would allow traffic from or to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MissingPeer {
     Pods {
@@ -42,7 +42,8 @@ pub enum MissingPeer {
 }
 
 impl Mesh {
-    /// Returns the step at which a fence stops the connection, if there is one.
+    /// Returns a failed trace step if the connection is blocked by a fence, which isolates a pod
+    /// from nodes that may still attribute its address to an earlier pod.
     fn fence_step(
         &self,
         pod: &NamespacedName,
