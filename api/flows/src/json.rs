@@ -1,4 +1,4 @@
-//! Flows as JSON.
+//! Formats flows as JSON.
 
 use landbridge_api::hubble::DESCRIPTORS;
 use landbridge_api::hubble::observer::GetFlowsResponse;
@@ -26,7 +26,7 @@ impl Default for FlowJson {
 impl FlowJson {
     /// Converts the protobuf-encoded flow of `response` to JSON. Returns `None` if it is malformed.
     pub fn encode(&self, response: &GetFlowsResponse, encoded: &[u8]) -> Option<Value> {
-        // Hubble keeps the names of fields, such as `node_name`.
+        // Hubble's JSON output uses the original protobuf field names, such as `node_name`.
         let options = SerializeOptions::new().use_proto_field_name(true);
         let flow = DynamicMessage::decode(self.0.clone(), encoded).ok()?;
         let flow = flow

@@ -58,7 +58,7 @@ pub const MAX_NEWEST: u64 = 2000;
 /// A server with flows: an agent, or the relay of a cluster.
 #[derive(Clone)]
 pub struct FlowServer {
-    /// `<cluster>/<node>`, or the name of the cluster.
+    /// The server name: `<cluster>/<node>` for an agent, or the cluster name for a relay.
     pub name: String,
     /// Whether the server is a relay for several nodes, whose states it reports itself.
     pub is_relay: bool,
@@ -68,13 +68,15 @@ pub struct FlowServer {
     pub check: Option<ResponseCheck>,
 }
 
-/// Changes a response, or returns why it is refused.
+/// A function that sanitizes a response from an untrusted server, or returns why the response is
+/// rejected.
 pub type ResponseCheck = Arc<dyn Fn(&mut GetFlowsResponse) -> Result<(), String> + Send + Sync>;
 
 /// Returns the current list of servers. In follow mode, it is called periodically.
 pub type FlowServers = Arc<dyn Fn() -> Vec<FlowServer> + Send + Sync>;
 
-/// Returns the responses of all servers for a client. The number of flows is that of the request in total.
+/// Merges the flow responses of all servers into one stream. The number of flows in the request
+/// applies to all servers together.
 ///
 /// `metadata` is sent to all servers.
 pub fn merged_flows(
@@ -94,14 +96,15 @@ struct MergedFlows {
     metadata: MetadataMap,
     started_at: SystemTime,
     known: BTreeMap<Server, ServerState>,
-    /// The next event of each server that has no item in `order`.
+    /// The pending stream event of each server that has no flow buffered in `order`.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     order: TimeOrder<Head>,
-    /// The newest flows so far, while servers send those from before the request.
+    /// The most recent flows received so far, buffered while the servers send flows that predate
+    /// the request.
     newest: Option<Newest<GetFlowsResponse>>,
     peer_limits: PeerLimits,
     ready: VecDeque<Result<GetFlowsResponse, Status>>,
-    /// Number of flows that the client still gets.
+    /// The number of flows that may still be sent to the client.
     remaining: u64,
     retry_at: Instant,
     changes: StateChanges,
@@ -140,7 +143,8 @@ enum Event {
 /// Server state changes that have not been sent to the client yet.
 #[derive(Default)]
 struct StateChanges {
-    /// Number of servers that have not answered yet. Changes are sent when there is none.
+    /// The number of servers that have not answered the request yet. State changes are sent to the
+    /// client when it reaches zero.
     opening: usize,
     connected: Vec<String>,
     /// The names of failed servers, grouped by state and reason.
@@ -174,7 +178,7 @@ impl MergedFlows {
         merged
     }
 
-    /// Returns the next response. `None` at the end.
+    /// Returns the next merged response, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Result<GetFlowsResponse, Status>> {
         loop {
             if let Some(response) = self.ready.pop_front() {
@@ -286,7 +290,8 @@ impl MergedFlows {
             None => self.read(expected, stream),
         }
 
-        // A server whose buffer is never empty must not hide the others.
+        // Poll the other servers too, so that a server whose buffer is never empty cannot starve
+        // them.
         if let Some(Some(event)) = self.events.next().now_or_never() {
             self.handle(event, Instant::now());
         }
@@ -384,7 +389,7 @@ impl MergedFlows {
         }
     }
 
-    /// Sends a flow, or keeps it while newer ones may replace it.
+    /// Sends a flow to the client, or buffers it while newer flows may still displace it.
     fn accept(&mut self, flow: GetFlowsResponse, sort_time: SystemTime, is_of_peer: bool) {
         if self.request.follow && sort_time > self.started_at {
             self.send_newest();

@@ -1,4 +1,4 @@
-//! Reads the traffic of several servers as one stream.
+//! Merges the traffic statistics of several servers into one stream.
 //!
 //! ```text
 //! server ─► stream ─┐
@@ -28,9 +28,11 @@ use crate::{FlowServer, FlowServers, TrafficTotals};
 use landbridge_api::traffic::traffic_client::TrafficClient;
 use landbridge_api::traffic::{WatchRequest, WatchResponse};
 
-/// Maximum number of edges in a response. Each edge takes a few hundred bytes.
+/// The maximum number of edges in a response. An edge describes the traffic between two workloads,
+/// and takes a few hundred bytes.
 const MAX_EDGES: usize = 5000;
-/// Maximum number of edges from all peers in a response. The rest is reserved for this cluster.
+/// The maximum number of edges (traffic between two workloads) that all connected clusters may
+/// contribute to a response. The rest is reserved for this cluster.
 const MAX_PEER_EDGES: usize = MAX_EDGES / 2;
 /// How long a response waits for late servers.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -38,7 +40,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const FIRST_PATIENCE: Duration = Duration::from_millis(400);
 /// The wait for a relay is longer by this factor, because a relay first waits for its own servers.
 const RELAY_FACTOR: u32 = 2;
-/// Longest time without a response, if no server sends one.
+/// The maximum time between two merged responses if no server sends any data.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 /// Minimum time between two responses, so that a server with a wrong clock causes no extra response.
 const MIN_INTERVAL: Duration = Duration::from_millis(1500);
@@ -49,7 +51,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of responses from one peer that are merged into a response. A peer normally sends
 /// one response per interval, and the limit bounds memory use.
 const MAX_PEER_RESPONSES: u32 = 8;
-/// Number of responses after which a silent server is missing.
+/// The number of merged responses without data from a server after which the server is reported as
+/// missing.
 const MAX_MISSED: u32 = 2;
 
 /// Returns the traffic of all servers, one response for each interval.
@@ -79,10 +82,11 @@ struct MergedTraffic {
     known: BTreeMap<ServerName, ServerState>,
     /// The number of servers that are relays of connected clusters.
     peers: usize,
-    /// The next event of each server with a stream.
+    /// The pending event of each server's response stream.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     totals: TrafficTotals,
-    /// The interval that peers report. It counts only if no other server has sent.
+    /// The interval length that connected clusters report. It is used only if no other server has
+    /// sent data.
     peer_interval_millis: u32,
     /// When the first data for the next merged response arrived.
     begun_at: Option<Instant>,
@@ -100,7 +104,8 @@ struct ServerState {
     has_sent: bool,
     /// For a peer, the number of responses received since the last merged response.
     received: u32,
-    /// For a peer, the number of edges accepted since the last merged response.
+    /// For a connected cluster, the number of traffic graph edges accepted since the last merged
+    /// response.
     edges: usize,
     /// The number of consecutive merged responses without data from this server.
     missed: u32,
@@ -187,7 +192,7 @@ impl MergedTraffic {
         }
     }
 
-    /// Returns when the response is sent if nothing else happens.
+    /// Returns when the next merged response is due if no further server event arrives.
     fn due_at(&self) -> Instant {
         let earliest = self
             .last_sent_at

@@ -108,7 +108,7 @@ impl FlowText {
         humantime::format_rfc3339_millis(time(response)).to_string()
     }
 
-    /// Formats the flow as one line. `response` is its envelope.
+    /// Formats the flow as one line. `response` is the message that contained the flow.
     pub fn line(&self, response: &GetFlowsResponse, shows_node: bool) -> String {
         let Self {
             source,

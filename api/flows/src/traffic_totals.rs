@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchResponse, Workload};
 
-/// Maximum number of edges. Further edges are omitted, because connected clusters are not trusted.
+/// The maximum number of edges, each of which describes the traffic between two workloads. Further
+/// edges are omitted, because connected clusters are not trusted.
 const MAX_EDGES: usize = 50_000;
 /// Maximum number of policies listed for each drop reason of an edge.
 const MAX_POLICIES: usize = 10;
@@ -14,7 +15,7 @@ const MAX_REASONS: usize = 100;
 /// Maximum number of missing nodes that are listed by name.
 const MAX_MISSING: usize = 1000;
 
-/// The traffic of an interval so far.
+/// The sum of the traffic that nodes have reported so far for one interval.
 #[derive(Clone, Debug, Default)]
 pub struct TrafficTotals {
     interval_millis: u32,
@@ -128,7 +129,8 @@ impl TrafficTotals {
         }
     }
 
-    /// Returns the sums, with the most important edges first and at most `max_edges` of them.
+    /// Returns the traffic totals as at most `max_edges` edges between workloads, with the most
+    /// important edges first.
     ///
     /// The nodes of a reporting cluster count the connections of their own pods. To avoid counting
     /// these connections twice, the edges that the destination has counted for them are left out.
@@ -159,17 +161,17 @@ impl TrafficTotals {
         }
     }
 
-    /// Names a node or a cluster whose traffic is missing.
+    /// Records that the traffic of a node or a cluster is missing from the totals.
     pub fn add_missing(&mut self, name: &str) {
         self.missing_nodes.insert(name.to_owned());
     }
 
-    /// Adds clusters whose nodes have reported.
+    /// Records the clusters whose nodes have reported their traffic.
     pub fn add_reporting(&mut self, clusters: &[String]) {
         self.reporting_clusters.extend(clusters.iter().cloned());
     }
 
-    /// Moves drops to the edge of the service that was called.
+    /// Attributes the dropped packets between two workloads to the service that the source called.
     ///
     /// Only the node of the source knows the service, but the node of the destination may drop the packets.
     fn assign_drops_to_services(&mut self) {
@@ -254,8 +256,9 @@ impl RequestTotals {
         add_buckets(&mut self.durations, &requests.durations);
     }
 
-    /// Adds the requests of an edge without counting any twice. If both sides have seen the
-    /// requests, the durations measured by the client are used.
+    /// Adds the requests between two workloads without counting any request twice. If both the
+    /// client and the server have reported the requests, the durations measured by the client are
+    /// used.
     pub fn add_edge(&mut self, Edge { sent, received, .. }: &Edge) {
         if let Some(requests) = sent.as_ref().or(received.as_ref()) {
             self.add(requests);
@@ -338,7 +341,7 @@ fn rank(edge: &Edge) -> impl Ord + '_ {
 #[must_use]
 pub fn latency_bound(micros: u32) -> u32 {
     let micros = micros.max(1);
-    // All numbers with up to 5 significant bits are bounds.
+    // Every number with at most 5 significant bits is the upper bound of a histogram bucket.
     let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);
     micros.checked_next_multiple_of(unit).unwrap_or(u32::MAX)
 }

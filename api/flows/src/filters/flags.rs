@@ -1,4 +1,5 @@
-//! The flags, and how their values become conditions.
+//! Defines the command-line flags that filter flows, and converts their values to filter
+//! conditions.
 
 use std::str::FromStr;
 
@@ -17,7 +18,8 @@ pub(super) type Outcome = Result<(), String>;
 /// How the value of a flag changes a filter.
 pub(super) enum Condition {
     Flow(fn(&mut FlowFilter, &str) -> Outcome),
-    /// A condition for the source and one for the destination. Three flags have it: `--pod`, `--from-pod`, `--to-pod`.
+    /// A condition that can apply to the source or the destination of a flow. It results in three
+    /// flags, such as `--pod`, `--from-pod` and `--to-pod`.
     Side {
         source: fn(&mut FlowFilter, &str) -> Outcome,
         destination: fn(&mut FlowFilter, &str) -> Outcome,
@@ -32,9 +34,10 @@ pub(super) struct Flag {
     /// The flag names for either side, the source and the destination. Unused names are empty.
     names: Names,
     pub(super) short: Option<char>,
-    /// Name of the value. Empty if the flag takes none.
+    /// The placeholder for the flag's value in the help text. It is empty if the flag takes no
+    /// value.
     pub(super) value: &'static str,
-    /// The value if the user gives none.
+    /// The value that is used if the flag is given without a value.
     pub(super) implied: Option<&'static str>,
     /// The help text. For a source or destination flag, it completes "Show flows from or to …".
     help: &'static str,
@@ -155,7 +158,8 @@ fn side_flags() -> Vec<Flag> {
     ]
 }
 
-/// Flags for the flow itself.
+/// Returns the flags that filter by properties of the whole flow instead of its source or
+/// destination.
 fn flow_flags() -> Vec<Flag> {
     vec![
         flow(

@@ -9,7 +9,7 @@ use super::flags::Outcome;
 pub(super) struct Namespaces(pub(super) Vec<String>);
 
 impl Namespaces {
-    /// Limits the source to these namespaces.
+    /// Restricts a filter to flows whose source is in one of these namespaces.
     pub(super) fn limit_source(&self, filter: &mut FlowFilter) -> Outcome {
         self.limit(&mut filter.source_pod, &mut filter.source_service)
     }
@@ -29,7 +29,7 @@ impl Namespaces {
         self.qualify_all([pods, services])
     }
 
-    /// Adds the namespaces to the names on both sides.
+    /// Prefixes the source and destination pod and service names in a filter with these namespaces.
     pub(super) fn qualify_names(&self, filter: &mut FlowFilter) -> Outcome {
         self.qualify_all([&mut filter.source_pod, &mut filter.source_service])?;
         self.qualify_all([&mut filter.destination_pod, &mut filter.destination_service])

@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 use super::{MAX_NEWEST, PATIENCE};
 use landbridge_api::hubble::observer::GetFlowsRequest;
 
-/// How long new flows of this cluster wait for older ones of a peer.
+/// How long new flows of this cluster are held back to wait for older flows from a connected
+/// cluster.
 const MAX_LAG: Duration = Duration::from_secs(2);
 /// How long a peer may stay silent when the client is not in follow mode. It is also the peer's
 /// total deadline if the client requests at most `MAX_NEWEST` flows.
@@ -16,7 +17,7 @@ const MAX_LAG: Duration = Duration::from_secs(2);
 /// The timeout is longer than the time that the peer itself waits for one of its nodes.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The limits of all peers for one request.
+/// The limits that apply to all connected clusters during one flow request.
 pub(super) struct PeerLimits {
     /// The time until which peers may send flows from before the request.
     history_until: SystemTime,
@@ -46,7 +47,7 @@ impl PeerLimits {
         }
     }
 
-    /// Whether a peer should have ended its stream.
+    /// Whether the deadline by which connected clusters must end their flow streams has passed.
     pub(super) fn is_overdue(&self, now: SystemTime) -> bool {
         self.deadline.is_some_and(|deadline| now > deadline)
     }

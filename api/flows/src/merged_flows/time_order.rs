@@ -17,7 +17,7 @@ pub(super) struct TimeOrder<T> {
     expected: BTreeSet<(Instant, Server)>,
 }
 
-/// The wait for the next item of a server.
+/// A handle that represents a pending wait for the next item from a server.
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     pub(super) server: Server,
@@ -30,7 +30,7 @@ pub(super) enum Next<T> {
     Item(Server, T),
     /// No item can be released before this deadline, unless an expected item arrives.
     Wait(Instant),
-    /// There is no item.
+    /// No item from any server is buffered.
     Idle,
 }
 

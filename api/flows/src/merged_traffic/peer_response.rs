@@ -57,7 +57,7 @@ fn remove_foreign_measurements(peer: &str, edge: &mut Edge) {
     }
 }
 
-/// Limits every count of an edge to [`MAX_COUNT`].
+/// Limits every counter of an edge (the traffic between two workloads) to [`MAX_COUNT`].
 fn clamp_counts(edge: &mut Edge) {
     let requests = edge
         .sent
@@ -85,7 +85,7 @@ fn clamp_counts(edge: &mut Edge) {
     }
 }
 
-/// Whether a node of `peer` can have reported the edge.
+/// Whether a node in the cluster `peer` can have reported this traffic between two workloads.
 fn may_report(peer: &str, edge: &Edge) -> bool {
     let is_in_peer =
         |side: &Option<Workload>| side.as_ref().is_some_and(|side| side.cluster == peer);
