@@ -1,10 +1,11 @@
-//! The checks of a cluster. Each has a code, which is the same in `clusterctl`, in logs and in documents.
+//! Defines the diagnostic checks of a cluster. Each check has a code, which is the same in
+//! `clusterctl`, in logs and in the documentation.
 //!
 //! An apiserver reports problems with the code of the failed check. `clusterctl explain CODE` prints the text below.
 
 use std::fmt;
 
-/// A part of a cluster that checks belong to, in the order of a report.
+/// The part of a cluster that a diagnostic check covers. Reports list the parts in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     ControlPlane,
@@ -28,13 +29,13 @@ impl fmt::Display for Part {
     }
 }
 
-/// A check.
+/// A diagnostic check of a cluster, with its code and the texts that explain it to users.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Check {
     /// The code of the check, such as `M0102`. The meaning of a code never changes.
     pub code: &'static str,
     pub part: Part,
-    /// The healthy state, as a sentence.
+    /// A sentence that describes the state of the cluster when the check passes.
     pub healthy: &'static str,
     /// What a failure means for traffic, its usual causes, and what to do.
     pub explanation: &'static str,

@@ -1,10 +1,10 @@
-//! Which faults are valid. The apiserver and the agents check the same rules.
+//! Validates fault injection requests. The apiserver and the agents apply the same rules.
 
 use crate::faults::fault::Target;
 use crate::faults::{Direction, Effect, Fault, InjectRequest, Remote};
 
-/// The maximum lease duration. It also bounds the deadline in the kernel, so that no fault outlives
-/// its drill for long.
+/// The maximum lease duration of an injected fault. It also bounds the fault's deadline in the
+/// kernel, so that no fault outlives its drill for long.
 pub const MAX_LEASE_MILLIS: u32 = 60_000;
 /// The value of [`Effect::loss`] that loses all packets.
 pub const ALL: u32 = 1000;
@@ -12,7 +12,7 @@ const MAX_DELAY_MILLIS: u32 = 10_000;
 const MAX_ID_LEN: usize = 63;
 
 impl InjectRequest {
-    /// Validates the request and returns its fault.
+    /// Validates the request and returns the fault to inject.
     ///
     /// # Errors
     /// A sentence for the user that says which field is wrong.
@@ -43,7 +43,7 @@ impl Fault {
             None => Err(
                 "the fault has no target; name a cluster, or the leader of the store".to_owned(),
             ),
-            // It has one effect only.
+            // A fault that targets the store leader supports only one effect, which is total loss.
             Some(Target::StoreLeader(_)) => match &self.effect {
                 None
                 | Some(Effect {

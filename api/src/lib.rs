@@ -34,7 +34,8 @@ mod generated {
 pub mod hubble {
     pub use crate::generated::{flow, observer, peer, relay};
 
-    /// The definitions of these messages, for their form in JSON (a `FileDescriptorSet`).
+    /// The protobuf descriptors of the Hubble messages (a `FileDescriptorSet`), which are needed to
+    /// convert the messages to JSON.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hubble.descriptors"));
 }
 
@@ -43,7 +44,7 @@ pub mod hubble {
 /// After the TLS handshake, it sends a token and a line break. The apiserver answers with a line: [`login::ACCEPTED`], or the reason
 /// for its refusal. HTTP/2 follows.
 pub mod login {
-    /// The port on 127.0.0.1 in the apiserver's pod.
+    /// The login port, on which the apiserver listens at 127.0.0.1 in its pod.
     pub const PORT: u16 = 2392;
     /// Users who may create tokens of this service account are administrators of Landbridge.
     pub const ADMIN_ACCOUNT: &str = "landbridge-admin";

@@ -1,4 +1,5 @@
-//! The CRDs of Cilium's kinds that Landbridge reads. A cluster may have Cilium's own ones instead.
+//! Provides the CRDs for the Cilium resource kinds that Landbridge reads. A cluster may have
+//! Cilium's own CRDs installed instead.
 
 use serde_json::Value;
 
@@ -9,7 +10,8 @@ pub const POLICY_CRDS: [&str; 3] = [
     include_str!("../../deploy/crds/cilium.io_ciliumcidrgroups.yaml"),
 ];
 
-/// Says which supported fields Kubernetes removes from objects, because another CRD lacks them. Both are whole objects.
+/// Describes the supported fields that Kubernetes removes from objects because the CRD `other`
+/// lacks them. `ours` and `other` are both complete CRD objects.
 pub fn lacking_fields(ours: &Value, other: &Value) -> Option<String> {
     const MAX_NAMES: usize = 5;
     let used = ours["spec"]["versions"][0]["name"].as_str()?;
@@ -28,7 +30,8 @@ pub fn lacking_fields(ours: &Value, other: &Value) -> Option<String> {
     };
     let mut missing = Vec::new();
     compare(&schema(ours)?, &other, "", &mut missing);
-    // These are the same as in `spec`. Cilium leaves out what a rule cannot deny.
+    // Do not report the fields under `specs`, which repeat the fields under `spec`. Cilium's CRDs
+    // also omit the fields that a deny rule cannot use.
     missing.retain(|path| {
         !path.starts_with("specs[")
             && !path.contains("Deny[")
