@@ -85,7 +85,8 @@ use crate::store::{LocalRecords, StoreMembers, StoreSpace};
 /// How long running calls may take to finish when the apiserver stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the key files are compared with the peers. A change of the peers also triggers a check.
+/// How often the client key files on disk are checked for keys of clusters that are no longer
+/// peers. Adding or removing a peer also triggers a check.
 const KEYS_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const ENDPOINTS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -97,7 +98,7 @@ pub struct AdminContext {
     /// Client for records that only the publisher writes. The store rejects its writes once this
     /// replica has lost the publisher lock.
     pub publishers_store: KvClient,
-    /// The stores of all replicas.
+    /// The members of the replicated store, one per apiserver replica.
     pub members: StoreMembers,
     pub records: LocalRecords,
     pub objects: LatestObjects,
@@ -114,7 +115,8 @@ pub struct AdminContext {
     pub connect_lock: Mutex<()>,
 }
 
-/// Returns all services of the API, with the flow relay. Its streams end when `stop` is cancelled.
+/// Returns all gRPC services of the admin API, including the flow relay. Their response streams end
+/// when `stop` is cancelled.
 async fn routes(context: &Arc<AdminContext>, relay: &Relay, stop: &CancellationToken) -> Routes {
     let mut routes = relay.local_routes(stop).await;
     routes
@@ -124,7 +126,8 @@ async fn routes(context: &Arc<AdminContext>, relay: &Relay, stop: &CancellationT
     routes.routes()
 }
 
-/// Serves the API at its sockets, and at its port if it has one, until `stop` is cancelled.
+/// Serves the admin API on its Unix sockets, and on its TCP port if one is configured, until `stop`
+/// is cancelled.
 ///
 /// # Errors
 /// If a server fails.
@@ -231,7 +234,8 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
     }
 }
 
-/// Deletes peers and readers that were not confirmed in time, and completes shifts of traffic, until the future is dropped.
+/// Deletes unconfirmed peers and readers (clusters with read access) at their deadline, and
+/// finalizes gradual traffic shifts that have ended. Runs until the future is dropped.
 pub async fn remove_expired(context: Arc<AdminContext>) {
     let mut ticks = interval(EXPIRY_CHECK_INTERVAL);
     let mut key_checks = interval(KEYS_CHECK_INTERVAL);
@@ -268,7 +272,7 @@ pub async fn remove_expired(context: Arc<AdminContext>) {
             warn!(error = chain(&error), "cannot set the node CIDRs of a peer");
         }
 
-        // Every replica does this, because each replica has its own key files.
+        // Every replica removes abandoned keys, because each replica has its own key files.
         if checks_keys && let Err(error) = context.remove_abandoned_keys(now) {
             warn!(error = chain(&error), "cannot remove keys of former peers");
         }

@@ -1,4 +1,4 @@
-//! Copies of the records that cannot be computed again, outside of the store.
+//! Backs up the store records that cannot be recomputed, by keeping copies outside of the store.
 //!
 //! ```text
 //! store: identities, peers, allocations ── after each change ──► copies: files or Kubernetes objects
@@ -45,11 +45,12 @@ use self::rebuild::Gate;
 use crate::peers::PeerStates;
 use crate::store::users::Admission;
 
-/// Changes are collected for this time before they are copied.
+/// How long record changes are batched before they are backed up.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// How often a replica checks whether another one has restored the store.
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How often all copies are compared with the store. Others may delete or change them.
+/// How often the whole backup is compared with the store, because other programs may delete or
+/// change the backup.
 const AUDIT_INTERVAL: Duration = Duration::from_mins(10);
 /// Maximum number of errors that a failed backup reports.
 const MAX_REPORTED_ERRORS: usize = 3;
@@ -79,7 +80,7 @@ pub struct Backup {
     revision: i64,
 }
 
-/// Problems of the copies and of a rebuild, for the status.
+/// The problems of the backup and of a store rebuild, as shown in the cluster status.
 #[derive(Clone, Debug)]
 pub struct BackupState {
     copy_error: watch::Receiver<Option<String>>,
@@ -87,11 +88,11 @@ pub struct BackupState {
 }
 
 impl Backup {
-    /// Fills `store` from the copies if it has lost its data. With several replicas, the leader of the store does
-    /// that, and the others wait.
+    /// Fills `store` from the backup if it has lost its data. With several replicas, the store
+    /// leader restores the data while the other replicas wait.
     ///
-    /// `is_new_cluster`: the cluster has never run, so that there was no data. `may_be_old`: no other replica has newer
-    /// records than this one.
+    /// `is_new_cluster` means that the cluster has never run, so there was no data to lose.
+    /// `may_be_old` means that no other replica has newer records than this replica.
     ///
     /// # Errors
     /// If the copies cannot be read, or the store does not respond.
@@ -140,12 +141,13 @@ impl Backup {
         })
     }
 
-    /// The users that the store may admit.
+    /// Returns a receiver that tells which kinds of users may currently connect to the store.
     pub fn admission(&self) -> watch::Receiver<Admission> {
         self.admission.subscribe()
     }
 
-    /// Copies records in `tasks` while this replica is the publisher, and admits users to the store.
+    /// Starts the `tasks` that back up records while this replica is the publisher, and that open
+    /// the store to its users.
     pub fn start(
         self,
         writers: Writers,
@@ -197,7 +199,7 @@ impl Backup {
 }
 
 impl BackupState {
-    /// A state without problems.
+    /// Returns a backup state that reports no problems.
     #[cfg(test)]
     pub(crate) fn complete() -> Self {
         let (_, none) = watch::channel(None);
@@ -225,17 +227,18 @@ impl BackupState {
     }
 }
 
-/// Copies records after each change.
+/// The task that backs up store records after each change.
 struct Copier {
     store: KvClient,
     cluster: ClusterName,
     copies: Copies,
-    /// The last error, for the status.
+    /// The last backup error, which the cluster status shows.
     error: watch::Sender<Option<String>>,
 }
 
 impl Copier {
-    /// Copies to files, which each replica has, or to Kubernetes objects while this replica is the publisher.
+    /// Runs the backup. Every replica writes its own backup files, but only the publisher writes a
+    /// backup to Kubernetes objects.
     async fn run(self, mut is_publisher: watch::Receiver<bool>) -> anyhow::Result<()> {
         if matches!(self.copies, Copies::Files(_)) {
             self.copy().await;
@@ -256,7 +259,7 @@ impl Copier {
         std::future::pending().await
     }
 
-    /// Copies until the records are no longer watched.
+    /// Backs up changed records until the store watches end.
     async fn copy(&self) {
         let mut documents = Documents::new(&self.cluster);
         let mut lists_to_read = BTreeSet::from(documents.prefixes());
@@ -274,7 +277,8 @@ impl Copier {
         let mut backoff = Backoff::default();
 
         loop {
-            // Copies of an incomplete list would lack records.
+            // Wait until every prefix has been listed, because the backup would otherwise lack
+            // records.
             let is_complete = lists_to_read.is_empty();
             tokio::select! {
                 event = events.next() => {
@@ -298,7 +302,8 @@ impl Copier {
         }
     }
 
-    /// Compares the documents with their copies, and marks the differing documents as outdated.
+    /// Compares each document (a group of store records) with its backup, and marks the documents
+    /// that differ as outdated.
     async fn audit(&self, documents: &mut Documents) {
         match self.copies.read().await {
             Ok(copies) => documents.compare(&copies),
@@ -352,7 +357,7 @@ fn apply_event(
     }
 }
 
-/// The events of a feed as a stream, each with the feed's prefix.
+/// Converts a store watch into a stream of events, each tagged with the watched key prefix.
 fn events(feed: Feed, prefix: String) -> impl Stream<Item = (String, FeedEvent)> + Send {
     stream::unfold((feed, prefix), |(mut feed, prefix)| async {
         let event = feed.next().await?;
@@ -377,7 +382,8 @@ impl Copies {
         }
     }
 
-    /// Shows the states of peers in their `MeshPeer` objects, until the future is dropped.
+    /// Writes the connection state of each peer to its `MeshPeer` object, until the future is
+    /// dropped.
     ///
     /// # Errors
     /// Never.
@@ -392,7 +398,7 @@ impl Copies {
         std::future::pending().await
     }
 
-    /// Fills an empty store from the copies. For a new cluster, only checks that there are no copies.
+    /// Fills an empty store from the backup. For a new cluster, only checks that no backup exists.
     async fn restore_records(
         &self,
         store: &KvClient,
@@ -436,7 +442,7 @@ impl Copies {
         }
     }
 
-    /// Writes all outdated documents.
+    /// Writes every document (a group of store records) whose backup is outdated.
     ///
     /// # Errors
     /// Returns the first few errors. A document that cannot be written does not block other documents.

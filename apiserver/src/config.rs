@@ -475,7 +475,7 @@ pub enum ObjectSource {
     /// A directory of manifests.
     Manifests(PathBuf),
     Kubernetes {
-        /// `None` for the service account of this pod.
+        /// Path of the kubeconfig file, or `None` to use the service account of this pod.
         kubeconfig: Option<PathBuf>,
         /// Namespace for copies of the cluster's CA, keys and identities.
         namespace: String,
@@ -496,16 +496,16 @@ pub struct Config {
     pub listen: SocketAddr,
     /// URLs of the store, `https://<host>:<port>`.
     pub advertise: Vec<String>,
-    /// `None` if this is the only replica.
+    /// The list of apiserver replicas, or `None` if this is the only replica.
     pub replicas: Option<Replicas>,
     /// Whether Kubernetes places the replicas. If so, `replicas` only lists this replica until the other
     /// replicas are discovered at startup.
     pub is_placed: bool,
-    /// `None` if the store is embedded.
+    /// The settings of the external etcd, or `None` if the store is embedded.
     pub etcd: Option<EtcdOptions>,
     /// Removes the other replicas from the store's cluster.
     pub force_new_cluster: bool,
-    /// Where agents get certificates.
+    /// The listen address at which agents request their certificates.
     pub certificate_listen: Option<SocketAddr>,
     /// The maximum validity of all certificates except the CA certificate.
     pub certificate_validity: Option<Duration>,
@@ -545,7 +545,7 @@ impl Config {
                 .is_some_and(|replicas| replicas.others().next().is_some())
     }
 
-    /// Returns what the records of the cluster depend on, besides its objects.
+    /// Returns the cluster settings that affect the published records.
     pub fn facts(&self) -> ClusterFacts {
         let replicas = self.replicas.as_ref();
         ClusterFacts {

@@ -23,7 +23,7 @@ use crate::publish::PublisherState;
 use crate::store::{RecordView, StoreMembers, StoreSpace};
 use landbridge_kvstore_peers::state::PeerState;
 
-/// Where the values come from.
+/// The apiserver state from which metric values are read.
 #[derive(Debug)]
 pub(crate) struct MetricSources {
     pub(crate) store: StoreMembers,

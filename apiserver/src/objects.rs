@@ -20,7 +20,7 @@ mod kinds;
 pub(crate) mod label_keys;
 pub mod load_balancer_pool;
 
-// One folder for each kind. `kinds` has their table.
+// Each Kubernetes kind has its own module. The `kinds` module lists all kinds in a table.
 mod cidr_group;
 pub mod endpoint_slice;
 pub mod gateway;
@@ -213,7 +213,7 @@ pub struct ObjectId {
 }
 
 impl ObjectId {
-    /// `namespace` is `None` for kinds without a namespace.
+    /// Creates an object ID. `namespace` is `None` for cluster-scoped kinds.
     pub fn new(kind: &str, namespace: Option<&str>, name: &str) -> Self {
         Self {
             kind: kind.to_owned(),

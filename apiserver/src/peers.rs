@@ -67,7 +67,8 @@ use landbridge_kvstore_schema::Addresses;
 
 /// Timeout of one request to a peer's store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often watchers are checked and a failed purge is retried.
+/// How often the tasks that watch peers are checked, and a failed deletion of a former peer's
+/// records is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
@@ -140,7 +141,8 @@ async fn watch_peers(
             bail!(PEERS_NOT_WATCHED)
         };
 
-        // Before the watchers write, they have to know which peer has which node address.
+        // Before the peer watchers write to the store, they have to know which peer owns each node
+        // IP.
         let starts_to_write = *is_publisher.borrow_and_update() && !*watchers.may_write.borrow();
         if starts_to_write {
             watchers.read_node_owners(&latest_peers.records).await;
@@ -176,7 +178,8 @@ struct PeerWatchers {
     direct: DirectRecords,
     clusters: Arc<AddressesByCluster>,
     node_owners: Arc<NodeOwners>,
-    /// The peers for which rules and owners were computed. `None` if they have to be computed again.
+    /// The peers for which the record admission rules and node IP owners were last computed. `None`
+    /// if they have to be computed again.
     peers: Option<Arc<Records<ClusterName, Peer>>>,
     /// Whether the watchers write to the local store.
     may_write: watch::Sender<bool>,
@@ -202,7 +205,8 @@ impl Drop for RunningWatcher {
 }
 
 impl PeerWatchers {
-    /// Brings watchers and copies up to date. Without changes, it does little.
+    /// Updates the peer watchers and the copied records to match the configured peers. This is
+    /// cheap if nothing has changed.
     async fn reconcile(
         &mut self,
         peers: &Arc<Records<ClusterName, Peer>>,
@@ -250,7 +254,7 @@ impl PeerWatchers {
         Ok(())
     }
 
-    /// Stops the watchers of former peers, and of those that need another connection.
+    /// Stops the watchers of former peers, and of peers whose connection settings have changed.
     async fn stop_outdated(&mut self, peers: &Records<ClusterName, Peer>) {
         let is_current = |name: &ClusterName, running: &RunningWatcher| {
             peers
@@ -270,13 +274,15 @@ impl PeerWatchers {
                 .remove(&name)
                 .expect("the name is from this map");
             running.task.abort();
-            // After the task has ended, it cannot write records that the purge has just deleted.
+            // Wait for the watcher task to end, so that it cannot rewrite a former peer's records
+            // after they are deleted.
             let _ = (&mut running.task).await;
             self.is_purge_due |= !peers.records.contains_key(&name);
         }
     }
 
-    /// Gives each peer a watcher with current rules. `local` are the addresses of this cluster.
+    /// Ensures that each peer has a watcher with current rules for which records to accept. `local`
+    /// holds the addresses of this cluster.
     fn update_watchers(&mut self, peers: &Records<ClusterName, Peer>, local: Addresses) {
         let clusters = peers
             .records
@@ -523,7 +529,8 @@ impl PeerWatchers {
         }
     }
 
-    /// Deletes the records of clusters that are no longer peers. The next pass retries what failed.
+    /// Deletes the records of clusters that are no longer peers. The next reconciliation retries
+    /// failed deletions.
     async fn purge_former_peers(&mut self, peers: &Records<ClusterName, Peer>) {
         if !self.is_purge_due || !*self.context.is_publisher.borrow() {
             return;
@@ -556,7 +563,8 @@ impl PeerWatchers {
     }
 }
 
-/// The fields that a watcher cannot change while it runs.
+/// Returns the peer settings that cannot change without restarting its watcher: the cluster ID,
+/// endpoints and CA.
 fn connection(peer: &Peer) -> (u16, &[String], &str) {
     (peer.id, &peer.endpoints, &peer.ca_certificate)
 }

@@ -153,12 +153,12 @@ impl Pki {
         self.current().signers.len() == 1
     }
 
-    /// The files of the CA.
+    /// Returns the content of the CA's certificate and key files.
     pub fn files(&self) -> AuthorityFiles {
         self.current().files.clone()
     }
 
-    /// Returns the files with which the replacement of the CA starts.
+    /// Creates a new CA, and returns the CA files for the first step of the replacement.
     ///
     /// # Errors
     /// [`PkiError::Issuing`] if the new CA cannot be created.
@@ -166,17 +166,19 @@ impl Pki {
         self.current().started(&self.cluster, now)
     }
 
-    /// Returns the files with which the new CA signs the certificates of servers.
+    /// Returns the CA files for the replacement step in which the new CA starts to sign server
+    /// certificates.
     pub fn switch_servers(&self) -> AuthorityFiles {
         self.current().switched()
     }
 
-    /// Returns the files with which only the new CA is trusted.
+    /// Returns the CA files for the last replacement step, in which only the new CA is trusted.
     pub fn complete_replacement(&self) -> AuthorityFiles {
         self.current().completed()
     }
 
-    /// Puts `files` into use if they are from a later step of a replacement. Returns whether they are.
+    /// Installs the CA `files` if they are from a later step of a CA replacement. Returns whether
+    /// they were installed.
     ///
     /// # Errors
     /// [`PkiError`] if they are invalid or cannot be written.
@@ -349,7 +351,8 @@ impl Pki {
         self.current().for_servers().sealing_key.seal(name, secret)
     }
 
-    /// Like [`Pki::seal`], for replicas that have the CA in use.
+    /// Encrypts a secret like [`Pki::seal`], but only for replicas that already have the current
+    /// CA.
     ///
     /// # Errors
     /// [`SealError`] if the encryption fails.
@@ -357,7 +360,7 @@ impl Pki {
         self.current().for_clients().sealing_key.seal(name, secret)
     }
 
-    /// Opens the value of the record `name`.
+    /// Decrypts the secret in the store record `name`.
     ///
     /// # Errors
     /// [`SealError::OtherKey`] if the value is damaged, or was sealed for another record or with another CA.

@@ -271,10 +271,11 @@ impl Apiserver {
 struct StatusPort {
     tasks: Tasks,
     addresses: Vec<SocketAddr>,
-    /// Passes when the store serves all records of this cluster.
+    /// The readiness check that passes when the store serves all records of this cluster.
     store_ready: ReadinessCheck,
     has_leader: ReadinessCheck,
-    /// Set once all parts are running. Until then, most metrics are missing.
+    /// The sources of metric values, which are set once all components are running. Until then,
+    /// most metrics are missing.
     metric_sources: Arc<OnceLock<MetricSources>>,
 }
 
@@ -305,7 +306,8 @@ impl StatusPort {
     }
 }
 
-/// Connects the task that places the replicas with the store, which starts later.
+/// The channels between the task that tracks where Kubernetes runs the replicas and the store,
+/// which starts later.
 struct PlacementChannels {
     /// Receives the store's members once the store is running.
     running_store: watch::Sender<Option<StoreMembers>>,

@@ -77,12 +77,12 @@ pub struct StoreOptions {
     pub cluster: ClusterName,
     pub data_dir: PathBuf,
     pub listen: SocketAddr,
-    /// URLs for other clients.
+    /// The URLs at which clients other than this apiserver reach the store.
     pub advertise: Vec<String>,
     pub server_certificate: CertificateFiles,
     /// Client certificate of the apiserver itself.
     pub admin_certificate: CertificateFiles,
-    /// `None` if this is the only replica.
+    /// The settings for replicating the store, or `None` if this is the only replica.
     pub replica: Option<ReplicaOptions>,
 }
 
@@ -97,7 +97,7 @@ impl StoreOptions {
 
 /// The running store, with a client for it.
 pub struct LocalStore {
-    /// `None` with an external etcd.
+    /// The embedded store server, or `None` with an external etcd.
     server: Option<Server>,
     members: StoreMembers,
     address: SocketAddr,
@@ -292,7 +292,7 @@ impl LocalStore {
         })
     }
 
-    /// A client with all permissions.
+    /// Returns a store client with all permissions.
     pub fn client(&self) -> &KvClient {
         &self.client
     }
@@ -356,7 +356,8 @@ fn admin_client(store: SocketAddr, certificate: CertificateFiles) -> anyhow::Res
     })?)
 }
 
-/// Returns the files for a client of a store. `server_name`: see [`landbridge_kvstore_client::TlsFiles`].
+/// Returns the TLS files for a store client. For `server_name`, see
+/// [`landbridge_kvstore_client::TlsFiles`].
 pub fn client_files(
     files: CertificateFiles,
     server_name: Option<String>,
@@ -506,7 +507,8 @@ impl LocalRecords {
     }
 }
 
-/// Grants access to the current readers and nodes, whenever they change.
+/// Updates the store's access rules whenever the local nodes or the clusters with read access
+/// change.
 async fn update_access_rules(
     cluster: &ClusterName,
     mut admission: watch::Receiver<Admission>,
@@ -545,7 +547,8 @@ async fn update_access_rules(
             changed = readers.changed() => changed,
             changed = nodes.changed() => changed,
             changed = revoked.changed() => changed,
-            // Without a sender, the admission is final.
+            // A closed channel is not an error: it means that the kinds of users that may connect
+            // will not change again.
             Ok(()) = admission.changed() => Ok(()),
         };
         if changed.is_err() {

@@ -21,7 +21,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
-/// Services and calls that change nothing, and return no secret.
+/// The gRPC services and methods that change nothing and return no secret, and so are open to
+/// read-only clients.
 const READ_ONLY_CALLS: [&str; 12] = [
     "/landbridge.admin.v1.Admin/DescribeCluster",
     "/landbridge.admin.v1.Admin/GetStatus",
@@ -47,7 +48,7 @@ pub(super) enum Role {
     Administrator,
 }
 
-/// The client of a connection.
+/// The identity of an admin API client, used for authorization and audit logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Caller {
     pub(super) role: Role,

@@ -1,4 +1,4 @@
-//! Passes calls to the agents of this cluster.
+//! Forwards admin API calls to the agents of this cluster.
 
 use std::time::Duration;
 

@@ -65,8 +65,8 @@ impl AdminContext {
         Ok(backends)
     }
 
-    /// Reads the backend addresses of a peer. The records have already passed admission. Unreadable
-    /// records are skipped, as they are by agents.
+    /// Reads the backend addresses of a peer from the local copies of its records, which were
+    /// validated when they were copied. Unreadable records are skipped, as they are by agents.
     ///
     /// `global` maps the shared name of each global service to its name in this cluster.
     async fn services_of(

@@ -40,7 +40,8 @@ use crate::pki::{Certificate, Pki};
 use crate::store::revocation;
 use landbridge_kvstore_schema::Addresses;
 
-/// Default time until an unconfirmed peer or reader is deleted.
+/// Default time to confirm a new connection between clusters, after which its peer and reader
+/// records are deleted.
 const CONFIRM_TIMEOUT_SECONDS: u32 = 120;
 const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
 /// `RemovePeer` waits this long for the peer's records to be purged.
@@ -83,7 +84,8 @@ impl AdminContext {
             store_endpoints: self.store_endpoints(),
             ca_certificate: self.pki.ca().pem().to_owned(),
             ca_fingerprint: self.pki.ca().fingerprint(),
-            // Peers accept these CIDRs only, not those that a node declares outside of them.
+            // Peers accept only the configured pod CIDRs, even if a node declares a CIDR outside of
+            // them.
             pod_cidrs: self
                 .config
                 .cidrs
@@ -183,7 +185,8 @@ impl AdminContext {
             .await?
             .map(|record| Grantee::decode(&record.key, &record.value))
             .transpose()?;
-        // A confirmed reader renews its certificate. Its access must not expire.
+        // A cluster whose read access is already confirmed is only renewing its certificate, so its
+        // access must not get a new deadline.
         let reader = existing
             .filter(|existing| existing.unconfirmed_until.is_none())
             .unwrap_or_else(|| {
@@ -316,7 +319,8 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Returns the addresses of a peer's nodes that agents use.
+    /// Returns a peer's node IPs from the local copies of its node records, which are the IPs that
+    /// agents use.
     pub(super) async fn copied_nodes(
         &self,
         name: &ClusterName,
@@ -329,7 +333,8 @@ impl AdminContext {
         Ok(copied_nodes(&self.store, name, cluster_id).await?)
     }
 
-    /// Extends the deadline of an unconfirmed reader: `ConfirmPeer` confirms peer and reader together.
+    /// Extends the deadline of a cluster's unconfirmed read access, because `ConfirmPeer` confirms
+    /// both directions of the connection together.
     async fn extend_reader(&self, name: &ClusterName, until: i64) -> Result<(), AdminError> {
         let key = Grantee::key(name).to_string();
         let Some(stored) = self.store.get(&key).await? else {
@@ -349,8 +354,9 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Confirms a cluster as a peer and as a reader by removing both deadlines. If `allow_flows` is
-    /// set, it grants or revokes the reader's access to flows.
+    /// Makes the connection with a cluster permanent in both directions by removing the deadlines
+    /// from its peer and reader records. If `allow_flows` is set, it grants or revokes the
+    /// cluster's access to flows.
     pub(super) async fn confirm_peer(
         &self,
         peer: &str,
@@ -384,7 +390,8 @@ impl AdminContext {
         }
     }
 
-    /// Deletes a peer and a reader. Waits a moment until the peer's records are purged.
+    /// Disconnects a cluster in both directions, and waits briefly until the local copies of its
+    /// records are deleted.
     pub(super) async fn remove_peer(&self, peer: &str) -> Result<bool, AdminError> {
         let name = self.parse_peer(peer)?;
         let removed = {
@@ -402,7 +409,7 @@ impl AdminContext {
         Ok(removed)
     }
 
-    /// Deletes peers and readers that were not confirmed in time.
+    /// Deletes the peers and readers (clusters with read access) that were not confirmed in time.
     pub(super) async fn remove_expired(&self, now: SystemTime) -> Result<(), AdminError> {
         let now_seconds = deadline(now, 0);
         let is_expired =
@@ -461,7 +468,8 @@ impl AdminContext {
         Ok(self.keys.files.remove_abandoned(is_peer, now)?)
     }
 
-    /// Deletes the records of a peer and a reader, then the key. The caller holds `connect_lock`.
+    /// Deletes the peer and reader records of a cluster, then the client key for its store. The
+    /// caller holds `connect_lock`.
     async fn delete_records(
         &self,
         store: &KvClient,
@@ -474,7 +482,8 @@ impl AdminContext {
         Ok(was_peer || was_reader)
     }
 
-    /// Revokes the keys of a reader, and deletes it. Returns whether it existed.
+    /// Revokes the client keys with which another cluster reads this store, and deletes its reader
+    /// record. Returns whether the record existed.
     async fn delete_reader(
         &self,
         store: &KvClient,
@@ -485,7 +494,7 @@ impl AdminContext {
         Ok(store.delete(&Grantee::key(name).to_string()).await?)
     }
 
-    /// Changes a record. Returns whether it exists.
+    /// Modifies a record in the local store. Returns whether the record exists.
     pub(super) async fn change_record<T: LandbridgeRecord>(
         &self,
         name: &ClusterName,
@@ -538,7 +547,7 @@ impl AdminContext {
         })
     }
 
-    /// Returns where other clusters reach the store.
+    /// Returns the URLs at which other clusters reach this cluster's store.
     pub(super) fn store_endpoints(&self) -> Vec<String> {
         if !self.config.public_urls.is_empty() {
             return self.config.public_urls.clone();

@@ -1,4 +1,4 @@
-//! Switches the encryption with a peer, and makes nodes replace their keys.
+//! Changes the encryption mode for traffic with a peer, and rotates the WireGuard keys of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -16,7 +16,7 @@ use crate::pki::private_files::FileError;
 use crate::pki::{PkiError, RequestError};
 use crate::store::ca_replacement::CaError;
 
-/// Why a call failed.
+/// Why an admin API call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     #[error("the request has no {field}")]

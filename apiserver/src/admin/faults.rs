@@ -31,7 +31,7 @@ use super::error::AdminError;
 use crate::objects::addresses::comma_separated;
 
 const STORE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long a stopped fault cannot be injected again.
+/// How long after a fault was stopped the apiserver refuses to inject it again.
 const STOP_TTL: Duration = Duration::from_mins(2);
 
 pub(super) struct FaultService(pub(super) Arc<AdminContext>);
@@ -65,7 +65,8 @@ impl Faults for FaultService {
 
         self.0.check_target(target).await?;
         if !request.dry_run {
-            // Callers repeat the request to extend the lease.
+            // Log at debug level, because callers keep repeating the request to extend the fault's
+            // lease.
             debug!(
                 id = fault.id,
                 ?target,

@@ -46,7 +46,7 @@ const MAX_VALID_SECONDS: u32 = 7 * 24 * 3600;
 const PORT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The content of a token.
+/// The decoded content of an invite token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Token {
     /// The inviting cluster.

@@ -37,7 +37,7 @@ use super::error::AdminError;
 use super::invites::Token;
 use super::node_cidrs::Trust;
 
-/// Metadata of a call, see `invites.proto`.
+/// The gRPC metadata keys of a `Join` call, as documented in `invites.proto`.
 const TOKEN: &str = "landbridge-invite";
 const CLUSTER: &str = "landbridge-cluster";
 /// The invited cluster has to confirm the connection within this time.
@@ -46,7 +46,7 @@ const MAX_CONFIRM_SECONDS: u32 = 1800;
 /// revoked key.
 const MAX_CERTIFICATES: u32 = 16;
 
-/// Serves invited clusters.
+/// Implements the `Join` gRPC service for clusters that present an invite token.
 struct InvitedJoin(Arc<AdminContext>);
 
 /// An invited cluster.
@@ -66,7 +66,8 @@ fn header<'a>(metadata: &'a MetadataMap, name: &str) -> &'a str {
 }
 
 impl InvitedJoin {
-    /// Checks the token of a call. With `binds`, no other cluster can use the invite from now on.
+    /// Checks the invite token of a call. If `binds` is set, binds the invite to the calling
+    /// cluster, so that no other cluster can use it.
     async fn admit(&self, metadata: &MetadataMap, binds: bool) -> Result<Guest, Status> {
         let context = &self.0;
         let name = context.parse_peer(header(metadata, CLUSTER))?;
@@ -149,7 +150,7 @@ impl InvitedJoin {
         }
     }
 
-    /// Fails if a confirmed peer or reader already has this name.
+    /// Fails if a cluster with this name already has a confirmed connection in either direction.
     async fn check_unconnected(&self, name: &ClusterName) -> Result<(), AdminError> {
         let store = &self.0.store;
         let peer_key = Peer::key(name).to_string();
@@ -288,7 +289,8 @@ impl Join for InvitedJoin {
         request: Request<ConfirmPeerRequest>,
     ) -> Result<Response<ConfirmPeerResponse>, Status> {
         let Guest { name, invite, .. } = self.admit(request.metadata(), true).await?;
-        // Only the administrators of this cluster share its flows.
+        // An invited cluster gets no access to flows, because only this cluster's administrators
+        // may grant it.
         self.0.confirm_peer(name.as_str(), None).await?;
         self.0
             .store

@@ -1,4 +1,4 @@
-//! Passes the load of `clusterctl drill` to the agent of a node.
+//! Forwards the load generation requests of `clusterctl drill` to the agent of a node.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub(super) struct LoadService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Load for LoadService {
-    // The agent ends a run when its client closes this stream.
+    // The agent stops generating load when its client closes this stream.
     type RunStream = Streaming<RunResponse>;
 
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {

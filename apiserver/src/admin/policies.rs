@@ -27,7 +27,7 @@ use crate::source::{
     PolicyManifest, PolicyManifests, Position, UnreadableManifest, connect_kubernetes,
 };
 
-/// Largest request. Larger sets of files can be checked in parts.
+/// Request size limit. Larger sets of policy files can be checked in several requests.
 pub(super) const MAX_REQUEST_BYTES: usize = 64 << 20;
 /// Maximum number of findings in a response. Further findings are only counted.
 const MAX_FINDINGS: usize = 1000;

@@ -38,7 +38,7 @@ pub struct Facts<'a> {
 /// A likely mistake in a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Index of the policy.
+    /// Index of the affected policy in the list of checked policies.
     pub policy: usize,
     pub path: FieldPath,
     pub check: &'static Check,
@@ -83,7 +83,7 @@ struct Linter<'a> {
     policy: usize,
     facts: &'a Facts<'a>,
     findings: &'a mut Vec<Finding>,
-    /// Parts that cannot be evaluated.
+    /// The paths of the policy fields that cannot be evaluated.
     unusable: Vec<FieldPath>,
 }
 
@@ -229,7 +229,8 @@ impl Linter<'_> {
         }
     }
 
-    /// Reports a selector without pods, and one that leaves out other clusters, probably by mistake.
+    /// Reports a peer selector that matches no pods, or that probably excludes the pods of other
+    /// clusters by mistake.
     fn peer(&mut self, spec: &WrittenSpec, rule: &WrittenRule, peer: &WrittenPeer) {
         let cluster = self.facts.cluster;
         let workloads = &self.facts.workloads;
@@ -262,7 +263,8 @@ impl Linter<'_> {
                 format!("it selects no pod: cluster {cluster} has none, but {others} has")
             }
             (false, false) => {
-                // This only matters for a global service, whose connections cross clusters.
+                // Excluding other clusters only matters for a global service, whose connections
+                // cross clusters.
                 let subject: Vec<_> = workloads.selected_by(&spec.subject).collect();
                 let servers = if rule.direction == Direction::Ingress {
                     &subject
@@ -294,7 +296,7 @@ impl Linter<'_> {
     }
 }
 
-/// Returns the selector for the same pods of all clusters.
+/// Removes the cluster condition from a selector, so that it matches pods in all clusters.
 fn without_cluster(selector: &Selector) -> Selector {
     let others = selector
         .expressions

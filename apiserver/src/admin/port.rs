@@ -42,7 +42,7 @@ const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 const BUFFER_BYTES: usize = 64 << 10;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Logs clients in, and serves them.
+/// Authenticates the clients of the admin port, and serves the admin API to them.
 #[derive(Clone)]
 struct Login {
     /// Namespace of the service account.
@@ -50,7 +50,7 @@ struct Login {
     routes: Routes,
 }
 
-/// Serves until the future is dropped.
+/// Serves the admin API on a loopback port until the future is dropped.
 ///
 /// # Errors
 /// If there is no certificate.
@@ -63,7 +63,8 @@ pub(super) async fn serve_port(
 ) -> anyhow::Result<()> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut backoff = Backoff::default();
-    // Any process of the node can take the port. That must not stop the store.
+    // Keep retrying, because any process on the node can occupy the port, and that must not stop
+    // the store.
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,

@@ -159,7 +159,8 @@ impl AdminContext {
         Ok(users)
     }
 
-    /// Returns the replicas that do not respond to a client with these files.
+    /// Returns the replicas that do not respond to a client that uses the given certificate and CA
+    /// files.
     async fn replicas_without(&self, files: CertificateFiles) -> Vec<String> {
         let silent = self.members.list().into_iter().map(async |member| {
             let responds = self.responds(&member, Some(files.clone())).await;

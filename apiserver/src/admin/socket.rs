@@ -12,7 +12,7 @@ use tokio::net::UnixListener;
 const ADMIN: &str = "--admin-socket";
 const READER: &str = "--reader-socket";
 
-/// The sockets of administrators and of readers.
+/// The admin API's Unix sockets for administrators and for read-only clients.
 #[derive(Debug)]
 pub struct Listeners {
     pub(super) admin: UnixListener,

@@ -74,7 +74,7 @@ pub(super) struct PeerSnapshot {
     pub(super) certificate: Option<Validity>,
 }
 
-/// Builds the response from a snapshot.
+/// Builds the cluster status response from a snapshot of its inputs.
 pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusResponse {
     let drains = traffic::drain_statuses(snapshot);
     let problems = problems::problems(snapshot, &drains);
@@ -369,7 +369,7 @@ fn service_status(
     }
 }
 
-/// Returns the node that has all of these backends.
+/// Returns the node on which all the given backends run, if they share one node.
 fn only_node<'a>(backends: impl Iterator<Item = &'a Backend>) -> Option<&'a ObjectName> {
     let mut nodes = backends.map(|backend| backend.node.as_ref());
     let first = nodes.next()??;

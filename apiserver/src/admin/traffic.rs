@@ -39,7 +39,7 @@ use super::status::collect::{reports, services};
 use super::status::traffic::drain_status;
 use crate::store::{RecordView, has_record};
 
-/// Longest duration of a shift: 7 days.
+/// Maximum duration of a gradual traffic shift: 7 days.
 const MAX_MILLIS: u64 = 7 * 24 * 3600 * 1000;
 /// Maximum number of attempts to update a record that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 10;
@@ -53,7 +53,8 @@ struct RecordUpdate<T> {
 }
 
 impl AdminContext {
-    /// Drains a part of this cluster or of a peer, or returns it to service.
+    /// Drains a whole cluster, a node or a service, or returns it to service. The target may be in
+    /// this cluster or in a peer.
     pub(super) async fn drain(
         &self,
         request: &DrainRequest,
@@ -314,7 +315,8 @@ impl AdminContext {
             .await
     }
 
-    /// Changes a record. If its `view` shows that nothing would change, the store gets no request.
+    /// Applies `change` to a store record. Sends no request if the cached copy in `view` shows that
+    /// nothing would change.
     async fn settle<R: LandbridgeRecord + Default + Clone + PartialEq>(
         &self,
         key: &LandbridgeKey,
@@ -437,7 +439,8 @@ impl AdminContext {
     }
 }
 
-/// Returns the note for a drain that begins now, and takes `duration` milliseconds.
+/// Returns the descriptive note that is stored with a drain that begins now and takes `duration`
+/// milliseconds.
 fn note(
     request: &DrainRequest,
     now: i64,
@@ -515,8 +518,8 @@ fn thousandths(weights: &BTreeMap<ClusterName, u32>) -> BTreeMap<ClusterName, u3
         .collect()
 }
 
-/// Returns each cluster's share when no operator has set weights. `healthy` is the number of
-/// healthy backends per cluster.
+/// Returns each cluster's share of a service's traffic when no operator has set weights. `healthy`
+/// is the number of healthy backends per cluster.
 fn usual_shares(
     service: &LocalService,
     local_cluster: &ClusterName,
@@ -534,8 +537,8 @@ fn usual_shares(
     thousandths(&healthy)
 }
 
-/// Returns ramps from the current weights to `targets`. If no weights were set before, each cluster
-/// starts at its `usual` share.
+/// Returns gradual transitions from the current cluster weights to `targets`. If no weights were
+/// set before, each cluster starts at its `usual` share of the traffic.
 fn shift_weights(
     old_ramps: Option<&BTreeMap<ClusterName, Ramp>>,
     usual: &BTreeMap<ClusterName, u32>,
@@ -564,7 +567,7 @@ fn shift_weights(
         .collect()
 }
 
-/// The weights at the end of their ramps.
+/// Returns the weight that each cluster will have when its gradual traffic shift ends.
 fn targets_of(
     weights: Option<BTreeMap<ClusterName, Ramp>>,
 ) -> std::collections::HashMap<String, u32> {

@@ -143,7 +143,7 @@ impl AgentCertificates {
     }
 }
 
-/// Returns the node of the agent that has the reviewed token.
+/// Returns the node of the agent that a Kubernetes token review has identified.
 ///
 /// # Errors
 /// If it is not the token of an agent, with the reason.

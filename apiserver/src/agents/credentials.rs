@@ -46,7 +46,8 @@ impl AgentCredentials {
             return Ok(Arc::clone(&issued.config));
         }
 
-        // Only administrators may follow and open connections.
+        // Use an administrator certificate, because agents let only administrators follow and open
+        // connections.
         let credentials = self
             .pki
             .issue_client(&User::Admin, now)

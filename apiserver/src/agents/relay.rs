@@ -93,7 +93,8 @@ impl Relay {
         }
     }
 
-    /// Returns the services for clients that may read everything, until `stop`.
+    /// Returns the relay's gRPC services for clients that may read all flows. They serve until
+    /// `stop` is cancelled.
     pub async fn local_routes(&self, stop: &CancellationToken) -> RoutesBuilder {
         self.routes(Access::Everything, stop).await
     }

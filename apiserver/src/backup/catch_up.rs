@@ -25,7 +25,7 @@ const PUBLISH_TIMEOUT: Duration = HOLD_TIME.saturating_mul(4);
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Progress of the parts that write records.
+/// Tracks the progress of the components that bring the store up to date after a start.
 #[derive(Clone, Debug)]
 pub struct Writers {
     /// The configured peers.
@@ -34,7 +34,8 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// Admits peers, then everyone, as soon as the records that they read are newer than `revision`.
+    /// Opens the store first to peers and then to all clients, as soon as the records that they
+    /// read are newer than `revision`.
     pub(super) async fn catch_up(
         mut self,
         store: &KvClient,

@@ -1,4 +1,5 @@
-//! Which records are copied, and how they are grouped into documents. Pure.
+//! Selects the store records to back up, and groups them into documents. Each document is one file
+//! or Kubernetes object. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +11,18 @@ use landbridge_kvstore_schema::{
 /// Values of records by key. One document is one file or Kubernetes object.
 pub(super) type Document = BTreeMap<String, String>;
 
-/// The document with the connections to other clusters.
+/// The name of the backup document that holds the connections to other clusters.
 pub(super) const PEERS: &str = "peers";
 
-/// Number of consecutive identities in a document, so that a new identity rewrites about 80 KB.
+/// Number of consecutive identities per backup document, chosen so that a new identity rewrites
+/// about 80 KB.
 const IDENTITIES_PER_DOCUMENT: u32 = 256;
 
-/// The copied records of a cluster, and the documents that have to be copied again.
+/// The store records to back up, grouped into documents, and the names of the documents whose
+/// backup is outdated.
 #[derive(Clone, Debug)]
 pub(super) struct Documents {
-    /// Keyspaces with identities.
+    /// The keyspaces that contain security identity records.
     keyspaces: [Keyspace; 2],
     by_name: BTreeMap<String, Document>,
     outdated: BTreeSet<String>,
@@ -36,7 +39,7 @@ impl Documents {
         }
     }
 
-    /// Prefixes of the copied records, without policies.
+    /// Returns the key prefixes of the records that are backed up, except for policies.
     pub(super) fn prefixes(&self) -> [String; 7] {
         let [public, private] = self
             .keyspaces
@@ -72,14 +75,15 @@ impl Documents {
         }
     }
 
-    /// Finds the documents that differ from their copies. Copies without records are outdated, too.
+    /// Marks the documents that differ from their backup as outdated, including backed-up documents
+    /// that no longer contain any record.
     pub(super) fn compare(&mut self, copies: &BTreeMap<String, Document>) {
         let names = self.by_name.keys().chain(copies.keys());
         let outdated = names.filter(|name| self.by_name.get(*name) != copies.get(*name));
         self.outdated = outdated.cloned().collect();
     }
 
-    /// Names of the outdated documents.
+    /// Returns the names of the documents whose backup has to be rewritten.
     pub(super) const fn outdated(&self) -> &BTreeSet<String> {
         &self.outdated
     }

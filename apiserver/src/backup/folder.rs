@@ -1,4 +1,4 @@
-//! Copies in files of the data directory.
+//! Keeps the backup of store records in files in the data directory.
 //!
 //! ```text
 //! <data>/backup/peers.json             {"sha256": …, "records": {<key>: <value>, …}}
@@ -18,7 +18,7 @@ use crate::pki::private_files::{FileError, create_private_dir, write_private};
 
 const EXTENSION: &str = "json";
 
-/// The directory with one file for each document.
+/// The backup directory, which has one file per document (a group of store records).
 #[derive(Clone, Debug)]
 pub struct Folder(PathBuf);
 
@@ -34,7 +34,8 @@ impl Folder {
         Self(path)
     }
 
-    /// Reads all documents by name. Without the directory, there are none.
+    /// Reads all backup documents, keyed by name. Returns no documents if the directory does not
+    /// exist.
     ///
     /// # Errors
     /// `FolderError` if a file cannot be read, or is damaged.
@@ -70,7 +71,7 @@ impl Folder {
         Ok(documents)
     }
 
-    /// Writes a document, or deletes it if there is no content.
+    /// Writes the file of a backup document, or deletes the file if `document` is `None`.
     ///
     /// # Errors
     /// `FileError`. Then the file is unchanged.
@@ -116,7 +117,7 @@ fn checksum(document: &Document) -> String {
     sha256(text)
 }
 
-/// Why the copies cannot be read.
+/// Why the backup files cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! Copies in Kubernetes objects.
+//! Keeps the backup of store records, the CA and client keys in Kubernetes objects.
 //!
 //! ```text
 //! identities, allocations  ConfigMaps  landbridge-<document>             records as JSON
@@ -36,7 +36,7 @@ const PREFIX: &str = "landbridge-";
 /// The label that marks a `ConfigMap` as part of the backup.
 const LABEL_KEY: &str = "landbridge.io/backup";
 const LABEL_VALUE: &str = "records";
-/// The entry of a `ConfigMap` that has the records.
+/// The `ConfigMap` data key that holds the backed-up records.
 const RECORDS: &str = "records.json";
 
 /// Reads and writes backup copies in one namespace. `MeshPeer` objects are cluster-scoped.
@@ -63,7 +63,7 @@ impl KubernetesObjects {
         Api::all(self.client.clone())
     }
 
-    /// Reads all documents by name.
+    /// Reads all backup documents from Kubernetes, keyed by name.
     ///
     /// # Errors
     /// If Kubernetes does not respond, or an object is invalid.
@@ -119,7 +119,7 @@ impl KubernetesObjects {
         Ok(peers)
     }
 
-    /// Writes a document, or deletes it if there is no content.
+    /// Writes a backup document to Kubernetes, or deletes it there if it has no content.
     ///
     /// # Errors
     /// If Kubernetes does not respond, or refuses the change.

@@ -38,13 +38,15 @@ const PUBLISHING: &[u8] = b"publishing";
 
 /// Agents wait this long for the records of peers, which may be unreachable.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Prefix of the canaries of all clusters.
+/// Key prefix of the sync canaries of all clusters. A canary is a key that signals that all records
+/// of one kind are present.
 const CANARIES: &str = "cilium/synced/";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Identities that may have been allocated after the last copy. Their numbers are not used again soon.
+/// Number of identities to skip after a restore. They may have been allocated after the last
+/// backup, so they must not be reused soon.
 const SKIPPED_IDENTITIES: u32 = 256;
 
-/// Key of the mark: exists until a rebuilt store is complete.
+/// Returns the key of the rebuild marker, which exists until a rebuilt store is complete.
 fn mark() -> String {
     LandbridgeKey::new(Area::Lock, &["rebuild"])
         .expect("the segment is valid")
@@ -74,7 +76,8 @@ pub(super) async fn is_incomplete(store: &KvClient) -> Result<bool, ClientError>
     Ok(store.get(&mark()).await?.is_some())
 }
 
-/// Writes the copied records to the store. [`is_incomplete`] is true until a [`Gate`] has ended.
+/// Writes the backed-up records to the store. [`is_incomplete`] stays true until a [`Gate`] has
+/// opened the store to all clients.
 pub(super) async fn restore(
     store: &KvClient,
     origin: &Origin,
@@ -115,7 +118,7 @@ pub(super) async fn restore(
     Ok(())
 }
 
-/// Writes the revoked keys of the copies that the store lacks.
+/// Restores the key revocations that are in the backup but missing from the store.
 pub(super) async fn revoke_again(
     store: &KvClient,
     copies: &BTreeMap<String, Document>,
@@ -215,7 +218,7 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    /// Runs until everyone is admitted.
+    /// Runs until both peers and agents are allowed to read the rebuilt store.
     pub(super) async fn run(mut self) {
         if wait_for_records(&mut self.peers).await.is_none() {
             return;
@@ -236,7 +239,8 @@ impl Gate {
         self.waiting_for.send_replace(None);
     }
 
-    /// Returns which records are missing. If none are, or it is too late for them, deletes the mark.
+    /// Returns which records the rebuilt store still lacks. Deletes the rebuild marker if none are
+    /// missing or the wait has timed out.
     async fn check(
         &self,
         published_at: &mut Option<Instant>,
@@ -273,12 +277,13 @@ impl Gate {
     }
 }
 
-/// What a rebuilt store lacks. Canaries say that all records of a kind are there.
+/// Which records a rebuilt store still lacks, according to the canary keys that mark each kind of
+/// record as complete.
 #[derive(Debug, PartialEq, Eq)]
 enum Missing {
-    /// Records of this cluster.
+    /// The records of this cluster are still incomplete.
     Own,
-    /// Only records of these peers.
+    /// Only the records of the listed peers are still incomplete.
     Peers(Vec<ClusterName>),
 }
 

@@ -33,7 +33,8 @@ pub struct GatewayController {
     pub problems: watch::Sender<Vec<String>>,
 }
 
-/// A write, with the version of the object that it is for. It is sent once, unless it fails.
+/// A write to the Kubernetes API, with the object version that it applies to. The write is only
+/// repeated if it fails.
 #[derive(Clone, PartialEq)]
 enum Change {
     Class,

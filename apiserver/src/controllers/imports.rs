@@ -29,11 +29,11 @@ use crate::objects::service_import::imports;
 use crate::publish::ClusterFacts;
 use crate::store::PeerExports;
 
-/// Longest time between two passes, for retries.
+/// Maximum time between two reconciliations, so that failed writes are retried.
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
-/// Ratio of the pause after a pass to the pass's computation time, so that a peer cannot keep the
-/// apiserver busy.
+/// After a reconciliation, the controller pauses for this multiple of the computation time, so that
+/// a peer cannot keep the apiserver busy.
 const PAUSE_RATIO: u32 = 4;
 
 pub struct ImportController {
@@ -47,7 +47,7 @@ pub struct ImportController {
 }
 
 impl ImportController {
-    /// Runs while this replica is the publisher.
+    /// Reconciles the Kubernetes objects for imported services while this replica is the publisher.
     ///
     /// # Errors
     /// If the publisher has ended.
@@ -68,7 +68,8 @@ impl ImportController {
         let keyspace = &facts.origin.keyspace;
         let mut mesh = PeerExports::open(&self.store).await;
         let mut writer = Writer::new(self.kubernetes.clone(), facts.has_mcs_api);
-        // The feeds are opened on demand, because they are large and most clusters do not need them.
+        // The store watches for backends are opened on demand, because they are large and most
+        // clusters do not need them.
         let mut feeds: Option<EndpointFeeds> = None;
 
         loop {

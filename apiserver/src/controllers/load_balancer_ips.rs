@@ -32,7 +32,8 @@ const DEBOUNCE_TIME: Duration = Duration::from_millis(50);
 /// Assigns addresses of `pool` while this replica is the publisher.
 pub struct LoadBalancerAssigner {
     pub client: Client,
-    /// Keeps the released addresses for the next publisher.
+    /// The store in which released addresses are saved for the next replica that becomes the
+    /// publisher.
     pub store: Option<KvClient>,
     pub objects: LatestObjects,
     pub is_publisher: watch::Receiver<bool>,
@@ -121,7 +122,8 @@ impl LoadBalancerAssigner {
         }
     }
 
-    /// Writes each status that differs. Returns whether the Kubernetes API has accepted all of them.
+    /// Updates each Service status that differs from the assigned addresses. Returns whether the
+    /// Kubernetes API accepted all updates.
     async fn write(&self, objects: &Objects, assigned: &AssignedIps) -> bool {
         let mut is_written = true;
         for (name, service) in &objects.services {
@@ -183,7 +185,7 @@ impl LoadBalancerAssigner {
     }
 }
 
-/// Whether nothing has changed that the assignment depends on.
+/// Whether the objects that load balancer IP assignment depends on are unchanged.
 fn is_same(known: &Objects, latest: &Objects) -> bool {
     known.services.ptr_eq(&latest.services) && known.nodes.ptr_eq(&latest.nodes)
 }

@@ -22,7 +22,7 @@ use crate::objects::{LatestObjects, Objects, annotations};
 
 /// How long to wait for Kubernetes to assign a pod CIDR to a new node by itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How often nodes are checked.
+/// How often nodes are checked for a missing pod CIDR.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Assigns pod CIDRs to nodes while this replica is the publisher.
@@ -120,8 +120,8 @@ async fn mark_available(nodes: &Api<Node>, objects: &Objects) {
     }
 }
 
-/// Returns the nodes that had no pod CIDR for the time `grace`. Updates `waiting`: the nodes
-/// without one, and since when.
+/// Returns the nodes that have lacked a pod CIDR for the `grace` period. Updates `waiting`, which
+/// records since when each node has lacked a pod CIDR.
 fn overdue(
     objects: &Objects,
     waiting: &mut BTreeMap<ObjectName, Instant>,

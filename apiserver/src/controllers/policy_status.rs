@@ -18,7 +18,7 @@ use crate::objects::{
     ServicePolicy, Warnings, in_namespace,
 };
 
-/// How often the policies are checked.
+/// How often the status of each `GlobalServicePolicy` is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPTED: &str = "Accepted";
 
@@ -43,7 +43,8 @@ pub async fn report_service_policies(
                         report(&client, &resource, policy, &latest).await;
                     }
                 }
-                // The watch reports this, unless the cluster does not have the kind.
+                // The watch of this kind already reports the error, unless the CRD is not
+                // installed.
                 Err(error) => debug!(error = chain(&error), "cannot list GlobalServicePolicies"),
             }
         }

@@ -20,7 +20,7 @@ use crate::publish::PublisherState;
 /// Shortest time between two lists of all policies.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Keeps the conditions up to date while this replica is the publisher.
+/// Keeps the `Valid` condition of policies up to date while this replica is the publisher.
 ///
 /// # Errors
 /// If the publisher has ended.

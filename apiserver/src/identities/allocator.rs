@@ -33,7 +33,7 @@ pub struct IdentityAllocator {
     namespace_counts: BTreeMap<String, usize>,
     /// Labels of pods that have no identity yet.
     missing: BTreeSet<Labels>,
-    /// Identities without users, with the time when they were first seen unused.
+    /// The identities that no pod uses, with the time when each was first seen unused.
     unused: BTreeMap<NumericIdentity, Option<SystemTime>>,
 }
 
@@ -98,7 +98,8 @@ impl IdentityAllocator {
         }
     }
 
-    /// Returns the allocation cursor. Save it before deleting the record of a released identity.
+    /// Returns the position at which the search for a free identity starts. Save it before deleting
+    /// the record of a released identity.
     pub const fn cursor(&self) -> u64 {
         self.cursor
     }
@@ -176,7 +177,7 @@ impl IdentityAllocator {
             .map(|(number, labels)| (*number, labels))
     }
 
-    /// Returns the next free number after the last allocated one.
+    /// Returns the next free identity number after the most recently allocated number.
     ///
     /// Reuse is a risk: a cluster that was disconnected for a long time may still use the number for its old
     /// labels.

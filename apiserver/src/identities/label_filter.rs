@@ -52,7 +52,7 @@ pub struct LabelFilter {
 #[derive(Clone, Debug)]
 struct Pattern {
     excludes: bool,
-    /// Matches the start of a key.
+    /// The regular expression that matches the start of a label key.
     key: Regex,
 }
 
@@ -137,7 +137,7 @@ impl LabelFilter {
     /// If patterns contradict each other, the longest match that includes the label must be longer than the
     /// shortest match that excludes it.
     pub fn is_relevant(&self, key: &str) -> bool {
-        // Both are match lengths in bytes, and stay 0 if nothing matches.
+        // The next two variables are match lengths in bytes, and stay 0 if no pattern matches.
         let mut longest_inclusion = 0;
         let mut shortest_exclusion = 0;
         for index in self.set.matches(key) {

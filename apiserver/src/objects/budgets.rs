@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::ObjectName;
 
-/// The reason in the status of a refused object.
+/// The condition reason in the status of an object that exceeds its namespace budget.
 pub const OVER_BUDGET: &str = "NamespaceBudgetExceeded";
 
 /// A resource for which each namespace has a budget.
@@ -32,8 +32,8 @@ pub enum Resource {
     RouteMatches,
     /// The regular expressions in route matches.
     RoutePatterns,
-    /// Each routed port of a service in another namespace takes a map entry for every pod in the
-    /// route's namespace.
+    /// Counts the service ports in other namespaces that routes attach to. Each such port takes a
+    /// BPF map entry for every pod in the route's namespace.
     ConsumerPorts,
     /// Each health check node port is a listening socket of the agent.
     HealthCheckPorts,
@@ -42,7 +42,7 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// Returns the budget of a namespace.
+    /// Returns how much of this resource one namespace may use.
     pub const fn limit(self) -> usize {
         match self {
             Self::DnsPorts => 8,

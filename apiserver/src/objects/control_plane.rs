@@ -32,7 +32,8 @@ use crate::objects::addresses::{ClusterCidrs, Ipam, overlap};
 pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
 pub use released::{Released, ReleasedAllocations};
 
-/// Automatically allocated values. Values that an object explicitly requests are not included.
+/// The automatically allocated addresses, node ports and pod CIDRs. Values that an object
+/// explicitly requests are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allocations {
     pub cluster_ips: BTreeMap<NamespacedName, Ipv4Addr>,
@@ -79,7 +80,8 @@ pub fn assign_pod_cidrs(
     let mut cidrs_by_node = BTreeMap::new();
     for (node, primary_cidr) in primary_cidrs {
         let mut node_cidrs = vec![primary_cidr];
-        // In an IPv6-only cluster, both passes assign the same CIDR.
+        // In an IPv6-only cluster, the primary assignment and the IPv6 assignment yield the same
+        // CIDR.
         if let Some(&ipv6_cidr) = ipv6_cidrs.get(&node)
             && ipv6_cidr != primary_cidr
         {

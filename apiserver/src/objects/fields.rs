@@ -71,7 +71,7 @@ impl fmt::Display for FieldPath {
 #[error("{path}{}{message}", separator(.path))]
 pub struct FieldError {
     pub path: FieldPath,
-    /// Describes the problem and the value.
+    /// A message that describes the problem and names the invalid value.
     pub message: String,
 }
 

@@ -117,7 +117,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Computes the plan for `objects`. `has_addresses` is false if another CNI assigns pod addresses.
+    /// Computes the records, Services and statuses for the Gateway API objects in `objects`.
+    /// `has_addresses` is false if another CNI assigns pod addresses.
     pub fn new(objects: &Objects, has_addresses: bool) -> Self {
         let mut plan = Self::default();
         let mut references = References::new(objects);

@@ -290,12 +290,12 @@ impl Kind {
             })
     }
 
-    /// Returns the `kind` field of its objects.
+    /// Returns the value of the `kind` field for objects of this kind.
     pub const fn name(self) -> &'static str {
         self.row().name
     }
 
-    /// Returns the `apiVersion` field of its objects.
+    /// Returns the value of the `apiVersion` field for objects of this kind.
     pub const fn api_version(self) -> &'static str {
         self.row().api_version
     }
@@ -348,9 +348,9 @@ pub(crate) trait Reader {
     ) -> Self::Output;
 }
 
-/// The name of an object in its map.
+/// The key under which an object is stored in the map for its kind.
 trait Key: Sized {
-    /// Returns `None` if the name is invalid.
+    /// Converts an object ID to a map key. Returns `None` if the object's name is invalid.
     fn of(id: &ObjectId) -> Option<Self>;
     /// Returns the ID of the object. `kind` is used unless the key itself includes the kind.
     fn id(&self, kind: Kind) -> ObjectId;

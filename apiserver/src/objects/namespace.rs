@@ -1,4 +1,4 @@
-//! Namespaces.
+//! The validated form of a Kubernetes `Namespace`.
 
 pub mod types;
 

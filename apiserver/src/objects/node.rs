@@ -1,4 +1,4 @@
-//! Nodes.
+//! The validated form of a Kubernetes `Node`.
 
 pub mod types;
 mod validation;
@@ -16,7 +16,7 @@ pub struct Node {
     pub labels: BTreeMap<String, String>,
     /// IP addresses in `status.addresses`.
     pub addresses: Vec<NodeAddress>,
-    /// `None` until a CIDR is assigned.
+    /// The node's IPv4 pod CIDR, or `None` until one is assigned.
     pub pod_cidr: Option<Ipv4Prefix>,
     pub pod_cidr6: Option<Ipv6Prefix>,
     /// The pod CIDRs that the apiserver has assigned and recorded in the node's annotation.

@@ -16,12 +16,12 @@ pub struct Pod {
     /// Distinguishes this pod from an earlier pod with the same name. It is empty if unknown.
     pub uid: Box<str>,
     pub labels: PodLabels,
-    /// `None` until the pod is scheduled.
+    /// The node that runs the pod, or `None` until the pod is scheduled.
     pub node: Option<ObjectName>,
     pub service_account: Arc<str>,
     /// Whether the pod uses the host network, in which case it has no IP of its own.
     pub host_network: bool,
-    /// Empty until the pod has a network interface.
+    /// The pod IPs. The list is empty until the pod has a network interface.
     pub addresses: Box<[IpAddr]>,
     pub readiness: Readiness,
     /// Container ports with a name.
@@ -35,7 +35,7 @@ pub struct Pod {
 /// Conditions that decide whether a pod gets traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
-    /// The condition `Ready`.
+    /// Whether the pod's `Ready` condition is true.
     pub ready: bool,
     /// Whether the pod is being deleted.
     pub terminating: bool,

@@ -1,4 +1,4 @@
-//! Services.
+//! The validated form of a Kubernetes `Service`.
 
 mod cluster_ips;
 mod external;
@@ -29,7 +29,7 @@ pub struct Service {
     pub name: NamespacedName,
     pub labels: BTreeMap<String, String>,
     pub cluster_ips: ClusterIps,
-    /// Port names are unique. A single port may have an empty name.
+    /// The ports of the service. Their names are unique, and a single port may have an empty name.
     pub ports: Vec<ServicePort>,
     /// Selects the backend pods. If it is empty, the endpoints come from declared slices only.
     pub selector: BTreeMap<String, String>,
@@ -98,7 +98,7 @@ pub struct ClusterIps {
 }
 
 impl ClusterIps {
-    /// For a service of type `ExternalName`, which has neither addresses nor endpoints.
+    /// The cluster IPs of an `ExternalName` service, which has neither addresses nor endpoints.
     pub const EXTERNAL_NAME: Self = Self {
         ipv4: RequestedAddress::None,
         ipv6: RequestedAddress::None,
@@ -114,7 +114,7 @@ impl ClusterIps {
         }
     }
 
-    /// Returns the request as it applies in an IPv6-only cluster.
+    /// Returns the requested cluster IPs as they apply in an IPv6-only cluster.
     #[must_use]
     pub fn in_ipv6_cluster(self) -> Self {
         if !self.has_default_family {
@@ -131,7 +131,7 @@ impl ClusterIps {
         self.ipv4 == RequestedAddress::Headless || self.ipv6 == RequestedAddress::Headless
     }
 
-    /// Returns the known addresses.
+    /// Returns the cluster IPs whose addresses are already known.
     pub fn given(&self) -> impl Iterator<Item = IpAddr> {
         self.ipv4
             .given()
@@ -146,9 +146,10 @@ impl ClusterIps {
 pub enum RequestedAddress<A> {
     /// The service does not use this family.
     None,
-    /// Any address, if the cluster has a service CIDR of this family.
+    /// The service accepts any cluster IP, and only needs one if the cluster has a service CIDR of
+    /// this family.
     AnyIfPossible,
-    /// Any address.
+    /// The service needs a cluster IP of this family, and accepts any address.
     Any,
     Given(A),
     /// The service has endpoints, but no address.
@@ -190,7 +191,7 @@ pub struct ServicePort {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestedNodePort {
     None,
-    /// Any free port.
+    /// The service port accepts any free node port.
     Any,
     Given(NonZeroU16),
 }

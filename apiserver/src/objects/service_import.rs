@@ -37,7 +37,7 @@ pub struct ServiceImport {
     pub blocked_by: Option<NamespacedName>,
 }
 
-/// A difference between exports.
+/// A property on which the exports of one service from different clusters disagree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
     /// The reason for the `Conflict` condition.

@@ -207,7 +207,7 @@ pub fn conflicts(
     reasons
 }
 
-/// Compares how the nodes of two clusters send packets.
+/// Returns a conflict if the nodes of two clusters send packets in incompatible ways.
 pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
     let names = clusters.map(|cluster| cluster.name.clone());
     let ports = clusters.map(|cluster| cluster.tunnel_port);
@@ -287,7 +287,7 @@ fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Co
     let pod_families =
         |addresses: &Addresses| families(addresses.pod_cidrs.iter().map(IpPrefix::network));
     let node_families = |addresses: &Addresses| families(addresses.nodes.iter().copied());
-    // A cluster without nodes has no family.
+    // A cluster without nodes has no known IP family.
     let missing = |local_families: &BTreeSet<&str>, peer_families: &BTreeSet<&'static str>| {
         if !local_families.is_empty() && local_families.is_disjoint(peer_families) {
             peer_families.first().copied()

@@ -12,15 +12,17 @@ use tracing::warn;
 use super::PeersContext;
 use super::key_files::PeerKey;
 
-/// Values by key. `None` leaves a record as it is.
+/// The desired store values by key. A value of `None` leaves the existing record unchanged.
 type Records = BTreeMap<String, Option<Vec<u8>>>;
 
-/// The records that this replica has written since it became the publisher.
+/// The records for direct agent access to peer stores that this replica has written since it became
+/// the publisher.
 #[derive(Default)]
 pub(super) struct DirectRecords(Option<Records>);
 
 impl DirectRecords {
-    /// Writes what has changed. The next call retries what failed.
+    /// Writes the changed records that let agents read peer stores directly. The next call retries
+    /// failed writes.
     pub(super) async fn write(
         &mut self,
         context: &PeersContext,
@@ -41,7 +43,7 @@ impl DirectRecords {
                 local_addresses.map(Addresses::encode),
             );
             for (name, peer) in peers {
-                // A new replica may not have the key yet.
+                // A new replica may not have the client key for this peer yet.
                 let record = context.keys.files.get(name).map(
                     |PeerKey {
                          key,

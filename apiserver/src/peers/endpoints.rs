@@ -17,7 +17,8 @@ use crate::store::RecordView;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};
 
-/// The known endpoints stay in use as long as this many of them are still published.
+/// The known endpoints of a peer's store stay in use as long as the peer still publishes this many
+/// of them.
 const MIN_VALID_ENDPOINTS: usize = 3;
 /// Maximum number of endpoints that are used per peer.
 const MAX_ENDPOINTS: usize = 10;
@@ -39,7 +40,7 @@ pub(super) struct EndpointUpdater {
 }
 
 impl EndpointUpdater {
-    /// Runs until the future is dropped.
+    /// Applies changes of the peer's store endpoints and CA until the future is dropped.
     pub(super) async fn run(mut self) {
         loop {
             shared_view::wait_until_current(&mut self.shared).await;

@@ -1,4 +1,6 @@
-//! Begins the [epochs](Epoch) of this cluster, and confirms those that its nodes have applied.
+//! Starts the [epochs](Epoch) of this cluster, and confirms the epochs that its nodes have applied.
+//! An epoch is a marker in a cluster's record stream: a node that has received it has also received
+//! all earlier changes.
 
 mod tally;
 
@@ -19,16 +21,18 @@ use self::tally::Tally;
 use super::PeersContext;
 use crate::store::RecordFeed;
 
-/// Shortest time between two rounds. It grows with the mesh, because every peer watches the confirmations for all peers.
+/// Minimum time between two updates of epochs and their confirmations. The pause grows with the
+/// mesh, because every peer watches the confirmations for all peers.
 const MIN_PAUSE: Duration = Duration::from_millis(300);
 const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
-/// Time until the next round if no node writes, or after an error.
+/// Time until epochs are checked again if no node reports progress, or after an error.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How far in the future a requested epoch may be: one century. Nodes may remember epochs from a
 /// clock that ran ahead, but an unbounded request would exhaust the epoch numbers.
 const MAX_CLOCK_ERROR_MILLIS: u64 = 100 * 365 * 86_400_000;
 
-/// Writes epochs and confirmations while this replica is the publisher.
+/// Writes epochs (markers in the record stream), and confirmations that local nodes have applied
+/// them, while this replica is the publisher.
 ///
 /// # Errors
 /// If the publisher has ended.
@@ -53,7 +57,8 @@ pub async fn run(context: PeersContext) -> anyhow::Result<()> {
     }
 }
 
-/// The record of a node, with the name in its key.
+/// A node's record of the epochs that it wants and has applied, with the node name from the store
+/// key.
 #[derive(PartialEq)]
 struct NodeRecord {
     node: ObjectName,
@@ -90,7 +95,7 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 
         let clusters = u32::try_from(writer.tallies.len()).unwrap_or(u32::MAX);
         sleep(MIN_PAUSE.max(PAUSE_PER_CLUSTER * clusters)).await;
-        // Without a change, nodes may still have stalled or been removed.
+        // Wake up even if no record changes, because nodes may have stalled or been removed.
         let _ = timeout(CHECK_INTERVAL, feed.changed()).await;
     }
 }
@@ -98,12 +103,13 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 struct EpochWriter<'a> {
     context: &'a PeersContext,
     epoch: Epoch,
-    /// The tallies of confirmations, for this cluster and for each peer.
+    /// For this cluster and each peer, tracks which of its epochs the local nodes have applied.
     tallies: BTreeMap<ClusterName, Tally>,
 }
 
 impl EpochWriter<'_> {
-    /// Begins an epoch if there is none yet, if a node wants one, or if a node was removed.
+    /// Starts a new epoch (a marker in the record stream) if there is none yet, if a node requests
+    /// one, or if a node was removed.
     async fn begin_epoch_if_needed(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
         let Some(nodes) = self.context.records.nodes.borrow().clone() else {
             return Ok(());
@@ -145,7 +151,8 @@ impl EpochWriter<'_> {
         Ok(())
     }
 
-    /// Writes the confirmations that have changed.
+    /// Writes the records that tell each cluster which of its epochs the local nodes have applied,
+    /// if they have changed.
     async fn confirm(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
         let Some(peers) = self.context.records.peers.borrow().clone() else {
             return Ok(());

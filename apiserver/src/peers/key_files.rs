@@ -34,7 +34,7 @@ const NEW_CA: &str = "ca.pem.new";
 /// Maximum number of CA certificates per peer. A peer has two while it replaces its CA.
 const MAX_CAS: usize = 4;
 
-/// A key without a peer is deleted after this time.
+/// A client key for a cluster that is not a peer is deleted after this time.
 const ABANDONED_AFTER: Duration = Duration::from_hours(1);
 
 /// The key that is in use for a peer, with its certificate and the peer's CA certificate, all in PEM format.
@@ -49,7 +49,7 @@ pub struct PeerKey {
 #[derive(Clone, Debug)]
 pub struct KeyFiles {
     dir: PathBuf,
-    /// Held while files in use change.
+    /// The lock that is held while the active key and certificate files are changed.
     changes: Arc<Mutex<()>>,
 }
 
@@ -73,7 +73,7 @@ impl KeyFiles {
         })
     }
 
-    /// The files that are in use for `peer`.
+    /// Returns the paths of the active client key, certificate and CA for the store of `peer`.
     pub fn of(&self, peer: &ClusterName) -> CertificateFiles {
         let dir = self.dir.join(peer.as_str());
         CertificateFiles {
@@ -100,7 +100,8 @@ impl KeyFiles {
             .collect::<Result<_, _>>()?)
     }
 
-    /// Writes the CAs that `peer` has published to a separate file, and returns its path. `None` if they are in use.
+    /// Writes the CAs that `peer` has published to a staging file, and returns its path. Returns
+    /// `None` if these CAs are already in use.
     ///
     /// # Errors
     /// [`KeyFilesError`] if they are not valid CAs.
@@ -155,7 +156,7 @@ impl KeyFiles {
         })
     }
 
-    /// Puts a key of another replica into use.
+    /// Installs a client key for `peer` that another replica has shared.
     ///
     /// # Errors
     /// If a file or directory cannot be changed. Then nothing has changed.
@@ -164,7 +165,8 @@ impl KeyFiles {
         self.replace(peer, key)
     }
 
-    /// Writes the requested key, which another replica may have created.
+    /// Saves a client key that is still waiting for its certificate. Another replica may have
+    /// created the key.
     ///
     /// # Errors
     /// If a file or directory cannot be changed.
@@ -186,7 +188,8 @@ impl KeyFiles {
         Ok(created)
     }
 
-    /// Puts the requested key and its certificate into use.
+    /// Activates the pending client key for a peer, together with the certificate that the peer has
+    /// issued for it.
     ///
     /// # Errors
     /// [`KeyFilesError`] if the certificate is for another key or user, or not signed by `ca`. Then nothing
@@ -224,7 +227,7 @@ impl KeyFiles {
         )?)
     }
 
-    /// Replaces the directory of `peer`. The caller holds the lock.
+    /// Replaces the key directory of `peer`. The caller holds the `changes` lock.
     fn replace(&self, peer: &ClusterName, new: &PeerKey) -> Result<(), FileError> {
         let current = self.dir.join(peer.as_str());
         let next = self.dir.join(format!(".{peer}.new"));
@@ -238,7 +241,7 @@ impl KeyFiles {
             write_private(&next.join(name), text.as_bytes())?;
         }
 
-        // Both directories have to exist to be exchanged.
+        // An atomic exchange requires both the current and the new key directory to exist.
         create_private_dir(&current)?;
         renameat_with(CWD, &next, CWD, &current, RenameFlags::EXCHANGE)
             .map_err(|error| FileError::new("cannot rename to", &current, error.into()))?;

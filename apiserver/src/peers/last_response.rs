@@ -18,7 +18,7 @@ pub(super) fn last_response_key(peer: &ClusterName) -> String {
         .to_string()
 }
 
-/// Keeps the record of one peer.
+/// Maintains the store record that says when one unreachable peer last responded.
 pub(super) struct LastResponse {
     pub peer: ClusterName,
     pub local_store: KvClient,
@@ -28,11 +28,12 @@ pub(super) struct LastResponse {
 }
 
 impl LastResponse {
-    /// Runs until the future is dropped.
+    /// Keeps the peer's last response time in the store up to date until the future is dropped.
     pub(super) async fn run(self) {
         let mut states = self.state.subscribe();
         let mut handled = None;
-        // Each probe changes the state, so failed requests are repeated.
+        // Each probe of the peer updates its state and wakes this loop, so failed store requests
+        // are retried.
         while states.changed().await.is_ok() {
             let (is_unreachable, last_response) = {
                 let state = states.borrow_and_update();

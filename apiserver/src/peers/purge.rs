@@ -23,7 +23,8 @@ use super::last_response::last_response_key;
 /// Key segment that marks a purge in progress. The old name is kept because existing stores use it.
 const MARK: &str = "draining";
 
-/// Returns the clusters that have records in the local store, or an incomplete purge.
+/// Returns the clusters whose records are copied in the local store, or whose record deletion was
+/// interrupted.
 pub(crate) async fn mirrored_clusters(
     local_store: &KvClient,
 ) -> Result<BTreeSet<ClusterName>, ClientError> {

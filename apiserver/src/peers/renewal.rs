@@ -43,7 +43,8 @@ pub(super) struct Renewal {
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
     pub pace: Pace,
-    /// `false` if the local store is known to have no request for the peer, so that it need not be read.
+    /// Whether the local store may hold a certificate request for the peer. If not, the store need
+    /// not be read.
     pub may_have_request: bool,
     /// `false` if the local store is known to have no certificate that was signed for the peer.
     pub may_have_answer: bool,
@@ -56,7 +57,7 @@ pub(super) struct Renewal {
 }
 
 impl Renewal {
-    /// Runs until the future is dropped.
+    /// Renews the certificates between this cluster and the peer until the future is dropped.
     pub(super) async fn run(mut self) {
         // Wait for the peer's shared records, so that the first check has data to work with.
         let _ = timeout(
@@ -72,7 +73,8 @@ impl Renewal {
             let started = Instant::now();
             next_check = started + CHECK_INTERVAL;
 
-            // Another replica may have written a request or an answer meanwhile.
+            // Another replica may have written a certificate request or a signed certificate in the
+            // meantime.
             if self.is_publisher.has_changed().unwrap_or(true) {
                 self.may_have_request = true;
                 self.may_have_answer = true;
@@ -148,7 +150,8 @@ impl Renewal {
         Ok(())
     }
 
-    /// The CA that the peer uses, if it has signed `certificate`, which is valid now.
+    /// Returns the peer's current CA if that CA has signed `certificate` and the certificate is
+    /// valid now.
     fn used_ca(&mut self, certificate: &Certificate, now: SystemTime) -> Option<Certificate> {
         let ca = self.keys.files.cas(&self.peer).ok()?.into_iter().next()?;
         let pair = Some((certificate.clone(), ca.clone()));

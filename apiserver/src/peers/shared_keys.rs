@@ -34,7 +34,8 @@ pub struct SharedKeys {
 }
 
 impl SharedKeys {
-    /// Returns the same keys with another client of the store, such as a fenced one.
+    /// Returns a handle to the same keys that uses another store client, such as one that can only
+    /// write while this replica holds the publisher lock.
     #[must_use]
     pub fn through(&self, store: &KvClient) -> Self {
         Self {
@@ -50,7 +51,7 @@ impl SharedKeys {
     /// [`SharedKeysError`] if a key file or the store cannot be used.
     pub async fn request(&self, peer: &ClusterName) -> Result<String, SharedKeysError> {
         let created = self.files.request(peer)?;
-        // A request without an answer expires.
+        // Use a lease, so that the pending key expires if no certificate is ever issued for it.
         let lease = self.store.keep_lease(REQUEST_TTL).await?;
         self.put(
             &requested_peer_key_key(peer),
@@ -61,7 +62,7 @@ impl SharedKeys {
         Ok(created.request)
     }
 
-    /// Puts the requested key and its certificate into use, here and on all replicas.
+    /// Activates the pending client key for a peer and its certificate on all replicas.
     ///
     /// # Errors
     /// If the store cannot be written, or as [`KeyFiles::install`].
@@ -95,7 +96,8 @@ impl SharedKeys {
         Ok(())
     }
 
-    /// Like [`SharedKeys::share`], if the store has an earlier version.
+    /// Shares the client key like [`SharedKeys::share`], but only if the store has an older version
+    /// of it.
     pub(super) async fn share_if_newer(&self, peer: &ClusterName) -> Result<(), SharedKeysError> {
         let stored = self.store.get(&peer_key_key(peer).to_string()).await?;
         let stored = stored.and_then(|record| self.decode(&record).ok());
@@ -122,8 +124,8 @@ impl SharedKeys {
         Ok(self.files.remove(peer)?)
     }
 
-    /// Writes the keys of other replicas to files, until the future is dropped. Shares those that only this
-    /// replica has.
+    /// Saves the client keys that other replicas share to local files, and shares the keys that
+    /// only this replica has. Runs until the future is dropped.
     pub(super) async fn follow(self, mut peers: RecordView<ClusterName, Peer>) {
         let mut feed = self.store.feed(peer_keys_prefix().as_str());
         while let Some(event) = feed.next().await {

@@ -50,7 +50,7 @@ pub(super) struct RecordCopier {
 }
 
 impl RecordCopier {
-    /// Runs until the future is dropped.
+    /// Copies the peer's shared records into the local store until the future is dropped.
     pub(super) async fn run(self) {
         tokio::join!(
             self.follow(Record::Drains),
@@ -90,7 +90,7 @@ impl RecordCopier {
         let mut shared = self.shared.clone();
         let mut may_write = self.may_write.clone();
         let mut backoff = Backoff::default();
-        // The peer's record at the last copy.
+        // The value that the peer's record had when it was last copied.
         let mut copied: Option<SharedValue> = None;
 
         loop {
@@ -113,7 +113,8 @@ impl RecordCopier {
             {
                 if let Err(error) = self.copy(kind, published.as_deref()).await {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
-                    // The write may have succeeded.
+                    // The write may have succeeded despite the error, so the value of the local
+                    // copy is unknown.
                     copied = None;
                     sleep(backoff.failed()).await;
                     continue;
@@ -143,7 +144,8 @@ impl RecordCopier {
                 });
                 (Drains::copy_key(&self.peer), admitted)
             }
-            // The agents of the peer report labels that they do not get.
+            // A rejected label request is not reported here, because the peer's agents report the
+            // labels that they do not get.
             Record::WantedLabels => (
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),
@@ -172,7 +174,7 @@ impl RecordCopier {
                 self.local_store.put(&key, value, None).await.map(drop)
             }
             Ok(None) if copied.is_some() => self.local_store.delete(&key).await.map(drop),
-            // The last valid record stays.
+            // If the peer's record is invalid, keep the last valid copy.
             Ok(_) | Err(_) => Ok(()),
         }
     }

@@ -13,7 +13,8 @@ use tracing::debug;
 /// election or an apiserver restart, moves no traffic.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
-/// Keeps the [`StalePeer`] record of one peer.
+/// Maintains the [`StalePeer`] record, which tells agents that the store of one peer cannot be
+/// read.
 pub(super) struct Staleness {
     pub peer: ClusterName,
     pub local_store: KvClient,
@@ -23,13 +24,13 @@ pub(super) struct Staleness {
 }
 
 impl Staleness {
-    /// Runs until the future is dropped.
+    /// Marks the peer as stale or current in the store until the future is dropped.
     pub(super) async fn run(mut self) {
         let key = StalePeer::key(&self.peer).to_string();
         let mut last_current = Instant::now();
         let mut written = None;
 
-        // Each probe changes the state, so the loop needs no timer.
+        // Each probe of the peer updates its state, so the loop needs no timer.
         while self.state.changed().await.is_ok() {
             let is_current = self.is_current();
             if is_current {

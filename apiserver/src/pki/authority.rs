@@ -31,7 +31,7 @@ const REPLACED: &str = "ca.replaced";
 pub struct AuthorityFiles {
     /// Certificates of all trusted CAs in PEM format. The CA in use comes first.
     pub certificates: String,
-    /// Private keys for these certificates, in PEM format.
+    /// The private keys of the trusted CAs, in PEM format.
     pub keys: String,
     /// Fingerprints of former CAs, one per line.
     #[serde(default)]
@@ -86,7 +86,7 @@ impl AuthorityFiles {
         write_private(&pki.join(KEYS), self.keys.as_bytes())
     }
 
-    /// Whether these files are from a later step of a replacement than `other`.
+    /// Whether these CA files are from a later step of a CA replacement than `other`.
     pub fn succeeds(&self, other: &Self) -> bool {
         let in_use = |files: &Self| {
             let first = blocks(&files.certificates).next()?;
@@ -186,7 +186,7 @@ impl Authority {
         })
     }
 
-    /// The CA in use.
+    /// Returns the current CA, which signs client certificates.
     pub(super) fn for_clients(&self) -> &Signer {
         &self.signers[0]
     }
@@ -246,7 +246,7 @@ pub(super) fn create(
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-/// The blocks of PEM text, each as text.
+/// Splits PEM text into its individual blocks.
 pub(crate) fn blocks(text: &str) -> impl Iterator<Item = &str> {
     let begins = |text: &str| text.find("-----BEGIN ");
     let mut rest = begins(text).map(|begin| &text[begin..]);

@@ -56,7 +56,7 @@ impl Certificate {
         })
     }
 
-    /// The PEM text.
+    /// Returns the certificate in PEM format.
     pub fn pem(&self) -> &str {
         &self.pem
     }
@@ -76,7 +76,8 @@ impl Certificate {
         self.common_name.as_deref()
     }
 
-    /// The user and its public key. The user is empty unless there is one common name.
+    /// Returns the certificate's user name and public key. The user name is empty unless the
+    /// subject has exactly one common name.
     pub fn client_key(&self) -> ClientKey {
         let fingerprint = Sha256::digest(self.parsed().public_key().raw).into();
         ClientKey {
@@ -99,7 +100,8 @@ impl Certificate {
         self.validity().until
     }
 
-    /// Whether two thirds of the validity are over, or it has not begun: then a clock was wrong.
+    /// Whether the certificate needs renewal: two thirds of its validity period are over, or the
+    /// period has not begun, which means that a clock was wrong.
     pub fn is_due_for_renewal(&self, now: SystemTime) -> bool {
         self.validity().is_due_for_renewal(unix_seconds(now))
     }

@@ -31,7 +31,7 @@ pub(super) fn ca_name(cluster: &ClusterName) -> String {
     format!("landbridge-ca-{cluster}")
 }
 
-/// The CA certificate. It cannot sign other CAs.
+/// Returns the parameters of the CA certificate, which cannot sign other CAs.
 pub(super) fn ca(cluster: &ClusterName, now: SystemTime) -> Result<CertificateParams, Error> {
     let mut params = params(&ca_name(cluster), CA_VALIDITY, now, &[])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -159,7 +159,8 @@ pub(super) fn params(
     Ok(params)
 }
 
-/// 126 random bits: positive, not zero and unique (RFC 5280, section 4.1.2.2).
+/// Returns a serial number with 126 random bits, so that it is positive, nonzero and unique (RFC
+/// 5280, section 4.1.2.2).
 fn serial_number() -> Result<SerialNumber, Error> {
     let mut bytes = [0; 16];
     let random = rustls::crypto::ring::default_provider().secure_random;

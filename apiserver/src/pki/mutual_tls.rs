@@ -29,9 +29,10 @@ const TIMEOUT_BACKOFF: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Memory for the unread responses of one call.
+/// The HTTP/2 stream window, which limits the memory for the unread responses of one call.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 16 << 10;
-/// Memory for the unread responses of a connection: room for 256 calls, so that they do not block the others.
+/// The HTTP/2 connection window. It has room for the unread responses of 256 calls, so that stalled
+/// calls do not block other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
 
 /// Returns a channel that calls `connect` for each new connection.

@@ -11,9 +11,9 @@ use super::certificate::der_of;
 
 /// A new private key and the request for its certificate.
 pub struct KeyRequest {
-    /// PKCS #8 in PEM format. It never leaves this cluster.
+    /// The private key as PKCS #8 in PEM format. It never leaves this cluster.
     pub key: String,
-    /// PKCS #10 in PEM format.
+    /// The certificate signing request as PKCS #10 in PEM format.
     pub request: String,
 }
 
@@ -70,7 +70,7 @@ pub(super) fn public_key(request: &str) -> Result<SubjectPublicKeyInfo, RequestE
     Ok(public_key)
 }
 
-/// Why a request is not signed.
+/// Why a certificate signing request is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     #[error("the certificate request is not a single PKCS #10 request in PEM format")]

@@ -6,7 +6,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// Separates this use of the CA's key from others.
+/// The key derivation label that separates record encryption from other uses of the CA's key.
 const PURPOSE: &[u8] = b"landbridge sealed records";
 
 /// A key that every replica of the apiserver derives from the CA's private key.
@@ -54,7 +54,7 @@ impl SealingKey {
     }
 }
 
-/// Why a secret cannot be sealed or opened.
+/// Why a secret cannot be encrypted or decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     #[error("the kernel has no random numbers")]

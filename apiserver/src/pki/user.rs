@@ -1,4 +1,4 @@
-//! The users that certificates name.
+//! The users of the store, which are identified by the common name of their client certificate.
 
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
 

@@ -18,9 +18,10 @@ use super::{Certificate, Pki, RequestError, issue, request};
 /// Validity of workload certificates. Agents renew them after two thirds of this time, so pods keep
 /// working for eight hours without an apiserver.
 const VALIDITY: Duration = Duration::from_hours(24);
-/// Separates this use of the store CA's key from others.
+/// The key derivation label that separates the workload CA from other uses of the store CA's key.
 const PURPOSE: &[u8] = b"landbridge workload CA";
-/// An Ed25519 key in PKCS #8, up to its seed (RFC 8410, section 10.3).
+/// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key (RFC 8410, section
+/// 10.3).
 const PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
 ];

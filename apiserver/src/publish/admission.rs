@@ -11,10 +11,12 @@ use landbridge_kvstore_schema::{
 use crate::objects::budgets::{Budgets, Cost, OverBudget, Resource};
 use crate::objects::{NamedPolicy, ObjectMap, Objects, PolicyName};
 
-/// A refused policy with larger selectors applies to all pods of its namespace instead.
+/// Size limit of the restrictive policy that replaces an over-budget policy. If its selectors make
+/// it larger, it applies to all pods of the namespace instead.
 const MAX_CLOSED_BYTES: usize = 4 << 10;
 
-/// The refused objects, and what is needed to update them cheaply.
+/// The objects that exceed their namespace budget, and the cached state needed to recompute them
+/// cheaply.
 #[derive(Debug, Default)]
 pub struct Admission {
     /// The policies as they are declared, and the cost of each.
@@ -25,7 +27,8 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Replaces each refused object by what is published in its place.
+    /// Replaces each object that exceeds its namespace budget with the restricted version that is
+    /// published instead.
     pub fn apply_to(&mut self, objects: &mut Objects) {
         if self.update_policy_costs(objects) {
             self.admit_policies();
@@ -48,7 +51,7 @@ impl Admission {
         &self.refused_policies
     }
 
-    /// Returns a sentence for each refused object.
+    /// Returns a problem message for each object that exceeds its namespace budget.
     pub fn problems(&self) -> impl Iterator<Item = String> {
         let policies = self
             .refused_policies
@@ -60,7 +63,7 @@ impl Admission {
         policies.chain(services)
     }
 
-    /// Returns whether any policy has changed.
+    /// Updates the budget cost of each changed policy. Returns whether any policy has changed.
     fn update_policy_costs(&mut self, objects: &Objects) -> bool {
         let before = std::mem::replace(&mut self.policies, objects.policies.clone());
 
@@ -133,7 +136,8 @@ fn cost_of(policy: &NamedPolicy) -> Cost {
                 cost.add_shared(Resource::PolicyPorts, format!("{name:?}"), 1);
             }
 
-            // Compiling takes time, and a policy beyond the limit is refused anyway.
+            // Stop compiling regular expressions once the policy exceeds its budget: compiling is
+            // slow, and the policy is refused anyway.
             if let Some(Layer7Rules::Http(rules)) = rule.layer7.as_deref()
                 && regex_bytes <= Resource::RegexBytes.limit()
             {

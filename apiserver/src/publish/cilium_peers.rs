@@ -17,8 +17,8 @@ use serde::de::IgnoredAny;
 
 use crate::store::{PeerExports, RecordFeed};
 
-/// The time at which drains are evaluated. A traffic share that is ramping keeps its initial value
-/// until the ramp is settled.
+/// The timestamp at which drains are evaluated for Cilium peers. With it, a gradual drain keeps its
+/// initial traffic share until the apiserver finalizes the drain.
 const SETTLED: i64 = i64::MIN;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl CiliumPeers {
     }
 }
 
-/// Follows the records that [`CiliumPeers`] depends on.
+/// Watches the store records that [`CiliumPeers`] depends on.
 pub(super) struct CiliumWatch {
     drains: RecordFeed<Drains>,
     /// The services of peers that have no backends. They are watched only while a drain is active.

@@ -18,7 +18,8 @@ use crate::pki::unix_seconds;
 /// Maximum number of reported problems. Tenants can cause any number of problems.
 const MAX_PROBLEMS: usize = 20;
 
-/// The plan is computed again only if its inputs have changed.
+/// Caches the plan (records, Services and statuses) derived from Gateway API objects, and
+/// recomputes it only when its inputs change.
 #[derive(Default)]
 pub(super) struct Gateways {
     inputs: Objects,
@@ -180,7 +181,7 @@ impl Gateways {
 }
 
 impl GatewayObjects {
-    /// Returns what is wrong, one sentence each.
+    /// Returns the problems of Gateway API objects, one sentence each.
     pub(super) fn problems(&self, now: SystemTime) -> Vec<String> {
         let certificate_warnings = self.plan.validity_warnings(unix_seconds(now));
         let gateway_problems: Vec<_> = self

@@ -18,9 +18,9 @@ use crate::objects::{Objects, PolicyName};
 /// Records that must not be deleted, although no known object needs them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProtectedRecords {
-    /// Protects all records.
+    /// Whether all records are protected from deletion.
     pub(super) everything: bool,
-    /// Protects the records of these policies.
+    /// The policies whose records must not be deleted.
     policies: BTreeSet<PolicyName>,
 }
 
@@ -39,7 +39,8 @@ impl ProtectedRecords {
             let (namespace, name) = path.split_once('/')?;
             policy_of_record(&NamespacedName::new(namespace, name).ok()?)
         };
-        // What agents and the admin API write, and the copies of peers' records, are not computed from objects.
+        // Never delete records that agents or the admin API write, or copies of peer records,
+        // because they are not computed from objects.
         self.everything
             || is_local_traffic_key(key)
             || key == Epoch::KEY
@@ -62,7 +63,7 @@ impl ProtectedRecords {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublisherKeys {
     pub prefixes: Vec<String>,
-    /// Single keys.
+    /// The individual keys that the publisher owns, as opposed to whole prefixes.
     pub keys: Vec<String>,
 }
 

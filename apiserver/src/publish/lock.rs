@@ -18,7 +18,7 @@ const ACQUIRE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the holder checks that it still has the lock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lock while this replica holds it.
+/// The publisher lock, as held by this replica.
 #[derive(Debug)]
 pub(super) struct Lock {
     lease: LeaseKeeper,
@@ -57,7 +57,8 @@ impl Lock {
         })
     }
 
-    /// Lets the store refuse writes after the lock was lost.
+    /// Returns a fencing token, which makes the store refuse this replica's writes once it has lost
+    /// the lock.
     pub(super) fn fence(&self) -> Fence {
         Fence {
             key: PUBLISHER_LOCK.to_owned(),
@@ -115,14 +116,16 @@ pub(super) async fn is_better_elsewhere(
     std::future::pending::<()>().await;
 }
 
-/// The key of a replica that waits for the lock and reads current objects.
+/// Returns the key by which a replica announces that it is waiting for the publisher lock and can
+/// read current objects.
 fn candidate_key() -> String {
     LandbridgeKey::new(Area::Lock, &["candidate"])
         .expect("the segment is valid")
         .to_string()
 }
 
-/// Creates or deletes this replica's candidate key. A key that another replica holds is left alone.
+/// Creates or deletes the key that announces this replica as a candidate for the publisher lock. A
+/// key that another replica holds is left alone.
 async fn update_candidate(
     client: &KvClient,
     holder: &str,
@@ -139,7 +142,8 @@ async fn update_candidate(
     }
 }
 
-/// Creates the key when no other replica has it. Returns the revision that created it.
+/// Creates the lock key as soon as no other replica holds it. Returns the store revision that
+/// created the key.
 async fn take(
     client: &KvClient,
     holder: &str,

@@ -86,7 +86,8 @@ pub(crate) fn published_records(
     records
 }
 
-/// Removes the rules with mTLS that depend on a label that identities leave out. Returns one such label.
+/// Removes the mTLS rules that depend on a label that is not part of security identities. Returns
+/// one such label.
 fn remove_unauthenticable(policy: &mut Policy, identity_labels: &LabelFilter) -> Option<String> {
     let mut first_label = None;
     for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
@@ -106,7 +107,8 @@ fn remove_unauthenticable(policy: &mut Policy, identity_labels: &LabelFilter) ->
     first_label
 }
 
-/// Returns the keys in the selectors of a policy that identities leave out.
+/// Returns the label keys that a policy's selectors use but that are not part of security
+/// identities.
 pub(super) fn labels_besides_identities<'a>(
     policy: &'a Policy,
     identity_labels: &'a LabelFilter,

@@ -49,18 +49,21 @@ use crate::objects::gateway::Plan;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
 
-/// Longest labels of a pod, in bytes. 256 identities have to fit into a Kubernetes object.
+/// Maximum total size of a pod's labels in bytes, because the backup of 256 identities has to fit
+/// into one Kubernetes object.
 const MAX_LABEL_BYTES: usize = 3 << 10;
 
 /// Number of changed records at which a batch of writes is complete.
 const BATCH_RECORDS: usize = 2_000;
 
-/// Something that has records of its own, in the order in which they are written.
+/// An item that has its own store records, such as a pod, service or policy. The variants are in
+/// the order in which their records are written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     /// Addresses and ports that the cluster has assigned.
     Allocations,
-    /// Written when an identity is released, so that the next publisher does not reuse its number.
+    /// The next identity number to try. It is saved when an identity is released, so that the next
+    /// publisher does not reuse the released number.
     IdentityCursor,
     /// Policies are written before pods, because a pod can start as soon as its record exists.
     Policy(PolicyName),
@@ -71,7 +74,7 @@ enum Subject {
     Pod(NamespacedName),
     Service(NamespacedName),
     Prefilter(ObjectName),
-    /// A record of the plan for Gateways, by its key.
+    /// A record derived from Gateway API objects, identified by its store key.
     Routing(String),
 }
 
@@ -82,11 +85,11 @@ pub struct Publication {
     allocations: Allocations,
     protected: ProtectedRecords,
     identities: IdentityAllocator,
-    /// The cursor of `identities` at the last release.
+    /// The allocation cursor of `identities` at the time when an identity was last released.
     saved_cursor: Option<u64>,
     addresses: AddressOwners,
-    /// Labels that identities leave out, but policies use, or have used. While a policy changes, pods need both the old and the
-    /// new ones.
+    /// The label keys that policies use or have used, but that are not part of security identities.
+    /// While a policy changes, pods need both its old and its new labels.
     policy_labels: BTreeSet<String>,
     /// The non-identity labels that each local policy needs from other clusters.
     wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
@@ -99,7 +102,7 @@ pub struct Publication {
     /// Endpoint slices by service.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     cilium: CiliumPeers,
-    /// Where connected clusters have their stores.
+    /// The IP addresses of the stores of connected clusters.
     peer_stores: BTreeMap<IpAddr, ClusterName>,
     /// The keys of the endpoint slices that are published for each service.
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
@@ -107,20 +110,20 @@ pub struct Publication {
     stored: StoredRecords,
     /// Whether all records must be compared with the store.
     compares_all: bool,
-    /// Subjects whose records may differ from the store.
+    /// The published items, such as pods and services, whose records may differ from the store.
     affected: BTreeSet<Subject>,
-    /// Pods without an identity.
+    /// The pods that are still waiting for a security identity.
     waiting_pods: BTreeSet<Subject>,
-    /// Keys that the store may have although no subject needs them: of earlier versions of subjects, and of records
-    /// that somebody else has written.
+    /// Store keys that may have to be deleted, because they belong to earlier versions of published
+    /// items or were written by another program.
     earlier_keys: BTreeSet<String>,
-    /// Subjects that could not be published, with the reasons.
+    /// The items, such as pods and services, that could not be published, with the reasons.
     problems: BTreeMap<Subject, Vec<String>>,
 }
 
 impl Publication {
-    /// Starts without objects and records. `hashes` must be random, so that no object can imitate the hash of
-    /// another value.
+    /// Creates an empty publication. `hashes` must be randomly seeded, so that nobody can craft an
+    /// object that causes a hash collision.
     pub fn new(facts: ClusterFacts, hashes: RandomState) -> Self {
         Self {
             identities: IdentityAllocator::new(facts.origin.cluster_id),
@@ -158,7 +161,8 @@ impl Publication {
         self.identities.insert(number, labels);
         self.affected.insert(Subject::Identity(number));
 
-        // Pods that were over the budget of their namespace may have these labels.
+        // Retry the waiting pods, because a pod that exceeded the identity budget of its namespace
+        // may be able to use this identity.
         self.affected.append(&mut self.waiting_pods);
     }
 
@@ -187,7 +191,7 @@ impl Publication {
         self.node_keys.remove(&node);
         self.node_keys.extend(keys.map(|keys| (node.clone(), keys)));
         if let Some(value) = value {
-            // The next pass deletes the record unless its node exists.
+            // The next reconciliation deletes this public key record unless its node exists.
             self.stored.insert(key, value);
             self.earlier_keys.insert(key.to_owned());
         }
@@ -202,7 +206,8 @@ impl Publication {
         self.compares_all |= is_different;
     }
 
-    /// Compares all records with the store in the next pass.
+    /// Makes the next reconciliation compare all records with the store, not just the changed
+    /// records.
     pub fn compare_all(&mut self) {
         self.compares_all = true;
     }
@@ -359,7 +364,7 @@ impl Publication {
         )
     }
 
-    /// Updates the owners of addresses and the users of identities after a change of a pod.
+    /// Updates which pods own each IP and use each identity after a pod has changed.
     fn update_pod(&mut self, old_objects: &Objects, name: &NamespacedName) {
         let old = old_objects
             .pods
@@ -371,7 +376,8 @@ impl Publication {
             .get(name)
             .filter(|pod| pod.has_own_network());
 
-        // Add first, so that labels that stay in use are never unused.
+        // Count the pod's new labels before removing its old labels, so that an identity that stays
+        // in use never appears unused.
         if let Some(labels) = new.and_then(|pod| self.labels(&self.objects, pod).ok()) {
             self.identities.add_user(labels);
         }
@@ -388,7 +394,7 @@ impl Publication {
                 .for_each(|address| self.addresses.insert(*address, pod));
         }
 
-        // Another pod with the same address may get it, or lose it.
+        // Another pod with the same IP may gain or lose ownership of that IP.
         for address in old.into_iter().chain(new).flat_map(|pod| &pod.addresses) {
             let others = self
                 .addresses
@@ -422,7 +428,7 @@ impl Publication {
             .map_err(|error| error.to_string())
     }
 
-    /// Returns the origin with the keyspace for records about a namespace.
+    /// Returns the cluster and keyspace under which the records about a namespace are published.
     fn origin(&self, objects: &Objects, namespace: &ObjectName) -> Origin {
         let Origin {
             keyspace,
@@ -439,8 +445,8 @@ impl Publication {
         }
     }
 
-    /// Returns the origin with the keyspace for an identity record. The pods of an identity share a
-    /// namespace, unless identities leave out the namespace label.
+    /// Returns the cluster and keyspace under which an identity record is published. The pods of an
+    /// identity share a namespace, unless the namespace label is not part of identities.
     fn origin_of_identity(&self, labels: &Labels) -> Origin {
         let namespace = labels
             .get(NAMESPACE_LABEL)
@@ -458,14 +464,15 @@ impl Publication {
             .key(&RecordName::Identity(number))
     }
 
-    /// Returns the keys that an identity can have.
+    /// Returns the two store keys under which the record of an identity may be published.
     fn identity_keys(&self, number: NumericIdentity) -> [String; 2] {
         let keyspace = &self.facts.origin.keyspace;
         let private = Keyspace::private(keyspace.cluster.clone());
         [keyspace, &private].map(|keyspace| keyspace.key(&RecordName::Identity(number)))
     }
 
-    /// Returns the keys that a subject can have, if it is among these objects.
+    /// Returns the store keys that a published item, such as a pod or policy, can have if it is in
+    /// `objects`.
     fn keys(&self, subject: &Subject, objects: &Objects) -> Vec<String> {
         let key = |name: &RecordName| self.facts.origin.keyspace.key(name);
         match subject {
@@ -490,7 +497,8 @@ impl Publication {
             }
             Subject::Routing(key) => vec![key.clone()],
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
-            // `set_objects` knows the earlier allocations, wanted labels and rules for mTLS.
+            // `set_objects` already tracks the earlier keys of allocations, labels requested from
+            // peers, and mTLS rules.
             Subject::Allocations
             | Subject::IdentityCursor
             | Subject::WantedLabels
@@ -548,15 +556,15 @@ impl Publication {
         }
     }
 
-    /// Returns the records that do not depend on subjects, and differ from the store.
+    /// Returns the records about the cluster as a whole that differ from the store.
     fn changed_cluster_records(&mut self, now: SystemTime) -> Vec<(String, Vec<u8>)> {
         let records = cluster_records(&self.facts, &self.objects, self.cilium.exist);
         let mut changed: Vec<_> = records
             .filter(|(key, value)| self.stored.update(key, value))
             .collect();
         for (key, value) in canaries(&self.facts, now) {
-            // An existing canary keeps its value. No canary is created while objects may be missing,
-            // because it tells readers that all records are present.
+            // A canary key tells readers that all records of a kind are present, so none is created
+            // while objects may be missing. An existing canary keeps its value.
             if !self.stored.confirm(&key) && !self.protected.everything {
                 self.stored.update(&key, &value);
                 changed.push((key, value));
@@ -565,8 +573,8 @@ impl Publication {
         changed
     }
 
-    /// Returns the keys of records that no subject needs any more. Protected ones stay candidates: when the
-    /// protection ends, all records are compared.
+    /// Returns the keys of records that are no longer needed. Records that are protected from
+    /// deletion stay candidates, because all records are compared when the protection ends.
     fn stale_keys(&mut self) -> Vec<String> {
         let mut stale = std::mem::take(&mut self.earlier_keys);
         stale.retain(|key| !self.stored.is_confirmed(key));
@@ -579,7 +587,8 @@ impl Publication {
             .collect()
     }
 
-    /// Returns all subjects. The objects are shared, so that the records can be updated meanwhile.
+    /// Returns all items that have records. The iterator holds a cheap clone of the objects, so
+    /// that records can be updated during the iteration.
     fn subjects(&self) -> impl Iterator<Item = Subject> + use<> {
         let Objects {
             nodes,
@@ -627,21 +636,24 @@ impl Publication {
             .chain(routing)
     }
 
-    /// Returns a record for an unreadable policy, unless the store has an earlier version.
+    /// Returns a record that isolates the pods of an unreadable policy, unless the store has an
+    /// earlier version of the policy.
     fn isolate(&mut self, name: &PolicyName) -> Option<(String, Vec<u8>)> {
         let (record, policy) = isolating_record(name, &self.facts.origin.keyspace.cluster);
         let key = Policy::key(&record).to_string();
         if self.stored.contains(&key) {
             return None;
         }
-        // The record is protected for now, and is deleted once the policy is gone.
+        // The isolating record is protected from deletion for now, and is deleted once the policy
+        // is gone.
         self.earlier_keys.insert(key.clone());
         let value = policy.encode();
         self.stored.insert(&key, &value);
         Some((key, value))
     }
 
-    /// Computes the records of a subject, and adds those that differ from the store to `upserts`.
+    /// Computes the records of one item, such as a pod or service, and adds the records that differ
+    /// from the store to `upserts`.
     fn update(&mut self, subject: Subject, upserts: &mut Vec<(String, Vec<u8>)>) {
         let Records {
             records,
@@ -783,7 +795,8 @@ impl Publication {
             }
         };
         let Some(identity) = self.identities.number(&labels) else {
-            // If all identities of the cluster are in use, the session reports that once.
+            // Only report an exceeded namespace budget here. Exhaustion of all identities is
+            // reported once for the whole cluster.
             if !self.identities.has_budget_for(&labels) {
                 let error = OverBudget {
                     namespace: pod.name.namespace.clone(),
@@ -842,7 +855,8 @@ impl Publication {
         }
     }
 
-    /// Returns the pod that gets the traffic of an address instead of `pod`. The first one that is not terminating gets it.
+    /// Returns the other pod that owns an IP that `pod` also claims, if any. The owner is the first
+    /// pod that is not terminating.
     fn other_owner(&self, address: &IpAddr, pod: &Pod) -> Option<&Arc<Pod>> {
         fn rank(pod: &Pod) -> (bool, &NamespacedName) {
             (pod.readiness.terminating, &pod.name)
@@ -925,12 +939,14 @@ impl Publication {
     }
 }
 
-/// The writes of one pass, in batches, because the first pass may write every record of the cluster.
+/// The store writes of one reconciliation. They are batched, because the first reconciliation may
+/// write every record of the cluster.
 pub struct Writes<'a> {
     publication: &'a mut Publication,
     now: SystemTime,
     compares_all: bool,
-    /// The subjects of the next batches. `None` after the last batch.
+    /// The items whose records remain to be computed for later batches. `None` after the last
+    /// batch.
     subjects: Option<Box<dyn Iterator<Item = Subject> + Send>>,
 }
 

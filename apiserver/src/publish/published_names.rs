@@ -13,7 +13,7 @@ use crate::objects::Objects;
 use crate::objects::gateway::SERVICE_PREFIX;
 use crate::source::brake::Removal;
 
-/// Names of the objects of an earlier publisher.
+/// The names of the objects that an earlier publisher has written to the store.
 pub(super) struct PublishedNames {
     nodes: Vec<String>,
     pods: Vec<NamespacedName>,
@@ -46,7 +46,7 @@ impl PublishedNames {
         }
     }
 
-    /// Returns the published objects of each kind that are missing.
+    /// Counts, for each kind, the previously published objects that are missing from `objects`.
     pub(super) fn removals(&self, objects: &Objects, cluster: &ClusterName) -> [Removal; 4] {
         fn count<T>(published: &[T], exists: impl Fn(&T) -> bool) -> Removal {
             let missing = published.iter().filter(|name| !exists(name)).count();

@@ -24,9 +24,10 @@ pub struct Timing {
     pub lock_ttl: Duration,
     /// How often all records are compared with the store.
     pub resync_interval: Duration,
-    /// Readers treat the cluster as lost after 120 s without a heartbeat.
+    /// How often the cluster's heartbeat is written. Readers treat the cluster as lost after 120 s
+    /// without a heartbeat.
     pub heartbeat_interval: Duration,
-    /// Pause after the store failed.
+    /// How long to wait before retrying after a store request has failed.
     pub retry_interval: Duration,
     /// How long to wait for the first objects before competing for the lock. Another replica may
     /// already have the objects.
@@ -73,7 +74,8 @@ pub struct PublisherHandle {
 }
 
 impl PublisherHandle {
-    /// The lock, while this replica holds it. For [`KvClient::fenced`].
+    /// Returns the fencing token for [`KvClient::fenced`], which is set while this replica holds
+    /// the publisher lock.
     pub fn fence(&self) -> watch::Receiver<Option<Fence>> {
         self.fence.clone()
     }
@@ -82,7 +84,7 @@ impl PublisherHandle {
         self.state.clone()
     }
 
-    /// Duration of publishing passes, in seconds.
+    /// Returns the histogram of how long each reconciliation of the store takes, in seconds.
     pub fn pass_seconds(&self) -> Histogram {
         self.pass_seconds.clone()
     }
@@ -204,7 +206,8 @@ impl Publisher {
             });
             if is_released {
                 release(lock, self.timing.lock_ttl).await;
-                // The other replica gets the lock first.
+                // Wait before competing for the lock again, so that a replica that can read the
+                // objects gets it first.
                 let is_available =
                     async { self.is_source_available.wait_for(|is| *is).await.is_ok() };
                 let available = timeout(self.timing.objects_timeout, is_available);
@@ -217,7 +220,8 @@ impl Publisher {
         }
     }
 
-    /// Publishes until the store refuses a write because of the lock. Starts again after the store failed.
+    /// Publishes until the store refuses a write because this replica has lost the publisher lock.
+    /// Starts over after other store errors.
     async fn publish(&mut self) {
         let client = self.client.fenced(self.fence.subscribe());
         loop {

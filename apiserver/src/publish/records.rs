@@ -42,7 +42,7 @@ pub struct ClusterFacts {
     pub syncs_slices: bool,
 }
 
-/// Largest record. The store refuses requests of more than 1.5 MiB, as etcd does.
+/// Maximum size of a record. The store refuses requests of more than 1.5 MiB, as etcd does.
 pub(super) const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// Records with their keys, and what could not be published.
@@ -210,7 +210,8 @@ pub(super) fn cluster_records(
     .into_iter()
 }
 
-/// Returns the records of values that this cluster has assigned to its objects.
+/// Returns the records of the addresses, ports and CIDRs that this cluster has allocated to its
+/// objects.
 pub(super) fn allocation_records(
     allocations: &Allocations,
 ) -> impl Iterator<Item = (String, Vec<u8>)> {
@@ -249,7 +250,8 @@ fn cluster_ip_records<A: Family>(
         .map(|(name, address)| (service_address_key::<A>(name), address.to_string()))
 }
 
-/// Returns the canaries. Write them after all records. Only their keys matter.
+/// Returns the canaries, which are keys whose presence tells readers that all records of a kind are
+/// there. Write them after all other records. Their values do not matter.
 pub(super) fn canaries(
     facts: &ClusterFacts,
     now: SystemTime,

@@ -63,7 +63,8 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
                         .values()
                         .filter(|node| selects(&selector, &node.labels))
                     {
-                        // Through the tunnel, a node sends from the address of its router.
+                        // A node uses its router IP as the source address of packets that it sends
+                        // through the tunnel.
                         let routers = node
                             .router()
                             .map(IpAddr::V4)

@@ -20,7 +20,7 @@ use crate::objects::{Node, ObjectMap, Objects};
 
 #[derive(Default)]
 pub(super) struct ReplacedNodes {
-    /// The nodes from which `rivals` was computed.
+    /// The nodes as they were when the shared IPs in `rivals` were last computed.
     nodes: ObjectMap<ObjectName, Node>,
     /// The internal addresses that several nodes have, with these nodes.
     rivals: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
@@ -33,7 +33,8 @@ pub(super) struct ReplacedNodes {
 struct Replacement {
     successor: ObjectName,
     address: IpAddr,
-    /// Whether the successor's agent was seen to start. A report that was there all the time may be the last one of the dead node.
+    /// Whether the agent of the replacing node was seen to start. An agent report that existed all
+    /// along may be the last report of the dead node.
     is_takeover: bool,
 }
 
@@ -46,7 +47,8 @@ struct Liveness {
 }
 
 impl ReplacedNodes {
-    /// Returns whether the nodes may have changed, so that a new decision is needed.
+    /// Updates the known nodes. Returns whether they may have changed, in which case the replaced
+    /// nodes have to be determined again.
     pub(super) fn set_nodes(&mut self, nodes: &ObjectMap<ObjectName, Node>) -> bool {
         if self.nodes.ptr_eq(nodes) {
             return false;

@@ -18,7 +18,8 @@ use crate::objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 pub(super) struct ServiceBackends<'a> {
     service: &'a Service,
     balance: LoadBalancing,
-    /// An address has several backends if pods use the host network of one node.
+    /// The backends by IP. An IP has several backends if several pods use the host network of one
+    /// node.
     backends: BTreeMap<IpAddr, Vec<ServiceBackend>>,
 }
 
@@ -29,7 +30,8 @@ struct ServiceBackend {
 }
 
 impl<'a> ServiceBackends<'a> {
-    /// `slices` are all endpoint slices of the service. The settings of `policy` win over the service's own.
+    /// Collects the backends of a service from all of its endpoint `slices`. The settings of
+    /// `policy` take precedence over the service's own settings.
     pub(super) fn new(
         service: &'a Service,
         policy: Option<&FailoverSettings>,
@@ -78,7 +80,8 @@ impl<'a> ServiceBackends<'a> {
         }
     }
 
-    /// Returns the name that a port of a slice has in the service. An import lacks a port that has lost a conflict.
+    /// Maps the port name of an endpoint slice to the service's port name. Returns `None` if an
+    /// imported service lacks the port because it conflicted with another export.
     fn port_name<'s>(&'s self, name: &'s str) -> Option<&'s str> {
         let Some(export) = &self.service.export else {
             return Some(name);
@@ -142,7 +145,7 @@ impl<'a> ServiceBackends<'a> {
         })
     }
 
-    /// Returns the record for agents of this cluster.
+    /// Returns the service record that the agents of this cluster read.
     pub(super) fn local(&self, facts: &ClusterFacts) -> LocalService {
         let pool = &facts.cidrs.load_balancers;
         let Service {
@@ -423,7 +426,7 @@ impl ServiceBackend {
         }
     }
 
-    /// Whether both are the same backend, from two slices with the same address.
+    /// Whether two entries with the same IP from different endpoint slices are the same backend.
     ///
     /// Slices with the same ports overlap while an endpoint moves between them, or when a new pod gets the
     /// address of a terminating one. Slices with different port names are parts of one endpoint.
@@ -438,7 +441,8 @@ impl ServiceBackend {
                 && theirs.ports.iter().all(is_compatible))
     }
 
-    /// Prefers the state of a backend that is not terminating, as kube-proxy does.
+    /// Merges two entries for the same backend. The state of the entry that is not terminating
+    /// wins, as in kube-proxy.
     fn merge(&mut self, other: Self) {
         let mut ports = std::mem::take(&mut self.local.ports);
         ports.extend(other.local.ports.clone());

@@ -1,4 +1,5 @@
-//! Publishes from one complete read of the store until a request to the store fails.
+//! A publishing session, which reads the store once and then keeps it in line with the cluster's
+//! objects until a store request fails.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::convert::Infallible;
@@ -48,7 +49,8 @@ pub(crate) fn published_key() -> String {
         .to_string()
 }
 
-/// Key of the first problems of the publisher, one in each line, for the status of the other replicas.
+/// Returns the store key under which the publisher shares a limited number of its problems, one per
+/// line, so that other replicas can show them in the status.
 pub(crate) fn problems_key() -> String {
     LandbridgeKey::new(Area::Lock, &["problems"])
         .expect("the segment is valid")
@@ -61,7 +63,8 @@ const MAX_SHARED_PROBLEMS: usize = 100;
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
 /// How often the publisher checks whether a hold on mass deletions has ended.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest time between two passes for the keys of nodes, or for records of peers.
+/// Minimum time between two reconciliations that are triggered by the public keys of nodes or by
+/// records of peers.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the publisher checks which of the nodes with the same address has an agent.
 const RIVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -131,8 +134,8 @@ impl<'a> Session<'a> {
         self.set_labels_for_peers(&records);
         self.restore_node_keys(&records);
 
-        // Changes of watched records are rate limited: each kind has a flag for pending changes, and
-        // the earliest time of its next pass.
+        // Changes of watched records are rate limited: each kind has a flag for pending changes,
+        // and the earliest time at which it may trigger a reconciliation.
         let mut wanted_labels = self.client.feed(WantedLabels::copies().as_str());
         let mut may_labels_have_changed = false;
         let mut next_labels_pass = tokio::time::Instant::now();
@@ -193,7 +196,7 @@ impl<'a> Session<'a> {
             self.share_problems(&mut shared_problems).await?;
             pass_seconds.observe(started.elapsed().as_secs_f64());
 
-            // Wait for a reason to run the next pass.
+            // Wait for an event that requires the next reconciliation.
             loop {
                 tokio::select! {
                     // The object source limits the rate of its own updates.
@@ -233,7 +236,8 @@ impl<'a> Session<'a> {
                         may_labels_have_changed = false;
                         let copies = self.client.list(WantedLabels::copies().as_str()).await?;
                         if self.set_labels_for_peers(&copies.key_values) {
-                            // This writes all address records again, so a peer must not cause it often.
+                            // A change of the requested labels rewrites all pod IP records, so a
+                            // peer must not be able to trigger it often.
                             next_labels_pass = tokio::time::Instant::now() + self.timing.resync_interval;
                             break;
                         }
@@ -275,7 +279,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Returns whether peers ask for other labels than before.
+    /// Updates the pod labels that peers request for their policies. Returns whether they have
+    /// changed.
     fn set_labels_for_peers(&mut self, records: &[KeyValue]) -> bool {
         let prefix = WantedLabels::copies();
         let copies = records
@@ -300,7 +305,7 @@ impl<'a> Session<'a> {
         };
         let mut heartbeats = interval(self.timing.heartbeat_interval);
         heartbeats.reset();
-        // Ignore prune requests that were made before this hold began.
+        // Ignore `clusterctl prune` requests that were made before the deletions were put on hold.
         prune.borrow_and_update();
         loop {
             let objects = self.objects.borrow().clone();
@@ -380,7 +385,7 @@ impl<'a> Session<'a> {
         Ok(records)
     }
 
-    /// Continues with the allocations of an earlier publisher.
+    /// Restores the allocations that an earlier publisher has saved in the store.
     fn restore_allocations(&mut self, records: &[KeyValue]) {
         let released_key = ReuseRecord::Allocations.key().to_string();
 
@@ -523,7 +528,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Updates the publisher's state after a successful pass, and logs new problems.
+    /// Updates the publisher's state after a successful reconciliation, and logs new problems.
     fn report_synced(&self, problems: Vec<String>, gateways: Arc<GatewayObjects>) {
         let revision = self.revision;
         self.state.send_if_modified(|state| {
@@ -598,7 +603,8 @@ impl<'a> Session<'a> {
                         self.revision = self.revision.max(revision);
                         self.publication.insert_stored(&key, &value);
                     }
-                    // The number is in use. Keep a valid identity, and overwrite anything else.
+                    // The identity number already has a record. Keep the record if it is a valid
+                    // identity, and otherwise overwrite it.
                     Creation::Exists(existing_record) => {
                         if let Some((number, labels)) =
                             self.parse_identity(&key, &existing_record.value)

@@ -16,7 +16,8 @@ pub struct AnnotatedFile {
     /// Line of the change, counted from 1.
     pub line: usize,
     pub before: String,
-    /// Equal to `before` if the annotation has the value already.
+    /// The file content after the change. It equals `before` if the annotation already has the
+    /// value.
     pub after: String,
 }
 

@@ -21,10 +21,11 @@ const MIN_OBJECTS: usize = 10;
 /// unreachable. Briefly keeping a dead node is harmless, because no traffic goes there. Removing a
 /// single node is routine administration, so it takes effect immediately.
 const MIN_NODES: usize = 2;
-/// The lifetime of a prune request. A replica that does not see the request in time ignores it.
+/// The lifetime of a `clusterctl prune` request. A replica that does not see the request in time
+/// ignores it.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
 
-/// Objects of one kind that are gone.
+/// Counts how many objects of one kind have disappeared from the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Removal {
     pub(crate) missing: usize,
@@ -74,18 +75,19 @@ impl Brake {
         false
     }
 
-    /// The result of the last call of [`Brake::holds`].
+    /// Whether missing objects are being kept, as decided by the last call of [`Brake::holds`].
     pub(crate) const fn is_holding(&self) -> bool {
         self.since.is_some()
     }
 
-    /// Ends the delay. Without missing objects, it does nothing.
+    /// Allows the delayed removal of missing objects to proceed now. Does nothing if no objects are
+    /// missing.
     pub(crate) fn release(&mut self) {
         self.is_released = self.since.is_some();
     }
 }
 
-/// Increases with each request to remove missing objects at once.
+/// A counter that increases with each request to remove missing objects immediately.
 pub(crate) type PruneRequests = watch::Sender<u64>;
 
 fn prune_key() -> String {

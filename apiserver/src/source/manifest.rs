@@ -13,7 +13,7 @@ use super::locate::locate;
 use super::problem::Position;
 use crate::objects::{FieldError, FieldPath, Kind, Object, ObjectId, Reader, Warnings, gateway};
 
-/// The content of a document.
+/// The result of parsing one YAML document of a manifest file.
 #[derive(Debug)]
 pub(super) enum Manifest {
     /// A valid object and its warnings. The object is `None` if Landbridge does not use it.
@@ -26,7 +26,7 @@ pub(super) enum Manifest {
     Ignored,
 }
 
-/// An error with its position.
+/// An error in a manifest, with its position in the file.
 #[derive(Debug)]
 pub(super) struct ManifestError {
     pub(super) position: Option<Position>,
@@ -99,7 +99,8 @@ pub(super) fn declared_objects(
     declared_as(Cow::Borrowed(document), None)
 }
 
-/// `default` is the type of an object without `apiVersion` and `kind`.
+/// Returns the objects in a YAML document. `default` is the type assumed for an object without
+/// `apiVersion` and `kind`.
 fn declared_as<'a>(
     document: Cow<'a, Document>,
     default: Option<&TypeMeta>,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::objects::{Kind, Objects, Pod};
 use crate::source::brake::{Brake, Removal};
 
-/// The hint for a problem that reports missing objects which are being held.
+/// The hint that is shown while the removal of many missing objects is being delayed.
 pub(super) const HELD: &str =
     "they stay in use for 30 seconds; run `clusterctl prune` to remove them now";
 
@@ -78,7 +78,7 @@ impl DirectoryBrake {
         Some(latest_removals.iter().map(|removal| removal.missing).sum())
     }
 
-    /// See [`Brake::release`].
+    /// Allows a delayed mass removal to proceed now. See [`Brake::release`].
     pub(super) fn release(&mut self) {
         self.brake.release();
     }

@@ -18,7 +18,7 @@ use crate::objects::{FieldError, FieldPath, NamedPolicy, ObjectId, PolicyKind, W
 pub struct PolicyManifest {
     pub id: ObjectId,
     kind: PolicyKind,
-    /// The whole object.
+    /// The complete policy object as JSON.
     pub object: Value,
     /// Where the policy is declared, or `None` if it comes from the Kubernetes API.
     place: Option<Place>,

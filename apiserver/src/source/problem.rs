@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::objects::ObjectId;
 
-/// Effect of a policy that cannot be read.
+/// The hint that tells the user what is enforced in place of a policy that cannot be read.
 pub(super) const UNREADABLE_POLICY: &str =
     "its published version stays in use; without one, all pods that it may select are isolated";
 
@@ -14,10 +14,10 @@ pub(super) const UNREADABLE_POLICY: &str =
 pub struct Problem {
     /// The path relative to the manifest directory. It is empty if the problem is not about a file.
     pub file: PathBuf,
-    /// `None` if the problem has no position.
+    /// The line and column in the file, or `None` if the problem has no position.
     pub position: Option<Position>,
     pub object: Option<ObjectId>,
-    /// Describes the problem and the value.
+    /// A message that describes the problem and names the invalid value.
     pub message: String,
     /// Tells the user what stays in effect until the problem is fixed, or how to fix it.
     pub hint: String,

@@ -1,7 +1,8 @@
 //! Detects a store that continues after a long pause, or from an old copy of its files.
 //!
-//! Agents and peers may have seen later changes than an old copy has. They continue from the revision of the last one,
-//! and would miss what gets a lower revision now. So the store skips more revisions than it can have lost.
+//! Agents and peers may have seen later changes than an old copy contains. They resume their
+//! watches at the last revision that they saw, and would miss new writes with a lower revision. So
+//! the store skips more revisions than it can have lost.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +19,8 @@ const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 /// An upper bound on the store's write rate.
 const REVISIONS_PER_SECOND: i64 = 100_000;
 
-/// Returns whether the store may have lost revisions. The leader skips them.
+/// Returns whether the store may have lost revisions. If so, the Raft leader advances the revision
+/// past them.
 pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> anyhow::Result<bool> {
     let key = KeyRange::Single(HEARTBEAT.as_bytes().into());
     let heartbeat = engine

@@ -111,7 +111,8 @@ impl Backends {
         all.filter(|(_, backend)| backend.is_reachable)
     }
 
-    /// Counts the healthy backends that `is_wanted`, in each cluster that has the service.
+    /// Counts the healthy backends for which `is_wanted` returns true, in each cluster that has the
+    /// service.
     pub(crate) fn count(
         &self,
         service: &NamespacedName,

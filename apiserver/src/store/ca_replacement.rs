@@ -53,7 +53,8 @@ pub(crate) async fn share(
     Ok(())
 }
 
-/// Puts the last step that a replica has shared into use. Returns its revision, 0 if there is none.
+/// Applies the latest step of a CA replacement that any replica has shared. Returns the store
+/// revision of that step, or 0 if there is none.
 ///
 /// # Errors
 /// [`CaError`] if the store or the files of the CA cannot be used.
@@ -71,7 +72,7 @@ pub(crate) async fn receive(pki: &Pki, store: &KvClient, now: SystemTime) -> Res
     Ok(record.mod_revision)
 }
 
-/// Puts the steps that other replicas share into use, until the future is dropped.
+/// Applies the CA replacement steps that other replicas share, until the future is dropped.
 pub(crate) async fn follow(pki: &Pki, store: &KvClient) {
     let mut feed = store.feed(&certificate_authority_key().to_string());
     while let Some(event) = feed.next().await {

@@ -31,7 +31,8 @@ use super::isolation::{ISOLATION, Isolation};
 use crate::pki::{CertificateFiles, replica_user};
 use crate::store::replicas::{Replica, Replicas};
 
-/// How often a replica that is alone looks for other clusters.
+/// How often a replica that is the only Raft member checks whether the other replicas have formed a
+/// separate Raft cluster.
 const OTHERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of checks (half a minute) after which a replica warns that no other replica has joined.
 const CHECKS_BEFORE_WARNING: u32 = 15;
@@ -57,14 +58,15 @@ pub struct ReplicaOptions {
     pub current: watch::Receiver<Vec<Replica>>,
     /// Certificate for connections between replicas, in both directions.
     pub certificate: CertificateFiles,
-    /// Whether this replica creates the cluster, if it has no data.
+    /// Whether this replica creates the Raft cluster if it has no data.
     pub creates_cluster: bool,
     /// Whether this replica removes all other replicas from the Raft cluster.
     pub force_new: bool,
 }
 
 impl ReplicaOptions {
-    /// Adds the settings of the engine. `listen` is the address for clients.
+    /// Adds the replication settings to the configuration of the store engine. `listen` is the
+    /// address for clients.
     pub(super) fn configure(
         self,
         cluster: &ClusterName,
@@ -133,7 +135,8 @@ pub struct StoreMembers(pub(super) Members);
 #[derive(Clone)]
 pub(super) enum Members {
     Embedded(Engine),
-    /// The proxies of an etcd. None of them leads.
+    /// With an external etcd, the members are the etcd proxies of the replicas, and there is no
+    /// leader.
     External {
         list: ProxyMembers,
         proxy: Arc<Proxy>,
@@ -209,14 +212,14 @@ impl StoreMembers {
         serde_json::from_slice(response.kvs.first()?.value()).ok()
     }
 
-    /// Whether the member of this replica leads.
+    /// Whether this replica's store is the Raft leader.
     pub fn leads(&self) -> bool {
         self.engine()
             .is_some_and(|engine| engine.status().is_leader)
     }
 }
 
-/// The other replicas have removed this one from the cluster.
+/// The error that the other replicas have removed this replica from the Raft cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("the other replicas have removed this one from the cluster")]
 pub struct Removed;
@@ -257,8 +260,8 @@ pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
     }
 }
 
-/// Fails if this replica is the only member of its cluster, while others have a cluster, too. Its data directory may be
-/// a copy.
+/// Fails if this replica is the only member of its Raft cluster while other replicas have a
+/// separate Raft cluster. In that case, its data directory may be a copy.
 pub(super) async fn check_for_other_clusters(
     engine: &Engine,
     replicas: &Replicas,
@@ -301,7 +304,7 @@ pub(super) async fn check_for_other_clusters(
 pub(super) async fn update_own_url(engine: &Engine, url: &str) {
     let local_id = engine.status().member_id;
     loop {
-        // A new member does not find itself until it has the log.
+        // A new member does not appear in its own member list until it has received the Raft log.
         match engine
             .members()
             .into_iter()

@@ -24,7 +24,8 @@ use crate::pki::private_files::{
 
 /// File with the ID of the store's data, see `backup/kubernetes/secrets.rs`.
 pub(crate) const ID: &str = "id";
-/// File with the generation of the store, see `placement.rs`.
+/// The file with the store's generation, an ID that changes each time the store is rebuilt. See
+/// `placement.rs`.
 pub(super) const GENERATION: &str = "generation";
 /// File that exists while the cluster is being created.
 const CREATING: &str = "creating";
@@ -130,7 +131,8 @@ impl DataDir {
         Ok(set && !self.join(FORCED).exists())
     }
 
-    /// Records that the store has started. `forced`: with `--force-new-cluster`.
+    /// Records that the store has started. `forced` says whether it started with
+    /// `--force-new-cluster`.
     ///
     /// # Errors
     /// If the directory is not writable.
@@ -167,7 +169,8 @@ impl DataDir {
     }
 }
 
-/// Gives the store's data a new ID. The earlier one stays valid for this directory, because its copy may be older.
+/// Gives the store's data a new ID. The previous ID stays valid for this directory, because the
+/// backup of the ID may not be up to date.
 pub(crate) fn renew_id(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(ID);
     let ids = std::fs::read_to_string(&path).unwrap_or_default();
@@ -228,7 +231,8 @@ fn read_identity(path: &Path) -> anyhow::Result<Option<ClusterIdentity>> {
     }
 }
 
-/// Checks that a copy of `cluster.json`, shown as `shown`, is of the cluster `origin`.
+/// Checks that a backup of `cluster.json` belongs to the cluster `origin`. `shown` names the backup
+/// in error messages.
 ///
 /// # Errors
 /// If it is of another cluster, or invalid.

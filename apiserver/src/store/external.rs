@@ -28,7 +28,8 @@ use crate::pki::private_files::read_text;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// A replica that dies during its start delays the others for this time.
+/// The TTL of the startup lock. A replica that dies during its start delays the other replicas for
+/// this time.
 const START_LOCK_TTL: Duration = Duration::from_secs(10);
 const START_LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -88,7 +89,7 @@ pub(super) async fn check_for_loss(mut health: watch::Receiver<EtcdHealth>) -> a
 /// The record that says which installation uses an etcd. It has the name of the cluster, and the CAs that it trusts.
 pub(super) struct Owner {
     pub(super) cluster: ClusterName,
-    /// File with these CAs.
+    /// The file with the CAs that the cluster trusts.
     pub(super) cas: PathBuf,
 }
 
@@ -138,7 +139,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Follows a replacement of the CA, and finds out whether etcd is full. Runs until the future is dropped.
+    /// Updates the etcd's owner record when the CA is replaced, and checks whether etcd is full.
+    /// Runs until the future is dropped.
     pub(super) async fn keep(
         self,
         store: KvClient,

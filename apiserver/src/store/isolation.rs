@@ -19,20 +19,21 @@ use tracing::{info, warn};
 
 /// Key of the present [`Isolation`].
 pub const ISOLATION: &str = "landbridge/lock/isolated-member";
-/// Longest isolation, whatever the record says.
+/// Maximum time for which a store member is isolated, even if the isolation record asks for longer.
 const MAX_LEASE: Duration = Duration::from_mins(1);
 
-/// A member that a drill has cut off.
+/// A store member that a failure drill has cut off from the other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Isolation {
-    /// ID of the fault.
+    /// The ID of the injected fault that causes the isolation.
     pub fault: String,
-    /// ID of the member.
+    /// The Raft ID of the isolated store member.
     pub member: u64,
     /// Duration of the isolation in milliseconds, counted from the last change of the record.
     pub lease_millis: u32,
-    /// End of the lease, in milliseconds since 1970. For users only, since clocks differ.
+    /// When the isolation ends, in milliseconds since the Unix epoch. It is only for display,
+    /// because the clocks of replicas differ.
     pub end: i64,
 }
 

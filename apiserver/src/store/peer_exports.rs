@@ -21,7 +21,7 @@ pub(crate) struct PeerExports {
 }
 
 impl PeerExports {
-    /// Waits until all records were read once.
+    /// Starts watching the peers and their service exports, and waits for the initial list.
     pub(crate) async fn open(client: &KvClient) -> Self {
         let peer = |key_value: &KeyValue| {
             Some((
@@ -52,7 +52,8 @@ impl PeerExports {
         }
     }
 
-    /// Waits until a peer, a canary or an export changes. This method is cancel safe.
+    /// Waits until a peer, an export, or a key that marks a peer's records as complete changes.
+    /// This method is cancel safe.
     pub(crate) async fn changed(&mut self) {
         tokio::select! {
             () = self.peers.changed() => {}
@@ -77,9 +78,11 @@ impl PeerExports {
         })
     }
 
-    /// Returns the same value as before if no export has changed.
+    /// Returns the service exports of all peers. The same `Arc` is returned as long as no export
+    /// changes.
     pub(crate) fn exports(&mut self) -> Arc<Exports> {
-        // Canaries are written after the exports but arrive on a separate feed, which may be ahead.
+        // Canaries, the keys that mark the exports as complete, are written after the exports but
+        // arrive on a separate watch, which may be ahead.
         if self.exports.catch_up() {
             self.by_service = None;
         }

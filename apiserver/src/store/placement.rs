@@ -18,11 +18,12 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::kubernetes::Placement;
 
-/// The content of the `ConfigMap`.
+/// The content of the `landbridge-members` `ConfigMap`, which lists the members of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Members {
-    /// Changes each time the store is rebuilt. Empty for a store that predates this record.
+    /// An ID that changes each time the store is rebuilt. It is empty for a store that predates
+    /// this record.
     generation: String,
     members: BTreeMap<String, Member>,
 }
@@ -50,20 +51,21 @@ struct Situation {
     record: Option<Members>,
     /// The apiserver pods by node name.
     pods: BTreeMap<String, Pod>,
-    /// The nodes of members and pods that exist, and whether they respond.
+    /// The existing nodes that host a store member or an apiserver pod, and whether each node
+    /// responds.
     nodes: BTreeMap<String, bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
-    /// Starts with the data that the node has.
+    /// The replica starts with the store data that is on its node.
     Run,
-    /// Starts without data, and gets them from the others.
+    /// The replica starts without data, and receives the data from the other replicas.
     Join,
-    /// Tells the others that this member has no data.
+    /// The replica tells the other replicas that it has lost its store data.
     ReportLoss,
-    /// Founds a new generation of the store, because these members are gone. The set is empty for a
-    /// new cluster.
+    /// The replica creates a new store from the backup, because the listed members are gone. The
+    /// set is empty for a new cluster.
     Found(BTreeSet<String>),
     Wait,
 }

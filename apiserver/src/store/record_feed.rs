@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt as _;
 use landbridge_kvstore_client::{Feed, FeedEvent, KeyValue, KvClient};
 
-/// The records under one prefix.
+/// The decoded store records under one key prefix, kept up to date by a watch.
 pub(crate) struct RecordFeed<T> {
     feed: Feed,
     decode: fn(&KeyValue) -> Option<T>,
@@ -13,7 +13,8 @@ pub(crate) struct RecordFeed<T> {
 }
 
 impl<T: PartialEq> RecordFeed<T> {
-    /// Waits for the first list. Records that `decode` refuses are left out.
+    /// Starts watching a key prefix, and waits for the initial list. Records that `decode` refuses
+    /// are left out.
     pub(crate) async fn open(
         client: &KvClient,
         prefix: &(impl ToString + Sync),
@@ -57,7 +58,7 @@ impl<T: PartialEq> RecordFeed<T> {
     }
 
     async fn next(&mut self) -> FeedEvent {
-        // A feed ends only with the runtime.
+        // A store watch only ends when the async runtime shuts down.
         let Some(event) = self.feed.next().await else {
             return std::future::pending().await;
         };

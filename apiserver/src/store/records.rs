@@ -8,7 +8,7 @@ use landbridge_kvstore_client::{FeedEvent, KeyValue, KvClient};
 use tokio::sync::watch;
 use tracing::warn;
 
-/// The records under one prefix.
+/// A snapshot of the decoded store records under one key prefix.
 #[derive(Debug)]
 pub struct Records<K, T> {
     pub records: BTreeMap<K, T>,
@@ -49,7 +49,8 @@ pub fn has_record<K, T>(view: &RecordView<K, T>, is_match: impl Fn(&T) -> bool) 
         .is_some_and(|view| view.records.values().any(is_match))
 }
 
-/// Sends the records after each change, until the future is dropped.
+/// Sends a new snapshot of the watched store records after each change, until the future is
+/// dropped.
 async fn watch_records<K: Ord + Clone, T: Clone>(
     client: KvClient,
     prefix: String,

@@ -115,7 +115,7 @@ impl Replicas {
         &self.all[self.own]
     }
 
-    /// The replica that creates the cluster. The others join it.
+    /// Returns the replica that creates the Raft cluster, which the other replicas then join.
     pub fn first(&self) -> &Replica {
         &self.all[0]
     }

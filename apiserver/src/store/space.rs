@@ -40,7 +40,7 @@ pub struct StoreSpace {
 }
 
 impl StoreSpace {
-    /// Describes the problem, if more than 80 % are in use.
+    /// Returns a problem message if more than 80% of the store's size limit is in use.
     pub fn problem(self) -> Option<String> {
         let Self {
             used,
@@ -73,7 +73,7 @@ impl StoreSpace {
     }
 }
 
-/// Frees space when it is needed, until the future is dropped.
+/// Compacts the store's history whenever the store is nearly full, until the future is dropped.
 pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -32,7 +32,8 @@ use crate::pki::user::User;
 /// Which users the store admits. A reader that lists an incomplete store would delete what is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Admission {
-    /// The cluster has not published all of its own records yet.
+    /// Only administrators may connect, because the cluster has not published all of its own
+    /// records yet.
     Administrators,
     /// Connected clusters are admitted too, because they read only this cluster's own records.
     Peers,

@@ -12,9 +12,9 @@ use super::super::traffic::unix_millis;
 use crate::pki::store_name;
 use crate::store::{ISOLATION, Isolation, client_files};
 
-/// The smallest store that still has a quorum without its leader.
+/// The minimum number of store members that still leaves a quorum when the leader is isolated.
 const MIN_MEMBERS: usize = 3;
-/// The store needs about a second to elect another leader.
+/// Timeout for store requests. It allows for a leader election, which takes about a second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl AdminContext {
@@ -64,7 +64,8 @@ impl AdminContext {
             end,
         };
         let store = self.connected_members(&isolation, now)?;
-        // When the keeper is dropped, the lease of the record runs out.
+        // Dropping the lease keeper stops the renewals, so the isolation record expires with its
+        // lease.
         let keeper = store
             .keep_lease(Duration::from_millis(lease_millis.into()))
             .await?;
@@ -74,7 +75,8 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Ends the isolation with the ID `fault`. Returns whether it existed.
+    /// Ends the isolation of a store member that has the fault ID `fault`. Returns whether there
+    /// was such an isolation.
     pub(super) async fn end_isolation(
         &self,
         fault: &str,
@@ -92,7 +94,7 @@ impl AdminContext {
             .await?)
     }
 
-    /// Returns the isolation as a fault.
+    /// Describes the current isolation of a store member as an active fault.
     pub(super) fn isolation_fault(&self, now: SystemTime) -> Option<ActiveFault> {
         let fault = |isolation: Isolation| ActiveFault {
             fault: Some(Fault {
@@ -105,14 +107,15 @@ impl AdminContext {
         self.isolation(now).map(fault)
     }
 
-    /// Returns the running isolation, if any. This also works on the isolated member.
+    /// Returns which store member a drill is currently isolating, if any. This also works on the
+    /// isolated member.
     fn isolation(&self, now: SystemTime) -> Option<Isolation> {
         self.members
             .isolation()
             .filter(|isolation| isolation.end > unix_millis(now))
     }
 
-    /// Returns a client of the members that are not isolated.
+    /// Returns a store client that connects only to the members that are not isolated.
     fn connected_members(
         &self,
         isolation: &Isolation,

@@ -19,7 +19,7 @@ use crate::publish::{ClusterFacts, policy_records, published_records};
 
 /// Maximum number of concurrent calls to agents.
 const PARALLEL_CALLS: usize = 256;
-/// Maximum number of changes in a response. Further changes are only counted.
+/// Maximum number of traffic changes that a policy preview lists. Further changes are only counted.
 const MAX_CHANGES: usize = 1000;
 
 impl AdminContext {

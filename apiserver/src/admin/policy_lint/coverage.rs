@@ -182,7 +182,8 @@ impl Candidate {
         let covered_by = |deny: bool| {
             let others = || others().filter(move |other| other.rule.denies() == deny);
             let mut first_cover = None;
-            // A part without ports could not be read, and has its own finding.
+            // Skip a rule whose ports could not be parsed, because that is reported as a separate
+            // finding.
             let has_ports = |rule: &&PolicyRule| {
                 !rule.ports.as_ref().is_some_and(Vec::is_empty)
                     || rule.dns.is_some()
@@ -225,9 +226,9 @@ impl Candidate {
         Some(format!("the same traffic is allowed by {}", place(other)))
     }
 
-    /// Whether all traffic of a part of `other` matches this rule.
+    /// Whether this rule matches all traffic of `part`, which is a piece of the rule `other`.
     fn covers(&self, part: &PolicyRule, other: &Self) -> bool {
-        // Without the part, its traffic would lose mTLS.
+        // A rule that requires mTLS is not redundant if its traffic would lose mTLS without it.
         let keeps_mtls =
             |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
         let has_part = |rule: &PolicyRule| {

@@ -8,10 +8,12 @@ use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{Effect, FieldError, FieldPath, Warnings};
 use crate::source::PolicyManifest;
 
-/// Maximum number of times a policy is parsed again to find gaps that earlier gaps have hidden.
+/// Maximum number of times a policy is parsed again to find invalid fields that earlier invalid
+/// fields have hidden.
 const MAX_ROUNDS: usize = 16;
 
-/// Returns all gaps. `first` are the warnings of the parser, which stops at the first gap of each part.
+/// Returns all gaps, which are the policy fields that cannot be evaluated. `first` holds the
+/// warnings of the parser, which stops at the first gap in each part of a policy.
 pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
     let mut object = policy.object.clone();
     let mut gaps = first;
@@ -51,7 +53,8 @@ fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
     parent.as_object_mut()?.remove(*field)
 }
 
-/// Describes which workloads lose which traffic because of `gap`. Returns `None` if none is lost.
+/// Describes which workloads lose which traffic because the policy field in `gap` cannot be
+/// evaluated. Returns `None` if no traffic is lost.
 pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> {
     let segments: Vec<_> = gap.path.segments().collect();
     let (spec, rest) = match segments[..] {

@@ -1,4 +1,4 @@
-//! Pods with the same labels, in all clusters.
+//! Groups the pods of all clusters into workloads, which are sets of pods with the same labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::objects::gateway::Plan;
 use crate::objects::label_keys::NAMESPACE_LABEL;
 use crate::objects::{Objects, Pod, Service, in_namespace};
 
-/// Labels of a pod that identities leave out.
+/// The labels of a pod that are not part of its security identity.
 type OtherLabels = BTreeMap<String, String>;
 
 /// Pods with the same identity.
@@ -207,7 +207,7 @@ fn values<'a>(selector: &'a Selector, key: &str) -> Option<&'a [String]> {
     condition.map(|expression| expression.values.as_slice())
 }
 
-/// Returns a condition as kubectl writes it.
+/// Formats a label selector requirement in kubectl syntax.
 fn describe(
     LabelExpression {
         key,

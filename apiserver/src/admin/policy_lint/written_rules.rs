@@ -19,7 +19,7 @@ pub(super) enum Direction {
     Egress,
 }
 
-/// `spec`, or an element of `specs`.
+/// One policy specification as its author wrote it: the `spec` field, or an element of `specs`.
 #[derive(Debug)]
 pub(super) struct WrittenSpec {
     /// The field that selects the policy's own pods.
@@ -36,11 +36,12 @@ pub(super) struct WrittenRule {
     pub(super) rules: Vec<PolicyRule>,
     /// The rule's pod selectors.
     pub(super) peers: Vec<WrittenPeer>,
-    /// Whether it selects pods of other clusters by labels that identities leave out. Only agents know these.
+    /// Whether the rule selects pods of other clusters by labels that are not part of security
+    /// identities. Only agents know these labels.
     pub(super) has_unknown_labels: bool,
 }
 
-/// A selector for the pods on the other side.
+/// A rule's selector for the pods at the other end of a connection.
 #[derive(Debug)]
 pub(super) struct WrittenPeer {
     pub(super) path: FieldPath,
@@ -84,10 +85,10 @@ const DIRECTIONS: [(&str, Direction); 4] = [
     ("egressDeny", Direction::Egress),
 ];
 
-/// The fields of rules with selectors for pods.
+/// The names of the rule fields that contain pod selectors.
 const PEERS: [&str; 4] = ["fromEndpoints", "toEndpoints", "from", "to"];
 
-/// Returns the specifications that apply to pods.
+/// Returns the entries of a policy's `spec` and `specs` that apply to pods.
 pub(super) fn written_specs(policy: &PolicyManifest, facts: &Facts<'_>) -> Vec<WrittenSpec> {
     let object = &policy.object;
     let single = object
@@ -130,7 +131,7 @@ struct Reader<'a> {
     facts: &'a Facts<'a>,
     path: FieldPath,
     fields: &'a Map<String, Value>,
-    /// The fields without the rules.
+    /// The fields of the policy specification other than its rule lists.
     others: Map<String, Value>,
 }
 

@@ -13,10 +13,11 @@ use super::StatusSnapshot;
 use super::problem_list::Problems;
 use crate::admin::traffic::{confirmations, needed_by_cilium};
 
-/// A complete drain that is not confirmed after this time is a problem.
+/// A finished drain is reported as a problem if the nodes have not confirmed it within this time.
 const CONFIRMATION_MILLIS: i64 = 10_000;
 
-/// The views of all client clusters on the drains that this cluster has decided about one cluster.
+/// What each cluster with clients reports about the drains that this cluster has started for one
+/// target cluster.
 pub(super) struct ClientViews<'a> {
     snapshot: &'a StatusSnapshot,
     cluster: &'a ClusterName,
@@ -205,7 +206,7 @@ impl<'a> ClientViews<'a> {
     }
 }
 
-/// Adds the drains that have no effect.
+/// Reports a problem for each drain that has not taken effect.
 pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], problems: &mut Problems) {
     let describe = |cluster: &str, part: &DrainedPart| match part {
         DrainedPart::Cluster => format!("cluster {cluster}"),

@@ -18,13 +18,13 @@ const WIREGUARD_BYTES: u32 = 80;
 /// A path from a node of this cluster to another node.
 type Path<'a> = (&'a ObjectName, &'a ObjectName, &'a PathReport);
 
-/// The paths to one cluster.
+/// The probed node-to-node paths from this cluster to one destination cluster.
 #[derive(Default)]
 struct Link<'a> {
     paths: Vec<Path<'a>>,
-    /// The number of working paths that large reports count but do not list.
+    /// The number of working node-to-node paths that large node reports count but do not list.
     replying: u32,
-    /// The number of unreachable paths that large reports count but do not list.
+    /// The number of unreachable node-to-node paths that large node reports count but do not list.
     unreachable: u32,
 }
 

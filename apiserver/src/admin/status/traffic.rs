@@ -1,4 +1,4 @@
-//! Drains and weights in the status.
+//! Reports drains and per-cluster service weights in the cluster status.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +85,8 @@ impl AdminContext {
     }
 }
 
-/// Returns the parts of a cluster that are not completely in service.
+/// Returns what is fully or partly drained in a cluster: the cluster itself, its nodes or its
+/// services.
 pub(in super::super) fn drain_status(
     cluster: &ClusterName,
     drains: &Drains,
@@ -133,7 +134,8 @@ fn parts(
     })
 }
 
-/// Returns the Unix time in milliseconds at which a ramp ends, or 0 if it has already ended.
+/// Returns the Unix time in milliseconds at which a gradual traffic shift ends, or 0 if it has
+/// already ended.
 const fn complete_millis(ramp: &Ramp, now: i64) -> i64 {
     if ramp.end > now { ramp.end } else { 0 }
 }

@@ -30,13 +30,15 @@ const PAUSE_RATIO: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of drain proposals per peer that one update answers.
 const MAX_PROPOSALS: usize = 32;
-/// Maximum number of services in an answer. `--force` only applies to the listed services.
+/// Maximum number of services listed in the answer to a proposed drain. `--force` only applies to
+/// the listed services.
 const MAX_SERVICES: usize = 1000;
 
-/// Publishes the views while this replica is the publisher, until the future is dropped.
+/// Publishes the `ClientView` records, which tell peers how their drains affect local clients,
+/// while this replica is the publisher. Runs until the future is dropped.
 pub async fn publish_client_views(context: Arc<AdminContext>) {
     let mut copies = context.records.peer_drains.clone();
-    // A previous publisher may have left views in the store.
+    // A previous publisher may have left `ClientView` records in the store.
     let mut may_have_views = true;
     loop {
         let begin = Instant::now();
@@ -61,7 +63,8 @@ pub async fn publish_client_views(context: Arc<AdminContext>) {
 }
 
 impl AdminContext {
-    /// Writes the views that have changed, and deletes those about peers without drains. Returns whether any are left.
+    /// Writes the changed `ClientView` records, and deletes the records for peers without drains.
+    /// Returns whether any such record is left.
     async fn update_client_views(&self) -> Result<bool, AdminError> {
         let mut stored: BTreeMap<ClusterName, ClientView> =
             self.list_records(&ClientView::prefix()).await?;

@@ -1,4 +1,5 @@
-//! The guard for last backends: asks each client cluster whether it needs a part, before the part is drained.
+//! Keeps a drain from removing the last backends of a service. Before a cluster, node or service is
+//! drained, each cluster with clients is asked whether it depends on those backends.
 //!
 //! ```text
 //! cluster b                                 each peer of b
@@ -24,20 +25,22 @@ use super::unix_millis;
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
 
-/// Longest wait for the answers of peers.
+/// How long to wait for peers to answer a proposed drain.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often a proposal is retried while another proposal for the same part is pending.
+/// How often a drain proposal is retried while another proposal for the same drain target is
+/// pending.
 const PROPOSAL_RETRY_INTERVAL: Duration = POLL_INTERVAL.saturating_mul(10);
-/// A proposal expires after this time if its apiserver has not removed it.
+/// A drain proposal expires after this time if the apiserver that wrote it has not removed it.
 const PROPOSAL_LIFETIME: Duration = Duration::from_secs(15);
 
-/// What the client clusters have said about a proposal.
+/// The answers of all clusters with clients to a proposed drain.
 #[derive(Debug, Default)]
 pub(super) struct Guard {
-    /// Services whose last backends are in the part, with the cluster of their clients.
+    /// The services that would lose their last backends through the drain, each with the cluster
+    /// whose clients need it.
     pub(super) needed_by: BTreeSet<(NamespacedName, ClusterName)>,
-    /// Peers without an answer.
+    /// The peers that have not answered the drain proposal.
     unchecked: Vec<ClusterName>,
 }
 
@@ -62,7 +65,8 @@ impl From<Guard> for DrainResponse {
 }
 
 impl AdminContext {
-    /// Proposes to drain a part, and collects the answers. The caller has to remove the proposal.
+    /// Proposes to drain a cluster, node or service, and collects from each cluster which services
+    /// depend on it. The caller has to remove the proposal.
     pub(super) async fn guard(&self, part: &Part, is_dry_run: bool) -> Result<Guard, AdminError> {
         let local_cluster = self.config.cluster();
         let mut state = self.service_state().await?;
@@ -129,7 +133,7 @@ impl AdminContext {
             .cloned()
             .collect();
         for (peer, services) in answers {
-            // A peer can need only what this cluster offers.
+            // A peer can only depend on services that this cluster offers to it.
             let offered = services.into_iter().filter(|name| {
                 state
                     .services
@@ -143,7 +147,8 @@ impl AdminContext {
         Ok(guard)
     }
 
-    /// Writes a drain proposal, after waiting for any other proposal for the same part to end.
+    /// Writes a drain proposal, after waiting for any other proposal for the same drain target to
+    /// end.
     async fn propose(&self, part: &Part, is_dry_run: bool) -> Result<(), AdminError> {
         let deadline = Instant::now() + PROPOSAL_LIFETIME;
         while Instant::now() < deadline {

@@ -25,7 +25,7 @@ pub(super) struct ServiceState {
     pub(super) services: BTreeMap<NamespacedName, LocalService>,
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
-    /// See [`failing_backends`].
+    /// The backends that are ready but fail for real clients. See [`failing_backends`].
     pub(super) failing: BTreeSet<(NamespacedName, IpAddr)>,
 }
 
@@ -85,7 +85,7 @@ impl Part {
         }
     }
 
-    /// The part within its cluster.
+    /// Returns the key that identifies this drain target within its cluster.
     pub(super) fn key(&self) -> DrainedPart {
         match (&self.node, &self.service) {
             (Some(node), _) => DrainedPart::Node(node.clone()),
@@ -94,7 +94,8 @@ impl Part {
         }
     }
 
-    /// Moves this part's traffic share towards `share` in `drains`, and returns the resulting ramp.
+    /// Moves the traffic share of this drain target towards `share` in `drains`, and returns the
+    /// resulting gradual transition.
     pub(super) fn shift(&self, drains: &mut Drains, share: u32, now: i64, duration: i64) -> Ramp {
         let shift = |old_ramp: Option<Ramp>| {
             old_ramp
@@ -125,7 +126,8 @@ impl Part {
             }
         };
 
-        // Clear the force flag of parts that are in service, so that a later drain must be forced again.
+        // Clear the force flag of drain targets that are in service, so that a later drain must be
+        // forced again.
         let Drains {
             cluster,
             nodes,
@@ -140,7 +142,7 @@ impl Part {
         ramp
     }
 
-    /// Takes this part away from `services`, although it has their last backends.
+    /// Forces the drain for `services`, even though it removes their last backends.
     pub(super) fn force(&self, drains: &mut Drains, services: &[NamespacedName]) {
         for service in services.iter().cloned() {
             match &self.node {

@@ -21,7 +21,7 @@ const ANSWER_TTL: Duration = Duration::from_hours(1);
 /// Maximum number of keys recorded per agent. An agent keeps its key unless it is reinstalled.
 const MAX_KEYS: usize = 16;
 
-/// Signs requests until the future is dropped.
+/// Signs the certificate requests of agents until the future is dropped.
 pub(crate) async fn renew_agent_certificates(
     pki: Arc<Pki>,
     store: KvClient,
@@ -53,7 +53,7 @@ pub(crate) async fn renew_agent_certificates(
     }
 }
 
-/// Answers the request in the report of `node`, if there is one.
+/// Signs the certificate request in the status report of `node`, if the report contains one.
 async fn answer(
     pki: &Pki,
     store: &KvClient,

@@ -22,11 +22,13 @@ use tracing::{debug, warn};
 
 use crate::pki::Pki;
 
-/// How long an answer stays in the store. Agents retry their requests sooner than that.
+/// How long the response to a certificate request stays in the store. Agents retry their requests
+/// sooner than that.
 const ANSWER_TTL: Duration = Duration::from_mins(1);
 /// How long a replaced CA stays trusted, so that agents can get new certificates.
 const RETIREMENT: Duration = Duration::from_mins(1);
-/// How often the bundle is compared with the store, which may have lost its data.
+/// How often the trust bundle of workload CAs is compared with the store, which may have lost its
+/// data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct WorkloadIssuer {
@@ -36,7 +38,8 @@ pub(crate) struct WorkloadIssuer {
 }
 
 impl WorkloadIssuer {
-    /// Works while this replica publishes. Runs until the future is dropped, or the publisher has ended.
+    /// Signs workload certificates and publishes their CAs while this replica is the publisher.
+    /// Runs until the future is dropped or the publisher has ended.
     pub(crate) async fn run(self, mut is_publisher: watch::Receiver<bool>) {
         while is_publisher
             .wait_for(|is_publisher| *is_publisher)

@@ -1,4 +1,4 @@
-//! Who may read which flows.
+//! Decides which flows each client of the flow relay may read.
 
 use landbridge_daemon::mutual_tls;
 use landbridge_kvstore_schema::{ClusterName, Grantee};
@@ -10,10 +10,11 @@ use crate::store::RecordView;
 /// How the relay authorizes its clients.
 #[derive(Clone)]
 pub(super) enum Access {
-    /// For a Unix socket that only administrators can open.
+    /// Every client may read all flows. This is for a Unix socket that only administrators can
+    /// open.
     Everything,
     ByCertificate {
-        /// This cluster.
+        /// The name of the local cluster.
         cluster: ClusterName,
         readers: RecordView<ClusterName, Grantee>,
     },

@@ -43,7 +43,8 @@ impl Limits {
         }
     }
 
-    /// Admits a client with streams from this number of servers.
+    /// Reserves capacity for a client call that streams flows from the given number of agents and
+    /// peer relays.
     pub(super) fn admit(&self, client: &Client, servers: usize) -> Result<Permits, Status> {
         let streams = |limit| take(limit, servers, "clients read from too many nodes already");
         let mut permits = match client {

@@ -35,7 +35,7 @@ pub(super) struct RelayService {
 pub(super) type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl RelayService {
-    /// Returns the servers that a client may read.
+    /// Returns the agents and peer relays whose flows the requesting client may read.
     pub(super) fn servers<T>(&self, request: &Request<T>) -> Result<(Client, FlowServers), Status> {
         let client = self.access.client(request.extensions())?;
         let servers = Arc::clone(&self.servers);

@@ -24,7 +24,8 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
     match &mut response.response_types {
         Some(ResponseTypes::Flow(encoded)) => {
             let mut flow = Flow::decode(&encoded[..]).map_err(malformed)?;
-            // A field mask can remove the name from the flow, but not from the response.
+            // A field mask can remove the node name from the flow, but not from the enclosing
+            // response.
             let inner = Some(&flow.node_name).filter(|name| !name.is_empty());
             for name in inner.into_iter().chain([&response.node_name]) {
                 if !belongs_to_peer(name) {
@@ -68,7 +69,7 @@ fn escape(text: &mut String) {
     }
 }
 
-/// Returns all texts of a flow.
+/// Returns mutable references to all string fields of a flow.
 fn texts(flow: &mut Flow) -> Vec<&mut String> {
     let mut texts = vec![&mut flow.node_name, &mut flow.uuid, &mut flow.summary];
     if let Some(ip) = &mut flow.ip {

@@ -1,4 +1,4 @@
-//! The servers whose flows a client gets.
+//! The upstream servers from which the relay reads flows: local agents and the relays of peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const MAX_CALLS: usize = 64;
 pub(super) type ObserverClient = observer_client::ObserverClient<Channel>;
 
 pub(super) struct Servers {
-    /// This cluster.
+    /// The name of the local cluster.
     pub(super) cluster: ClusterName,
     pub(super) agents: AgentConnections,
     pub(super) peers: PeerRelays,

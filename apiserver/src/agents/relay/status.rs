@@ -1,11 +1,11 @@
-//! Adds up the status of several servers. Pure.
+//! Combines the Hubble status of several agents and peer relays. This module does no I/O.
 
 use landbridge_api::hubble::observer::ServerStatusResponse;
 use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::ObjectName;
 use tonic::Status;
 
-/// How many unavailable nodes a status names.
+/// Maximum number of unavailable nodes that the relay status lists by name.
 const MAX_NAMES: usize = 10;
 /// Plausibility limits for a peer's nodes, flows and flows per second. They also keep the sums over
 /// all peers from overflowing.

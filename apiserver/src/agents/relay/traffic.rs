@@ -1,4 +1,4 @@
-//! Connections between workloads, on all nodes.
+//! Aggregates the connections between workloads over all nodes.
 
 use futures_util::stream::StreamExt;
 use landbridge_api::traffic::traffic_server::Traffic;

@@ -164,7 +164,7 @@ pub struct PeerCondition {
     pub observed_generation: i64,
 }
 
-/// Converts the records of all peers to the content of their objects.
+/// Converts the store records of all peers to the specs of their `MeshPeer` objects.
 ///
 /// # Errors
 /// If a record is unreadable.
@@ -209,7 +209,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
     Ok(specs)
 }
 
-/// Converts the object `name` back to records.
+/// Converts the `MeshPeer` object `name` back to store records.
 ///
 /// # Errors
 /// If a name, an address or a CIDR is invalid.

@@ -68,7 +68,7 @@ impl KubernetesObjects {
                 );
                 return Ok(true);
             }
-            // With a new CA, all agents and peers would lose access.
+            // Fail instead of creating a new CA, with which all agents and peers would lose access.
             Err(error) => return Err(error),
         };
 
@@ -223,7 +223,8 @@ fn restore_peer_keys(keys: &Entries, data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Puts a store aside that does not have the current data, and a CA that other replicas do not trust.
+/// Moves the store directory aside if its data is outdated, and the CA if other replicas do not
+/// trust it.
 fn put_outdated_aside(
     data_dir: &Path,
     ca: &Entries,

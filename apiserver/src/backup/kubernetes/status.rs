@@ -23,7 +23,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The message and revision can change every second. They are only written this often, unless the
 /// condition's reason changes.
 const DETAILS_INTERVAL: Duration = Duration::from_mins(1);
-/// How often the objects of a small mesh are compared with what was written. Their spec may have changed, or they may be new.
+/// How often the `MeshPeer` objects of a small mesh are compared with the last written status,
+/// because an object may be new or have a changed spec.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const READY: &str = "Ready";
 

@@ -1,4 +1,5 @@
-//! The objects of Kubernetes for imports and exports. Pure.
+//! Computes the desired Kubernetes objects for service imports and exports. This module does no
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -31,7 +32,7 @@ pub(super) enum Written {
     ServiceExport,
 }
 
-/// An object without its kind and name.
+/// The desired content of a Kubernetes object, without its kind and name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Content {
     /// All fields except `status`. For a `ServiceExport`, this value is never written and only
@@ -57,7 +58,7 @@ fn condition(kind: &str, is_true: bool, reason: &str, message: &str) -> Value {
     json!({"type": kind, "status": if is_true { "True" } else { "False" }, "reason": reason, "message": message})
 }
 
-/// Returns all objects but the slices.
+/// Returns all desired objects for service imports and exports, except for endpoint slices.
 pub(super) fn of_imports(
     objects: &Objects,
     facts: &ClusterFacts,
@@ -75,7 +76,8 @@ pub(super) fn of_imports(
             (Written::ServiceImport, name.clone()),
             service_import(objects, import, &derived),
         );
-        // A Service needs a port.
+        // Kubernetes requires a Service to have a port, so an import without ports gets no derived
+        // Service.
         if import.blocked_by.is_none()
             && !import.is_headless()
             && !import.merged.properties.ports.is_empty()
@@ -239,7 +241,7 @@ pub(super) fn slice_users<'a>(
 }
 
 impl SliceUser<'_> {
-    /// Returns the object for a slice with backends in `cluster`.
+    /// Returns the `EndpointSlice` content for a set of backends in `cluster`.
     pub(super) fn slice(&self, cluster: &ClusterName, slice: &ClusterEndpointSlice) -> Content {
         let mut labels = json!({MANAGED_BY.0: MANAGED_BY.1, SLICE_MANAGER_LABEL: SLICE_MANAGER, SOURCE_CLUSTER_LABEL: cluster});
         if let Some(import) = self.import {

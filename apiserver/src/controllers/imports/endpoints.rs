@@ -17,7 +17,7 @@ use super::desired::{Desired, SliceUser, Written};
 use crate::store::backends::{Backends, UnreachableNodes};
 use crate::store::{PeerExports, RecordFeed};
 
-/// The records that slices depend on.
+/// The store records from which endpoint slices are computed.
 #[derive(Debug, Default)]
 pub(super) struct EndpointRecords {
     /// The service records of each cluster, by the name of the service or import that uses them.
@@ -84,7 +84,7 @@ impl EndpointRecords {
     }
 }
 
-/// The feeds of one kind of record, for this cluster and for its peers.
+/// The store watches for one kind of record, for this cluster and for its peers.
 struct MeshFeeds<T> {
     local: RecordFeed<T>,
     peers: RecordFeed<T>,

@@ -35,7 +35,7 @@ pub(super) struct Writer {
     list_problem: Option<String>,
 }
 
-/// An object that exists, or may exist.
+/// What the writer remembers about a Kubernetes object that exists or may exist.
 #[derive(Default)]
 struct KnownObject {
     /// Hash of the content that was last sent. `None` if another client may have changed the object.

@@ -55,7 +55,7 @@ impl<A: Family> Item for Prefix<A> {
     }
 }
 
-/// Assigned items with their owners. No two of them overlap.
+/// The assigned ports, addresses or CIDRs, with their owners. No two assignments overlap.
 #[derive(Debug)]
 pub(super) struct Allocator<T, Owner> {
     /// The assignments, keyed by the first number that their item covers.
@@ -64,7 +64,7 @@ pub(super) struct Allocator<T, Owner> {
 
 #[derive(Debug)]
 struct Assignment<T, Owner> {
-    /// The last number that the item covers.
+    /// The last port or address that the assignment covers, as a number.
     last: u128,
     item: T,
     owner: Owner,

@@ -189,7 +189,8 @@ fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
     }
 }
 
-/// Returns names that no declared slice has: the service's name with a number.
+/// Returns endpoint slice names that no declared slice uses. Each name is the service name followed
+/// by a number.
 fn free_names<'a>(
     objects: &'a Objects,
     service: &'a NamespacedName,

@@ -15,7 +15,7 @@ use super::released::Released;
 use crate::objects::load_balancer_pool::LoadBalancerPool;
 use crate::objects::{LoadBalancer, Objects, Service};
 
-/// Addresses by service.
+/// The load balancer IPs of each service.
 pub type LoadBalancerIps = BTreeMap<NamespacedName, BTreeSet<IpAddr>>;
 
 /// The result of [`assign`].
@@ -26,7 +26,7 @@ pub struct AssignedIps {
     pub problems: BTreeMap<NamespacedName, String>,
 }
 
-/// A service that needs addresses.
+/// A service that needs load balancer IPs from the pool.
 struct Client<'a> {
     service: &'a Service,
     load_balancer: &'a LoadBalancer,

@@ -9,14 +9,15 @@ use std::num::NonZeroU16;
 use landbridge_kvstore_schema::LandbridgeRecord;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of remembered items of one kind.
+/// Maximum number of released addresses or ports that are remembered per kind.
 const MAX_ITEMS: usize = 1024;
 
-/// The released items of one kind. The item that has been free for longest comes first.
+/// The released addresses or ports of one kind. The value that has been free for longest comes
+/// first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Released<T>(Vec<T>);
 
-/// All items that a standalone cluster has released.
+/// All allocations that a standalone cluster has released, remembered to delay their reuse.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReleasedAllocations {
@@ -36,7 +37,7 @@ impl<T> Default for Released<T> {
 }
 
 impl<T: Copy + Ord> Released<T> {
-    /// Remembers the `earlier` items that their owners have not `kept`.
+    /// Marks the addresses or ports that are in `earlier` but not in `kept` as released.
     pub(super) fn add<'a>(
         &mut self,
         earlier: impl Iterator<Item = &'a T>,

@@ -21,7 +21,8 @@ const COPYING_MANAGERS: [&str; 2] = [SLICE_MANAGER, "endpointslice-mesh-controll
 const KUBERNETES_MANAGER: &str = "endpointslice-controller.k8s.io";
 
 impl EndpointSlice {
-    /// Returns `None` for a slice without a service, with DNS names in place of addresses, or with backends of other clusters.
+    /// Validates an `EndpointSlice`. Returns `None` if it belongs to no service, has DNS names in
+    /// place of addresses, or lists backends of other clusters.
     ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
@@ -99,7 +100,8 @@ const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 
 impl Endpoints {
-    /// Returns `None` if the object opts out of mirroring or is a leader election lock.
+    /// Validates an `Endpoints` object. Returns `None` if it opts out of mirroring or is a leader
+    /// election lock.
     ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
@@ -171,7 +173,7 @@ fn subset(
     Ok(EndpointSubset { ports, endpoints })
 }
 
-/// Ignores ports without a number, which stand for all ports.
+/// Validates endpoint ports. Ports without a number, which stand for all ports, are ignored.
 fn ports(
     path: &FieldPath,
     declared: Vec<types::EndpointPort>,

@@ -1,4 +1,4 @@
-//! Follows references to other objects, as far as `ReferenceGrants` allow them.
+//! Resolves references between Gateway API objects, as far as `ReferenceGrants` allow them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The status of objects, as JSON.
+//! Builds the status of Gateway API objects as JSON.
 
 use std::sync::Arc;
 

@@ -102,7 +102,8 @@ fn rate_limit(annotation: &str, metadata: &ObjectMeta, warnings: &mut Warnings) 
         })
 }
 
-/// The limits that Kubernetes accepts (`pkg/util/bandwidth`).
+/// The range of bandwidth limits that Kubernetes accepts, in bits per second
+/// (`pkg/util/bandwidth`).
 const RATES: RangeInclusive<u64> = 1_000..=1_000_000_000_000_000;
 
 /// Parses a Kubernetes quantity (`apimachinery/pkg/api/resource`), and rounds it.

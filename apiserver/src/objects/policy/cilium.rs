@@ -214,7 +214,7 @@ enum RulePeer {
     Peer(PolicyPeer),
     Service(ServiceName),
     Reference(PeerReference),
-    /// An entity without members.
+    /// A Cilium entity, such as `none`, that matches no peer.
     Nothing,
 }
 
@@ -670,7 +670,8 @@ impl DirectionRule {
             .iter()
             .any(|port| matches!(port, RulePort::Name(_)));
         if deny && self.direction == Direction::Egress && has_named_ports {
-            // The rule would miss new pods, and pods in clusters that publish no port names.
+            // Reject the named port, because the rule would miss new pods and pods in clusters that
+            // publish no port names.
             return Err(
                 ports_path.error("names of ports are not supported in egressDeny, use numbers")
             );

@@ -119,7 +119,7 @@ pub(crate) fn selects(selector: &Selector, labels: &BTreeMap<String, String>) ->
     })
 }
 
-/// The source of the labels of hosts and the world.
+/// The Cilium label source of reserved labels, which identify hosts and the outside world.
 const RESERVED: &str = "reserved";
 
 impl Requirement {

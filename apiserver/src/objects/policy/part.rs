@@ -214,7 +214,8 @@ impl Effect {
         ),
     ];
 
-    /// Returns the effect that a warning about a policy ends with.
+    /// Returns how the policy behaves because of an invalid field, as stated at the end of the
+    /// field's warning.
     pub fn of(warning: &FieldError) -> Option<Self> {
         Self::TEXTS
             .into_iter()

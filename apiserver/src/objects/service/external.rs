@@ -15,7 +15,7 @@ use crate::objects::fields::addresses;
 use crate::objects::fields::{FieldError, FieldPath, Warnings, ip, port};
 use crate::objects::{ClusterIps, RequestedNodePort};
 
-/// `spec.type`.
+/// The type of a Service, from `spec.type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ServiceType {
     ClusterIp,

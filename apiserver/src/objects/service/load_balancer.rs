@@ -13,7 +13,7 @@ pub struct LoadBalancer {
     /// Whether the service has the type `LoadBalancer`. If not, it had that type earlier and its
     /// status is stale.
     pub is_needed: bool,
-    /// `spec.loadBalancerClass`
+    /// The load balancer implementation that the service selects in `spec.loadBalancerClass`.
     pub class: Option<String>,
     /// Requested addresses, at most one of each family.
     pub requested: BTreeSet<IpAddr>,

@@ -16,7 +16,7 @@ use crate::objects::annotations::{
 use crate::objects::fields::{FieldError, FieldPath, Warnings};
 use crate::objects::service_policy::{self, FailoverSettings};
 
-/// Default and maximum timeout of Kubernetes (`SessionAffinityConfig`).
+/// The default and maximum session affinity timeouts in Kubernetes (`SessionAffinityConfig`).
 const DEFAULT_TIMEOUT_SECONDS: i32 = 10_800;
 const MAX_TIMEOUT_SECONDS: i32 = 86_400;
 /// The largest valid value of the [`MAX_REQUESTS`] annotation.

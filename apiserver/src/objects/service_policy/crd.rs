@@ -99,7 +99,8 @@ pub struct GlobalServicePolicySpec {
     pub weights: Option<BTreeMap<String, u32>>,
 }
 
-// As Kubernetes' `LabelSelector`, which has no schema.
+// A copy of the Kubernetes `LabelSelector` type, needed because the original type provides no
+// schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ServiceSelector {

@@ -1,4 +1,5 @@
-//! Combines the epochs that the nodes have applied into one small record. Pure.
+//! Combines the epochs (markers in a cluster's record stream) that the nodes have applied into one
+//! small record. This module does no I/O.
 //!
 //! The record waits for nodes that are only a little behind. A node that makes no progress is listed by name instead, so that it
 //! cannot keep its whole cluster away from the pods with reused addresses.
@@ -8,25 +9,26 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{Confirmations, NodeEpochs, ObjectName};
 
-/// A node counts as stalled if its next write is this late.
+/// A lagging node counts as stalled if its next progress report is overdue by this time.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The confirmations for the epochs of one cluster.
+/// Tracks how far the local nodes have applied the epochs (markers in the record stream) of one
+/// cluster.
 pub(super) struct Tally {
     confirmations: Confirmations,
-    /// The nodes that have an older epoch than another node.
+    /// The nodes that have not yet applied the newest epoch that another node has applied.
     lagging: BTreeMap<ObjectName, Lag>,
 }
 
 #[derive(Clone, Copy)]
 struct Lag {
     epoch: u64,
-    /// Since when the node lags with this epoch.
+    /// When the node was first seen lagging behind at its current epoch.
     since: Instant,
 }
 
 impl Tally {
-    /// Continues with the record that is in the store.
+    /// Creates a tally that starts from the epoch confirmations already in the store.
     pub(super) const fn new(confirmations: Confirmations) -> Self {
         Self {
             confirmations,
@@ -34,7 +36,8 @@ impl Tally {
         }
     }
 
-    /// Takes the epoch of each node that has records of the cluster. Returns the confirmations if they have changed.
+    /// Updates the tally with the latest epoch applied by each node that holds records of the
+    /// cluster. Returns the confirmation record if it has changed.
     pub(super) fn update(
         &mut self,
         applied: &BTreeMap<&ObjectName, u64>,
@@ -55,7 +58,8 @@ impl Tally {
             };
             self.lagging.insert(node.clone(), lag);
 
-            // One node never lowers the epoch of the cluster, because that would cut running connections of the others.
+            // A single lagging node never lowers the confirmed epoch, because that would cut the
+            // established connections of other nodes.
             if epoch >= self.confirmations.epoch && now < lag.since + patience {
                 confirmed = confirmed.min(epoch);
             }

@@ -11,7 +11,7 @@ use crate::objects::Pod;
 /// Pods by address. Several pods have the same address for a short time after one of them ended.
 #[derive(Default)]
 pub(super) struct AddressOwners {
-    /// One pod for each address. Most addresses have no other.
+    /// One pod for each IP. Most IPs are claimed by only one pod.
     pods: BTreeMap<IpAddr, Arc<Pod>>,
     others: BTreeMap<IpAddr, Vec<Arc<Pod>>>,
 }

@@ -24,7 +24,8 @@ pub(super) fn sides<'a, K, T>(
     }
 }
 
-/// Returns the subjects of changed objects, and of objects whose records depend on them.
+/// Returns the items whose records must be recomputed: the changed objects, and the objects whose
+/// records depend on them.
 pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
     let mut affected = BTreeSet::new();
     for (old, new) in before

@@ -13,7 +13,7 @@ use crate::publish::records::{MAX_RECORD_BYTES, Records};
 /// Size limit of a single encoded rule, so that all rules fit into one record.
 const MAX_RULE_BYTES: usize = 16 << 10;
 
-/// A rule that competes for space in the published record.
+/// An mTLS rule that competes for space in the size-limited record that other clusters read.
 struct CandidateRule<'a> {
     /// Total size of the rules of the same namespace, up to and including this rule.
     namespace_bytes: usize,

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
-/// Hashes of keys and values. A pass confirms the records that are still needed.
+/// The hashes of the keys and values in the store. Each reconciliation marks the records that are
+/// still needed.
 pub(super) struct StoredRecords {
     /// Hashes of values, by the hash of the key.
     values: BTreeMap<u64, u64>,
-    /// Hashes of the keys that the current pass has confirmed.
+    /// The hashes of the keys that the current reconciliation has marked as still needed.
     confirmed: HashSet<u64>,
     hashes: RandomState,
 }
@@ -21,7 +22,7 @@ impl StoredRecords {
         }
     }
 
-    /// Starts a pass, in which no record is confirmed yet.
+    /// Starts a reconciliation, in which no record is marked as needed yet.
     pub(super) fn start_pass(&mut self) {
         self.confirmed = HashSet::new();
     }

@@ -1,4 +1,5 @@
-//! Labels that identities leave out, for rules across clusters.
+//! Exchanges the pod labels that cross-cluster policy rules need but that are not part of security
+//! identities.
 //!
 //! ```text
 //! policy in cluster a ─► WantedLabels of a ─► copy in b ─► labels in the address records of b ─► agents of a
@@ -81,7 +82,8 @@ impl Publication {
                 .extend(keys);
         }
 
-        // Namespaces take turns, so that none can displace the keys of the others.
+        // Namespaces take turns adding label keys, so that no namespace can crowd out the keys of
+        // the others.
         let mut in_turns: Vec<_> = by_namespace
             .into_values()
             .flat_map(|keys| keys.into_iter().enumerate())

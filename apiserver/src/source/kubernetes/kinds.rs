@@ -27,7 +27,7 @@ pub(super) struct KindEvent {
 
 #[derive(Debug)]
 pub(super) enum Change {
-    /// A new list starts.
+    /// The watch has started to list all objects of the kind.
     ListStarted,
     /// The list is complete. Objects that were not in it are gone.
     ListEnded,
@@ -43,7 +43,8 @@ pub(super) enum Change {
 #[derive(Debug)]
 pub(super) struct Applied {
     pub(super) id: ObjectId,
-    /// `None` if the object is valid but not needed.
+    /// The validated object or its validation error. The value is `None` if the object is valid but
+    /// not needed.
     pub(super) object: Result<Option<Object>, FieldError>,
     pub(super) warnings: Warnings,
     /// The reference that Kubernetes Events about the object point to.

@@ -43,7 +43,8 @@ struct KindState {
     is_synced: bool,
     /// Objects that were known when the current list started, and are not in it so far.
     unlisted: BTreeSet<ObjectId>,
-    /// Objects that were missing from the last list, and whose removal the brake is delaying.
+    /// Objects that were missing from the last list, but are kept for now because too many
+    /// disappeared at once.
     held: BTreeSet<ObjectId>,
     brake: Brake,
     error: Option<WatchError>,
@@ -120,7 +121,8 @@ impl ObservedObjects {
         None
     }
 
-    /// Removes the objects that were missing from the last list of a kind, unless the brake holds them.
+    /// Removes the objects that were missing from the last list of a kind, unless so many are
+    /// missing that their removal is delayed.
     fn remove_missing(&mut self, kind: Kind, now: Instant) {
         let known = self.ids(kind).len();
         let state = self.kind(kind);
@@ -150,7 +152,7 @@ impl ObservedObjects {
         }
     }
 
-    /// Removes held pods whose address belongs to another pod now.
+    /// Removes the pods whose removal was being delayed if their IP now belongs to another pod.
     fn release_addresses(&mut self, used_addresses: &HashSet<IpAddr>) {
         let pods = &self.objects.pods;
         let has_reused_address = |id: &&ObjectId| {

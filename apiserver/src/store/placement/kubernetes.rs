@@ -24,7 +24,7 @@ use crate::store::replicas::{Replica, Replicas};
 
 const CONFIG_MAP: &str = "landbridge-members";
 const RECORD: &str = "members.json";
-/// The entry for agents: the URLs of the store, one in each line.
+/// The `ConfigMap` key from which agents read the store URLs, one per line.
 const URLS: &str = "urls";
 const PODS: &str = "app.kubernetes.io/name=landbridge-apiserver";
 
@@ -53,7 +53,8 @@ impl fmt::Debug for Placement {
     }
 }
 
-/// A situation, with the resource version of its record.
+/// The observed state of the replicas, with the resource version of the `ConfigMap` that lists the
+/// members.
 type Seen = (Situation, Option<String>);
 
 impl Placement {
@@ -219,7 +220,8 @@ impl Placement {
         }
     }
 
-    /// [`Placement::prepare`] with an external etcd. The record only decides which replica may create the CA.
+    /// The variant of [`Placement::prepare`] for an external etcd. The members `ConfigMap` then
+    /// only decides which replica may create the CA.
     pub(crate) async fn prepare_without_data(&self) -> Replicas {
         loop {
             match self.read().await {
@@ -252,7 +254,8 @@ impl Placement {
         placed: watch::Sender<Vec<Replica>>,
     ) -> anyhow::Result<()> {
         loop {
-            // A replica that is being deleted would add itself again and again.
+            // Skip the update if this pod is being deleted, because it would keep adding itself to
+            // the member list.
             if let Ok((situation, version)) = self.read().await
                 && situation
                     .pods
@@ -365,7 +368,7 @@ impl Placement {
 
     async fn read_objects(&self) -> anyhow::Result<Seen> {
         let config_map = self.config_maps().get_opt(CONFIG_MAP).await?;
-        // A damaged record is replaced like a missing one.
+        // A damaged members `ConfigMap` is replaced as if it were missing.
         let record = config_map.as_ref().and_then(|config_map| {
             serde_json::from_str::<Members>(config_map.data.as_ref()?.get(RECORD)?).ok()
         });
@@ -448,7 +451,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Writes the record, unless another replica has written it since this version. Returns whether it is written.
+    /// Writes the members `ConfigMap`, unless another replica has changed it since the resource
+    /// version `version`. Returns whether the write succeeded.
     async fn write(&self, record: &Members, version: Option<String>) -> bool {
         let urls: Vec<_> = record
             .members

@@ -17,7 +17,8 @@ fn schema<T: JsonSchema>() -> Value {
     lenient(generator.into_root_schema_for::<T>().as_value())
 }
 
-/// Keeps names and types. Kubernetes must not remove other fields: without its rules for HTTP, a policy would allow more.
+/// Reduces a schema to field names and types. Kubernetes must not prune unknown fields, because a
+/// policy that lost its HTTP rules would allow more traffic.
 fn lenient(schema: &Value) -> Value {
     let kept = match (schema["type"].as_str(), schema["properties"].as_object()) {
         (_, Some(fields)) => {
