@@ -157,7 +157,8 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     process::become_command(command)
 }
 
-/// Whether the options select a case. Without `--case`, they select all.
+/// Whether the command-line options select the given benchmark case. Without `--case`, all cases
+/// are selected.
 fn has_case(options: &[OsString], case: &str) -> bool {
     let is_case = |option: &OsString| option.to_string_lossy().starts_with("--case");
     let is_wanted = |option: &OsString| option.to_string_lossy().ends_with(case);
@@ -217,7 +218,8 @@ fn earlier_build(commit: &str, program: &str) -> anyhow::Result<PathBuf> {
         &source,
     )?;
 
-    // Only a complete file gets the final name.
+    // Copy the binary under a temporary name, so that an interrupted copy is not mistaken for a
+    // cached build.
     let copy = folder.join(format!(".{program}"));
     fs::copy(workspace::target_dir().join("release").join(program), &copy)
         .and_then(|_| fs::rename(&copy, &cached_program))

@@ -28,7 +28,8 @@ pub(crate) const PEERS: &str = "peers";
 
 const STAGING_PREFIX: &str = ".staging-";
 
-/// The cache. Changes need [`Cache::lock`].
+/// The cache folder for tools and third-party software. Changing its content requires
+/// [`Cache::lock`].
 pub(crate) struct Cache {
     dir: PathBuf,
 }
@@ -148,7 +149,8 @@ impl LockedCache<'_> {
         Ok(place)
     }
 
-    /// Removes the staging folders of killed processes. With the lock, no other process uses one.
+    /// Removes the staging folders in which killed processes left incomplete downloads and builds.
+    /// No other process uses a staging folder while the cache is locked.
     fn remove_stale_staging(&self) -> anyhow::Result<()> {
         let dir = &self.cache.dir;
         let entries =

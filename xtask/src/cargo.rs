@@ -14,7 +14,7 @@ pub(crate) fn cargo() -> Command {
     with_cargo_environment(Path::new("cargo"))
 }
 
-/// [`cargo`] for another program that runs cargo itself.
+/// Returns a command with the same environment as [`cargo`], for a program that runs cargo itself.
 pub(crate) fn with_cargo_environment(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.current_dir(workspace::root());
@@ -22,7 +22,7 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
     command
 }
 
-/// The programs of a cluster, the command line, and the demo.
+/// The names of the binaries that make up a cluster, the CLI and the demo.
 pub(crate) const PROGRAMS: [&str; 8] = [
     "clusterctl",
     "landbridge-agent",
@@ -76,7 +76,8 @@ fn describes_a_package(name: &str) -> bool {
     EXACT.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Whether a variable affects the result of a build. Others only affect downloads and caches.
+/// Whether an environment variable affects the result of a build, as opposed to only downloads and
+/// caches.
 fn changes_a_build(name: &str) -> bool {
     const KEPT: [&str; 6] = [
         "CARGO_HOME",

@@ -1,4 +1,5 @@
-//! `cargo xtask docs`: writes the generated parts of `docs/`. Tests make them, and otherwise check that they are current.
+//! `cargo xtask docs`: updates the generated parts of `docs/` by running the tests that produce
+//! them. In a normal test run, these tests only check that the files are up to date.
 
 use std::{env, fs, process::Command};
 

@@ -114,7 +114,8 @@ pub(crate) fn write(architectures: &[Architecture], build: Build) -> anyhow::Res
 fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Result<()> {
     let programs = root.join("usr/bin");
     programs::install(architecture, build, &programs::OF_CLUSTERS, &programs)?;
-    // For `clusterctl drill schedule` and `clusterctl connectivity test`.
+    // The image includes the CLI, because `clusterctl drill schedule` and
+    // `clusterctl connectivity test` run it in pods.
     programs::install(architecture, build, &programs::TOOLS[..1], &programs)?;
     if build != Build::Release {
         programs::install_libraries(&programs, root)?;

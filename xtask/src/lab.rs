@@ -1,4 +1,5 @@
-//! `cargo xtask lab`: labs of network namespaces, a real Kubernetes, or another kernel.
+//! `cargo xtask lab`: runs test environments that use network namespaces, a real Kubernetes
+//! cluster, or another kernel.
 
 use std::{
     ffi::OsString,

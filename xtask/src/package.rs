@@ -96,7 +96,7 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     }
 
     let package = folder.join(format!("landbridge_{VERSION}_{}.deb", architecture.name()));
-    // Tests unpack a debug build at once.
+    // A debug package does not need to be small, because tests unpack it right away.
     let compression = if build == Build::Debug {
         "-Znone"
     } else {
@@ -111,7 +111,7 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     Ok(package)
 }
 
-/// Installs the units and their settings. Returns the names of the settings.
+/// Installs the systemd units and their settings files. Returns the names of the settings files.
 fn install_files(root: &Path) -> anyhow::Result<Vec<String>> {
     let source = workspace::root().join("deploy/systemd");
     let mut settings = Vec::new();

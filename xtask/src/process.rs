@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context;
 
-/// Lines of output in the error of a failed program.
+/// The number of trailing output lines that the error for a failed program includes.
 const TAIL_LINES: usize = 15;
 
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,8 @@ pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError>
         .stdout(writer)
         .stderr(second_writer)
         .spawn();
-    // Closes the write ends in `command`. Otherwise reading would never end.
+    // Close the write ends of the output pipe that `command` still holds. Otherwise, reading the
+    // pipe would never end.
     command.stdout(Stdio::null()).stderr(Stdio::null());
 
     let mut child = spawned.map_err(not_started)?;

@@ -1,4 +1,4 @@
-//! The programs for images and packages.
+//! Builds and copies the binaries that go into container images and Debian packages.
 
 use std::{
     env::consts::ARCH,
@@ -107,7 +107,8 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
     let target = format!("{}-unknown-linux-gnu", architecture.rust());
     let variables = format!("CARGO_TARGET_{}", target.to_uppercase().replace('-', "_"));
     let mut cargo = cargo::cargo();
-    // With a target, the flags do not apply to build scripts and procedural macros, which cannot be static.
+    // An explicit `--target` keeps the static linking flags away from build scripts and procedural
+    // macros, which cannot be linked statically.
     cargo.args(["build", "--release", "--bins", "--target", &target]);
     // Released programs always have the page of `clusterctl ui`.
     cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");

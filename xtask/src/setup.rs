@@ -66,10 +66,10 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-/// What Kubernetes' own tests need.
+/// The optional software that the upstream Kubernetes tests need.
 pub(crate) const KUBERNETES_TESTS: [Extra; 2] = [Extra::Kubernetes, Extra::KubernetesTests];
 
-/// What a cluster with the real Cilium needs.
+/// The optional software that is needed to run a test cluster with the real Cilium.
 pub(crate) const CILIUM_CLUSTER: [Extra; 3] = [
     Extra::Kubernetes,
     Extra::Programs(&HELM),
@@ -98,7 +98,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
 }
 
-/// Installs the tools of the build, and `extras`.
+/// Installs the build tools, and the optional software listed in `extras`.
 pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
     let cache = Cache::open()?;
     let (_, planned) = inspect_and_plan(&cache, extras)?;
@@ -108,7 +108,7 @@ pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
     }
 
     let locked = cache.lock()?;
-    // Another setup may have finished meanwhile.
+    // Inspect the machine again, because another setup process may have finished in the meantime.
     let (facts, planned) = inspect_and_plan(&cache, extras)?;
     if planned.is_empty() {
         nothing_to_do(&planned);
@@ -126,13 +126,15 @@ pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
 
 /// What setup cannot do on this machine.
 pub(crate) struct Limits {
-    /// Only the pure crates can be built.
+    /// Whether a build tool is unavailable, so that only the pure crates, which do no I/O, can be
+    /// built.
     pub(crate) lacks_build_tools: bool,
-    /// What is missing, and how to get it.
+    /// Messages that tell the user which software is missing and how to get it.
     pub(crate) advice: Vec<String>,
 }
 
-/// Finds the limits of [`install`] within a second or two, without a change of the machine.
+/// Finds out what [`install`] cannot do on this machine. This takes a second or two and changes
+/// nothing.
 pub(crate) fn limits(extras: &[Extra]) -> anyhow::Result<Limits> {
     let (_, planned) = inspect_and_plan(&Cache::open()?, extras)?;
     Ok(Limits {
@@ -161,7 +163,8 @@ pub(crate) fn build_on_demand(module: &'static GoModule, cache: &Cache) -> anyho
     Ok(go)
 }
 
-/// Prints a warning if setup fails. For commands that work partly without it.
+/// Runs setup, and only prints a warning if it fails. This suits commands that partly work without
+/// the tools.
 pub(crate) fn install_or_warn(extras: &[Extra]) {
     if let Err(error) = install(extras) {
         eprintln!("warning: setup is incomplete: {error:#}");

@@ -10,7 +10,7 @@ use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 
 use super::rust_files;
 
-/// The roots of the crates with layers.
+/// The root source files of the crates whose modules must form layers.
 const ROOTS: [&str; 6] = [
     "agent/mesh/src/lib.rs",
     "agent/proxy/src/lib.rs",
@@ -55,7 +55,7 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
 struct Layers {
     /// The layer of each module. A larger number is a lower layer.
     layer_of: BTreeMap<String, usize>,
-    /// The module of each item that the root exports.
+    /// Maps each item that the crate root exports to the module that it comes from.
     module_of: BTreeMap<String, String>,
 }
 
@@ -159,7 +159,8 @@ fn is_segment(tokens: &[TokenTree], word: &str) -> bool {
         if name == word && a.as_char() == ':' && b.as_char() == ':')
 }
 
-/// Returns `a` for `a`, and `a` and `c` for `{a::b, c}`.
+/// Returns the first segment of each path in an import: `a` for `a`, and `a` and `c` for
+/// `{a::b, c}`.
 fn first_names(token: &TokenTree) -> Vec<Ident> {
     match token {
         TokenTree::Ident(name) => vec![name.clone()],

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Ok,
-    /// Contains the command that failed.
+    /// The check failed. The string is the command that failed.
     Failed(String),
     /// Contains the reason why the check was skipped.
     Skipped(String),

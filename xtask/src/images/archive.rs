@@ -96,7 +96,8 @@ impl Layout {
         self.add(&file, media_type)
     }
 
-    /// Moves a file to the blobs. Returns its descriptor.
+    /// Moves a file into the blob directory of the OCI archive, and returns the OCI descriptor of
+    /// the blob.
     fn add(&self, file: &Path, media_type: &str) -> anyhow::Result<Value> {
         let digest = digest(file)?;
         let size = fs::metadata(file)?.len();

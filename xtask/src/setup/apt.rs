@@ -24,7 +24,8 @@ pub(crate) fn update() -> anyhow::Result<String> {
         .map_err(|error| explain(error, "apt-get update"))
 }
 
-/// Checks the package lists after an update with this output.
+/// Checks that apt has package lists after an update. `update_output` is the output of
+/// `apt-get update`.
 ///
 /// # Errors
 /// Fails if the package lists are still empty.
@@ -67,7 +68,7 @@ pub(crate) fn install(names: &[String]) -> anyhow::Result<()> {
 /// Downloads a package of the system's release into a folder, without installing it.
 pub(crate) fn download(name: &str, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut command = apt_get();
-    // By default another user runs the download, who has no access to the folder.
+    // By default, apt downloads as a separate user, who has no access to the destination folder.
     command
         .args(["-o", "APT::Sandbox::User=root", "download", name])
         .current_dir(folder);

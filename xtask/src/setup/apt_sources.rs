@@ -48,7 +48,8 @@ pub(crate) fn find_mirror(
     })
 }
 
-/// The traditional format: `deb [option=value …] uri suite component…`.
+/// Parses apt sources in the traditional one-line format:
+/// `deb [option=value …] uri suite component…`.
 fn parse_one_line(text: &str) -> Vec<Source> {
     let parse = |line: &str| {
         let rest = line.split('#').next()?.trim().strip_prefix("deb")?;
@@ -73,7 +74,8 @@ fn parse_one_line(text: &str) -> Vec<Source> {
     text.lines().filter_map(parse).collect()
 }
 
-/// The deb822 format: paragraphs of `Field: value`, continued on indented lines.
+/// Parses apt sources in the deb822 format: paragraphs of `Field: value`, continued on indented
+/// lines.
 fn parse_deb822(text: &str) -> Vec<Source> {
     let without_comments: Vec<&str> = text
         .lines()

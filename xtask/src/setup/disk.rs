@@ -9,23 +9,23 @@ pub(crate) enum Place {
     System,
     /// The cache of [`crate::cache`].
     Cache,
-    /// Toolchains of rustup.
+    /// The folder in which rustup installs toolchains.
     Rustup,
     /// Cargo's target directory, for the build after setup.
     Target,
 }
 
-/// A place and its file system.
+/// A folder that setup or a build writes to, and the file system that holds the folder.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     pub(crate) place: Place,
     pub(crate) folder: PathBuf,
-    /// Places with the same device share their free space.
+    /// The device ID of the file system. Folders on the same device share their free space.
     pub(crate) device: u64,
     pub(crate) free_bytes: u64,
 }
 
-/// The required space in a place.
+/// The disk space that setup or a build requires in one folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Need {
     pub(crate) place: Place,
@@ -43,7 +43,7 @@ pub(crate) struct DiskShortage {
     free_mb: u64,
 }
 
-/// Checks that each file system has enough space for all places on it.
+/// Checks that each file system has enough free space for the combined needs of all folders on it.
 ///
 /// # Errors
 /// The first file system with too little space.

@@ -7,7 +7,7 @@ pub(crate) enum Distro {
     Debian { codename: String },
     /// Ubuntu and other derivatives with the same package names.
     DebianLike { name: String },
-    /// Setup cannot install packages.
+    /// Any other distribution, on which setup cannot install packages.
     Other { name: String },
 }
 

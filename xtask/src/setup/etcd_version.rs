@@ -6,7 +6,8 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EtcdVersion(pub(crate) u32, pub(crate) u32, pub(crate) u32);
 
-/// The oldest version for comparisons in tests and benchmarks. Debian 12 has 3.4.
+/// The oldest etcd version that tests and benchmarks should compare against. Debian 12 ships only
+/// etcd 3.4.
 pub(crate) const OLDEST_WANTED: EtcdVersion = EtcdVersion(3, 5, 0);
 
 impl EtcdVersion {
@@ -23,12 +24,13 @@ impl EtcdVersion {
         numbers.next().is_none().then_some(parsed)
     }
 
-    /// The name of its folder in the cache.
+    /// Returns the name of the cache folder for this etcd version.
     pub(crate) fn folder(self) -> String {
         format!("etcd-{self}")
     }
 
-    /// The inverse of [`Self::folder`].
+    /// Parses the etcd version from the name of a cache folder. This is the inverse of
+    /// [`Self::folder`].
     pub(crate) fn from_folder(name: &str) -> Option<Self> {
         Self::parse(name.strip_prefix("etcd-")?)
     }

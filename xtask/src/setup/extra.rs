@@ -1,4 +1,4 @@
-//! What some commands need besides the tools of the build.
+//! Optional software ("extras") that some commands need in addition to the build tools.
 
 use super::{go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, tools};
 use crate::cache::Cache;
@@ -7,12 +7,12 @@ use crate::cache::Cache;
 pub(crate) enum Extra {
     /// cargo-nextest, and the programs that tests of the gate run.
     Tests,
-    /// QEMU, and this kernel for it.
+    /// QEMU and the given Linux kernel, for tests in a virtual machine.
     Guest(Linux),
     Browser,
-    /// Kafka, its clients, gRPC and Envoy.
+    /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
-    /// Kubernetes, containerd and CoreDNS.
+    /// The software for tests with a real cluster: Kubernetes, containerd and CoreDNS.
     Kubernetes,
     /// Kubernetes' own tests of its network.
     KubernetesTests,
@@ -44,7 +44,7 @@ impl Extra {
                 ("python3-pip", "pip3"),
             ],
             Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
-            // The images of these tests run them in pods.
+            // The container images of the Kubernetes network tests run these programs in pods.
             Self::KubernetesTests => &[
                 ("bind9-dnsutils", "dig"),
                 ("curl", "curl"),
@@ -54,7 +54,7 @@ impl Extra {
         }
     }
 
-    /// Whether everything that this extra needs is installed, apart from Debian packages.
+    /// Whether this optional software is completely installed, not counting its Debian packages.
     pub(super) fn is_present(self, cache: &Cache) -> bool {
         match self {
             Self::Tests => tools::nextest(cache).is_some(),

@@ -8,7 +8,7 @@ use super::{Extra, apt_sources::Mirror, disk::Disk, distro::Distro, etcd_version
 pub(crate) struct Facts {
     pub(crate) distro: Distro,
     pub(crate) is_root: bool,
-    /// Installed packages, of those in [`super::packages`].
+    /// The packages from [`super::packages`] that are already installed.
     pub(crate) installed: BTreeSet<String>,
     pub(crate) offered: Offered,
     /// Commands in the PATH. Only used on distributions without apt.
@@ -22,7 +22,7 @@ pub(crate) struct Facts {
     pub(crate) etcds: BTreeSet<EtcdVersion>,
     /// Versions of etcdctl in the cache.
     pub(crate) etcdctls: BTreeSet<EtcdVersion>,
-    /// The wanted extras that need nothing but their packages.
+    /// The requested optional software that is already installed, not counting its Debian packages.
     pub(crate) present: Vec<Extra>,
     /// A Go that can build the modules in `tests`.
     pub(crate) go: Option<PathBuf>,

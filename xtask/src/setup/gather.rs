@@ -21,7 +21,8 @@ use super::{
 };
 use crate::{cache::Cache, process, workspace};
 
-/// Collects all facts except the offered packages, because that takes long.
+/// Collects the properties of this machine, except for the packages that apt can install, which are
+/// slow to look up.
 pub(crate) fn gather(cache: &Cache, extras: &[Extra]) -> anyhow::Result<Facts> {
     let distro = Distro::parse(&fs::read_to_string("/etc/os-release").unwrap_or_default());
     let mirror = match &distro {
@@ -83,7 +84,8 @@ pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -
 }
 
 fn installed_packages(extras: &[Extra]) -> BTreeSet<String> {
-    // The exit code is 1 if a package is unknown, but the output has all others.
+    // `dpkg-query` exits with code 1 if a package is unknown, but its output still lists all other
+    // packages.
     let mut query = Command::new("dpkg-query");
     query
         .args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"])

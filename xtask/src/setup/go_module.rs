@@ -15,12 +15,12 @@ use crate::{
     process, workspace,
 };
 
-/// What the programs were built from.
+/// The name of the file that records which inputs the cached programs were built from.
 const INPUTS: &str = "inputs.txt";
 /// Longest time of a build, for `timeout`.
 const TIMEOUT: &str = "30m";
 
-/// A Go module without code of its own: it has the versions of the programs.
+/// A Go module that contains no code, and only pins the versions of third-party programs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct GoModule {
     /// The directory name, both of the module in `tests` and of its binaries in [`PEERS`].
@@ -32,9 +32,11 @@ pub(crate) struct GoModule {
     packages: &'static [&'static str],
     /// The approximate build time on 2 cores.
     pub(crate) minutes: u8,
-    /// A module with files that tests read. The link `source` beside the programs leads to it.
+    /// A Go module whose source files the tests read. A link named `source` beside the built
+    /// programs points to that module.
     source: Option<&'static str>,
-    /// Debian packages that its tests run, each with a command.
+    /// The Debian packages that tests of these programs need, each with a command that the package
+    /// provides.
     pub(super) tools: &'static [(&'static str, &'static str)],
 }
 
@@ -106,7 +108,7 @@ pub(crate) const HUBBLE: GoModule = GoModule {
 pub(crate) const PROMETHEUS: GoModule = GoModule {
     folder: "prometheus",
     name: "Prometheus",
-    // Service discoveries have clients for the APIs of 25 clouds.
+    // Leave out the service discovery plugins, because they contain API clients for 25 clouds.
     tags: "remove_all_sd",
     packages: &["github.com/prometheus/prometheus/cmd/prometheus"],
     minutes: 3,
@@ -138,7 +140,7 @@ pub(crate) const INTEROP: GoModule = GoModule {
 };
 
 impl GoModule {
-    /// Whether the cache has the programs of the module in this source tree.
+    /// Whether the cache contains the programs as built from the current version of the Go module.
     pub(crate) fn is_built(&self, cache: &Cache) -> bool {
         let built = fs::read_to_string(cache.peers().join(self.folder).join(INPUTS));
         let has_source = self.source.is_none() || self.programs(cache).join("source").exists();

@@ -16,12 +16,13 @@ use crate::{
 
 /// The folder of the programs in [`PEERS`].
 const FOLDER: &str = "kubernetes";
-/// What the programs were built from. It is compared with the module, because a build takes long.
+/// The name of the file that records which inputs the cached programs were built from. It is
+/// compared with the Go module to avoid a slow rebuild.
 const INPUTS: &str = "inputs.txt";
 
-/// The first version that downloads the toolchain that a module asks for.
+/// The first Go version that automatically downloads the toolchain that a module requires.
 const OLDEST_GO: (u32, u32) = (1, 21);
-/// Where Go's installation instructions put it.
+/// The path of the `go` binary according to the official installation instructions.
 const DEFAULT_GO: &str = "/usr/local/go/bin/go";
 
 const MODULE_FILES: [&str; 6] = [
@@ -32,7 +33,8 @@ const MODULE_FILES: [&str; 6] = [
     "containerd/go.mod",
     "containerd/go.sum",
 ];
-/// The names of links to `kube`, which contains all of them.
+/// The Kubernetes programs. Each is a link to the single binary `kube`, which contains all of these
+/// programs.
 const KUBERNETES_PROGRAMS: [&str; 6] = [
     "kube-apiserver",
     "kube-controller-manager",
@@ -41,7 +43,7 @@ const KUBERNETES_PROGRAMS: [&str; 6] = [
     "kubectl",
     "kubelet",
 ];
-/// From the module in `containerd`.
+/// The Go packages that are built from the module in the `containerd` folder.
 const CONTAINERD_PACKAGES: [&str; 6] = [
     "github.com/containerd/containerd/v2/cmd/containerd",
     "github.com/containerd/containerd/v2/cmd/containerd-shim-runc-v2",
@@ -51,7 +53,8 @@ const CONTAINERD_PACKAGES: [&str; 6] = [
     "github.com/containernetworking/plugins/plugins/meta/portmap",
 ];
 
-/// Whether the cache has the programs of the module in this source tree.
+/// Whether the cache contains the Kubernetes programs as built from the current version of the Go
+/// module.
 pub(crate) fn is_built(cache: &Cache) -> bool {
     let built = fs::read_to_string(cache.peers().join(FOLDER).join(INPUTS));
     built.is_ok_and(|built| inputs().is_ok_and(|inputs| inputs == built))
@@ -126,7 +129,7 @@ pub(super) fn module() -> PathBuf {
     workspace::root().join("tests/kubernetes")
 }
 
-/// Returns the files of the module, one after the other.
+/// Returns the concatenated files of the Go module, which are used to detect an outdated build.
 fn inputs() -> anyhow::Result<String> {
     let read = |file| {
         let path = module().join(file);

@@ -19,14 +19,14 @@ use crate::{
     process,
 };
 
-/// A series of Linux, and the Debian release that has it.
+/// A Linux kernel series such as 6.1, and the Debian release that ships it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Linux {
     pub(crate) series: &'static str,
     suite: &'static str,
 }
 
-/// Too old for the programs. Tests check the error.
+/// Linux 5.10 is too old for Landbridge. Tests use this kernel to check the resulting error.
 pub(crate) const LINUX_5_10: Linux = Linux {
     series: "5.10",
     suite: "bullseye",
@@ -59,7 +59,8 @@ impl Linux {
     }
 
     pub(crate) fn is_unpacked(self, cache: &Cache) -> bool {
-        // Earlier versions removed the bonding driver, so their kernels have to be unpacked again.
+        // Earlier versions of setup removed the bonding driver, so the kernels that they cached
+        // have to be unpacked again.
         let releases = fs::read_dir(cache.peers().join(self.folder()).join("lib/modules"));
         let mut releases = releases.into_iter().flatten().flatten();
         releases.any(|release| release.path().join("kernel/drivers/net/bonding").is_dir())

@@ -7,7 +7,7 @@ use super::Extra;
 /// A current Rust with library sources. Debian maintains it for web browsers.
 pub(crate) const RUST: [&str; 3] = ["rustc-web", "cargo-web", "rust-web-src"];
 
-/// The LLVM of [`RUST`].
+/// The major version of LLVM that the compiler in the [`RUST`] packages uses.
 pub(crate) const RUST_LLVM_MAJOR: u32 = 22;
 
 /// Dependencies of the LLVM libraries.
@@ -42,7 +42,8 @@ pub(crate) const TEST: [&str; 8] = [
 /// cache.
 pub(crate) const ETCD_CLIENT: &str = "etcd-client";
 
-/// Only unpacked into the cache. An installation would start a service.
+/// The etcd server package. It is only unpacked into the cache, because installing it would start a
+/// service.
 pub(crate) const ETCD_SERVER: &str = "etcd-server";
 
 /// The LLVM versions that bpf-linker 0.13 supports.
@@ -53,7 +54,8 @@ pub(crate) fn llvm_dev(major: u32) -> String {
     format!("llvm-{major}-dev")
 }
 
-/// All packages in this file, and those of `extras`.
+/// Returns all packages listed in this file, and the packages that the optional software in
+/// `extras` needs.
 pub(crate) fn all(extras: &[Extra]) -> Vec<String> {
     let fixed = RUST
         .iter()
@@ -70,7 +72,8 @@ pub(crate) fn all(extras: &[Extra]) -> Vec<String> {
         .collect()
 }
 
-/// The packages of `extras` with their commands, each once.
+/// Returns the packages that the optional software in `extras` needs, without duplicates, each with
+/// a command that it provides.
 pub(crate) fn of_extras(extras: &[Extra]) -> impl Iterator<Item = (&'static str, &'static str)> {
     extras
         .iter()
@@ -80,7 +83,8 @@ pub(crate) fn of_extras(extras: &[Extra]) -> impl Iterator<Item = (&'static str,
         .into_iter()
 }
 
-/// [`COMMANDS`], and those of `extras`.
+/// Returns the always required [`COMMANDS`], and the commands that the optional software in
+/// `extras` needs.
 pub(crate) fn commands(extras: &[Extra]) -> impl Iterator<Item = &'static str> {
     COMMANDS
         .into_iter()
@@ -92,5 +96,5 @@ pub(crate) const COMMANDS: [&str; 11] = [
     "cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "socat", "tcpdump", "etcdctl",
 ];
 
-/// Those of [`COMMANDS`] without which the build fails.
+/// The subset of [`COMMANDS`] without which the build fails.
 pub(crate) const BUILD_COMMANDS: [&str; 2] = ["cc", "protoc"];

@@ -21,9 +21,10 @@ pub(crate) struct Plan {
     pub(crate) steps: Vec<Step>,
     /// Tasks for the user. Setup fails with this text after its steps.
     pub(crate) by_hand: Vec<String>,
-    /// Missing things that are not an error.
+    /// Notes about missing software that does not make setup fail.
     pub(crate) notes: Vec<String>,
-    /// Whether the steps leave out a tool of the build, so that only the pure crates can be built.
+    /// Whether a build tool is still missing after all setup steps, so that only the pure crates,
+    /// which do no I/O, can be built.
     pub(crate) lacks_build_tools: bool,
 }
 
@@ -32,7 +33,8 @@ pub(crate) enum Step {
     /// Updates the package lists. Then setup plans again, because other packages may be available.
     RefreshPackageLists,
     InstallPackages(Vec<String>),
-    /// Nightly Rust with library sources, if the distribution has no such package.
+    /// Installs nightly Rust with the standard library sources, if the distribution has no such
+    /// package.
     InstallRustNightly,
     InstallBpfLinker {
         llvm_major: u32,
@@ -52,11 +54,12 @@ pub(crate) enum Step {
         of: &'static GoModule,
         go: PathBuf,
     },
-    /// Kafka, its clients, gRPC and Envoy.
+    /// Installs the software for L7 tests: Kafka, its clients, gRPC and Envoy.
     InstallLayer7,
-    /// The etcd of the distribution.
+    /// Unpacks the distribution's etcd package into the cache.
     UnpackEtcd,
-    /// etcd and etcdctl from a newer Debian release. Falls back to the etcd of the distribution.
+    /// Unpacks etcd and etcdctl from a newer Debian release into the cache. Falls back to the
+    /// distribution's etcd.
     UnpackNewerEtcd(Mirror),
 }
 
@@ -163,7 +166,8 @@ pub(crate) fn plan(facts: &Facts, extras: &[Extra]) -> Plan {
     plan
 }
 
-/// Returns the step that puts an extra into the cache, or a note that says why there is none.
+/// Returns the setup step that puts optional software into the cache, or a note that explains why
+/// there is no such step.
 fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
     let go = facts.go.clone().ok_or(
         "there is no Go 1.21 or newer to build Kubernetes, Hubble, Prometheus and Helm: tests that need them will be skipped; \
@@ -211,7 +215,7 @@ fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
             .iter()
             .any(|name| missing.contains(name));
 
-    // Without Node.js, only the page of the map is missing.
+    // The build works without Node.js, and only omits the web page of `clusterctl ui`.
     let is_for_build = |name: &String| {
         packages::BUILD.contains(&name.as_str()) && !packages::NODE.contains(&name.as_str())
     };
@@ -312,7 +316,8 @@ fn plan_kernel_build(facts: &Facts) -> KernelBuild {
     build
 }
 
-/// Chooses the LLVM for bpf-linker: the oldest that is not older than that of rustc.
+/// Chooses the LLVM version for bpf-linker: the oldest version that is at least as new as the LLVM
+/// in rustc.
 ///
 /// LLVM can read the bitcode of older versions, but not of newer ones. For an unknown rustc, the newest LLVM
 /// is used.
@@ -365,7 +370,8 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
     }
 }
 
-/// For distributions without apt. Lists missing things, but plans no steps.
+/// Returns the setup plan for a distribution without apt. The plan lists the missing software, but
+/// contains no steps.
 fn plan_without_apt(facts: &Facts, name: &str, extras: &[Extra]) -> Plan {
     let mut missing: Vec<String> = packages::commands(extras)
         .filter(|command| !facts.commands.contains(*command))

@@ -13,7 +13,8 @@ use crate::{
     process,
 };
 
-/// All patch releases of a minor version have the same arguments and write the same BTF.
+/// The pinned bpf-linker version. All patch releases of a minor version accept the same arguments
+/// and write the same BTF.
 pub(crate) const BPF_LINKER_VERSION: &str = "0.13.0";
 
 /// Returns bpf-linker, to be built with the LLVM of the distribution.
@@ -34,7 +35,7 @@ pub(crate) fn bpf_linker(llvm_major: u32) -> CargoTool {
     }
 }
 
-/// The oldest version that `.config/nextest.toml` accepts.
+/// The oldest cargo-nextest version that `.config/nextest.toml` accepts.
 pub(crate) const NEXTEST_VERSION: &str = "0.9.132";
 const NEXTEST: &str = "cargo-nextest";
 

@@ -18,7 +18,8 @@ use crate::{bench, cache::Cache, process, setup, workspace};
 const MODULE: &str = "go.etcd.io/etcd/tests/v3";
 const SUITES: [&str; 2] = ["common", "e2e"];
 const KNOWN_FAILURES: &str = include_str!("../../../tests/etcd/known-failures.txt");
-/// Tests that run at the same time. Most of them wait for elections.
+/// The number of etcd tests that run concurrently. Most tests spend their time waiting for leader
+/// elections.
 const WORKERS: usize = 2;
 
 /// Run etcd's own suites `common` and `e2e` against landbridge-kvstore

@@ -48,7 +48,8 @@ pub(super) fn run() -> anyhow::Result<ExitCode> {
     process::become_command(command)
 }
 
-/// In the usual one, cargo would take the results of another version for current ones.
+/// Returns a separate build folder for the upgrade test. In the usual target directory, cargo would
+/// mistake the artifacts of another version for current artifacts.
 fn folder() -> PathBuf {
     workspace::target_dir().join("upgrade")
 }
@@ -60,7 +61,8 @@ fn build(
     programs: &[&str],
     to: &Path,
 ) -> anyhow::Result<()> {
-    // Cargo refuses a workspace within another one.
+    // Keep the sources in the cache, because cargo refuses a workspace that is nested in another
+    // workspace.
     let source = Cache::open()?.peers().join("upgrade-source");
     let archive = folder().join("source.tar");
     let unfinished = to.with_extension("new");
