@@ -1,4 +1,4 @@
-//! Builds the page with Node.js, and embeds its files.
+//! Builds the web page of `clusterctl ui` with Node.js, and embeds its files in the crate.
 //!
 //! Without Node.js, or without a package registry, the crate has no page. Set `LANDBRIDGE_REQUIRE_MAP` to make that an error.
 
@@ -36,10 +36,11 @@ fn main() -> Result<(), String> {
     fs::write(out.join("files.rs"), code).map_err(|error| error.to_string())
 }
 
-/// Builds the page in the output folder, because cargo's sources must not change. Returns its files.
+/// Builds the web page and returns its files. The build runs in cargo's output folder, because a
+/// build script must not change the sources.
 fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
     let (source, page) = (out.join("source"), out.join("page"));
-    // The packages stay there, unless the lock file has changed.
+    // The npm packages in the output folder are reused, unless the lock file has changed.
     let lock = fs::read("package-lock.json").map_err(|error| error.to_string())?;
     let has_packages = source.join("node_modules").exists()
         && fs::read(source.join("package-lock.json")).is_ok_and(|installed| installed == lock);
@@ -61,7 +62,8 @@ fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
         ];
         let installed = run(Command::new("npm").args(options).current_dir(&source));
         if installed.is_err() {
-            // Without the lock file, the next build tries again.
+            // Remove the copy of the lock file, so that the next build tries to install the npm
+            // packages again.
             let _ = fs::remove_file(source.join("package-lock.json"));
         }
         installed?;

@@ -35,7 +35,8 @@ struct Args {
     command: Command,
 }
 
-/// Cluster API has a program with the same name.
+/// The long version text identifies this program, because Kubernetes Cluster API also has a program
+/// named `clusterctl`.
 const LONG_VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     "\nThis is clusterctl of Landbridge, not that of Cluster API."

@@ -28,7 +28,8 @@ pub use crate::progress::Progress;
 pub use crate::table::{print_table, table};
 pub use crate::template::Template;
 
-// The flags for all commands. A doc comment would become the description of the program.
+// These output flags apply to all commands. This is not a doc comment, because clap would use a doc
+// comment as the description of the program.
 #[derive(Args, Debug)]
 pub struct OutputArgs {
     /// Use colours
@@ -61,7 +62,8 @@ enum ColorChoice {
 }
 
 impl OutputArgs {
-    /// Applies the flags to everything that this program prints.
+    /// Applies the output flags, such as the colour setting, to everything that this program
+    /// prints.
     pub fn apply(&self) {
         match self.color {
             ColorChoice::Auto => anstream::ColorChoice::Auto,
@@ -76,7 +78,7 @@ impl OutputArgs {
         }
     }
 
-    /// Returns the environment variables that give another program the same flags.
+    /// Returns the environment variables that pass the same output settings on to another program.
     pub fn variables(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let mut variables = Vec::new();
         match self.color {
@@ -138,7 +140,8 @@ pub fn clear_screen() -> anyhow::Result<()> {
         return Ok(());
     }
 
-    // ECMA-48: CUP to the upper left corner, then ED for the whole screen.
+    // These ECMA-48 escape sequences move the cursor to the upper left corner (CUP), and then erase
+    // the whole screen (ED).
     stdout
         .write_all(b"\x1b[H\x1b[2J")
         .context("cannot write to standard output")
@@ -179,7 +182,7 @@ pub enum Tone {
     Good,
     Warning,
     Bad,
-    /// A command to copy.
+    /// The text is a shell command that the user can copy.
     Command,
 }
 
@@ -206,11 +209,11 @@ pub fn strip_colors(text: &str) -> String {
 /// The symbol in front of a result line. Becomes a word if the locale is not UTF-8, or with `--ascii`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// ✓ or `ok`
+    /// Marks a success with ✓ or `ok`.
     Good,
-    /// ⚠ or `warn`
+    /// Marks a warning with ⚠ or `warn`.
     Warning,
-    /// ✗ or `FAIL`
+    /// Marks a failure with ✗ or `FAIL`.
     Bad,
 }
 

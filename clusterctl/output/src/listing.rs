@@ -9,7 +9,7 @@ use crate::{Format, print_paged, table};
 /// The `apiVersion` of all machine-readable documents.
 pub const API_VERSION: &str = "landbridge.io/v1alpha1";
 
-/// A list of things of one kind.
+/// A printable list of items of one kind, such as nodes.
 #[derive(Clone, Debug)]
 pub struct Listing {
     kind: &'static str,

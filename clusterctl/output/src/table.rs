@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthStr;
 
 use crate::print_line;
 
-/// Spaces between two columns.
+/// The number of spaces between two table columns.
 const GAP: usize = 2;
 
 /// Renders a table. Each column is as wide as its longest value, not counting colour codes.

@@ -8,14 +8,14 @@ use serde_json::Value;
 
 use crate::escaped_lines;
 
-/// A valid template.
+/// A parsed and validated template for `-o jsonpath=`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Template(Vec<Part>);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Part {
     Text(String),
-    /// All values at a path, with spaces between them.
+    /// Prints all values that a JSON path selects, separated by spaces.
     Values(String),
     /// Repeats the nested parts for each value that the path selects.
     Range(String, Vec<Self>),
@@ -62,7 +62,8 @@ impl Template {
         Ok(Self(parts))
     }
 
-    /// Fills the template. A path without values adds nothing.
+    /// Renders the template with values from a JSON document. A path that selects no values
+    /// produces no output.
     pub(crate) fn render(&self, document: &Value) -> String {
         render(&self.0, document)
     }

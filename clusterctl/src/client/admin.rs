@@ -81,7 +81,7 @@ impl Cluster {
         TraceClient::new(self.channel.clone())
     }
 
-    /// Returns the flow relay of the cluster.
+    /// Returns the cluster's flow relay, the service that merges the network flows of all nodes.
     pub(crate) fn flow_server(&self) -> FlowServer {
         let channel = Ok(self.channel.clone());
         FlowServer {

@@ -29,7 +29,8 @@ const LOCAL: &str = "local";
 
 const CONFIG_VARIABLE: &str = "CLUSTERCTL_CONFIG";
 
-/// `clusterctl demo up` puts its configuration here, into a folder with the name of its lab.
+/// The directory in which `clusterctl demo up` stores its configuration, in a subfolder named after
+/// its lab (test environment).
 const LABS: &str = "/run/landbridge/lab";
 const LAB_VARIABLE: &str = "CLUSTERCTL_LAB";
 
@@ -76,9 +77,9 @@ pub(crate) struct ClusterContext {
 /// How to reach the admin API of a cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Access {
-    /// Through a Unix socket on this machine.
+    /// The admin API is reached through a Unix socket on this machine.
     Socket(PathBuf),
-    /// Through the Kubernetes API.
+    /// The admin API is reached through a port-forward of the Kubernetes API.
     Kubernetes {
         kubeconfig: Box<Kubeconfig>,
         context: String,

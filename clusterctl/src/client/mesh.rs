@@ -22,7 +22,7 @@ pub(crate) struct Mesh {
     own_names: BTreeMap<String, String>,
 }
 
-/// A cluster that responds.
+/// A cluster of the mesh whose admin API has responded.
 pub(crate) struct Member {
     pub(crate) cluster: Cluster,
     /// The cluster's name in the mesh, as reported by its apiserver.

@@ -24,16 +24,17 @@ const MAX_NAMES: usize = 5;
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ServiceTraffic {
-    /// New connections by the cluster of their backend.
+    /// The number of new connections, keyed by the cluster of their backend.
     pub(crate) connections: BTreeMap<String, u64>,
-    /// Packets that were dropped, by reason.
+    /// The number of dropped packets, keyed by drop reason.
     pub(crate) drops: BTreeMap<String, u64>,
     /// The service's edges in the traffic graph, kept to compute latency percentiles.
     #[serde(skip)]
     edges: Vec<Edge>,
 }
 
-/// Times from the first packet to the first response, in microseconds. 0 if none was measured.
+/// The latency from the first packet of a connection to the first response, in microseconds. The
+/// values are 0 if nothing was measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Latency {
@@ -67,7 +68,8 @@ pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTra
     let mut services: BTreeMap<String, ServiceTraffic> = BTreeMap::new();
     for edge in traffic.edges.iter().filter(|edge| !edge.service.is_empty()) {
         let service = services.entry(edge.service.clone()).or_default();
-        // The address of a former peer has no cluster any more.
+        // An address in a cluster that has since been disconnected can no longer be attributed to
+        // any cluster.
         if let Some(destination) = &edge.destination
             && edge.connections > 0
             && !destination.cluster.is_empty()
@@ -119,7 +121,8 @@ pub(crate) async fn recent(
     timeout(max_wait.min(TIMEOUT), first_response).await.ok()?
 }
 
-/// Names the nodes whose traffic is missing. `None` if there is none.
+/// Returns a message that lists the nodes whose traffic data is missing, or `None` if the data is
+/// complete.
 pub(crate) fn missing(traffic: &WatchResponse) -> Option<String> {
     let names = &traffic.missing_nodes;
     if names.is_empty() {

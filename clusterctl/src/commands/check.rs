@@ -1,4 +1,5 @@
-//! `clusterctl check` and `clusterctl explain`: coded checks, and what their failure means.
+//! `clusterctl check` runs health checks, each identified by a code. `clusterctl explain` describes
+//! what the failure of a check means.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -51,7 +52,7 @@ struct Outcome {
     part: String,
     /// Describes the state in which the check passes.
     description: String,
-    /// Empty if the check has passed.
+    /// The problems that the check found. The list is empty if the check has passed.
     problems: Vec<Problem>,
 }
 

@@ -55,10 +55,12 @@ use crate::terminal::signals::Signals;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of cluster pairs to connect concurrently. A full mesh of 12 clusters has 66.
 const PAIRS_AT_ONCE: usize = 66;
-/// Added to the timeout for the steps before and after the verification.
+/// The extra time, beyond the timeout, for which a cluster keeps an unconfirmed peer. It covers the
+/// steps before and after the connection is verified.
 const CONFIRM_MARGIN: Duration = Duration::from_mins(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// A kubelet needs up to two minutes to show a changed Secret to a pod.
+/// The timeout for connecting a Cilium cluster. It is long because a kubelet needs up to two
+/// minutes to update a Secret that a pod has mounted.
 const CILIUM_TIMEOUT: Duration = Duration::from_mins(5);
 /// The longest allowed timeout. Together with [`CONFIRM_MARGIN`], it stays below one hour, the
 /// longest time for which a cluster keeps an unconfirmed peer.
@@ -328,7 +330,7 @@ struct Options {
     progress: Progress,
 }
 
-/// What is printed about a pair of clusters.
+/// How much progress output is printed while two clusters are being connected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Progress {
     Nothing,
@@ -377,8 +379,8 @@ struct Side {
     description: DescribeClusterResponse,
     /// How far the cluster's clock is ahead of this machine's.
     clock_ahead_micros: i64,
-    /// Set just before the confirmation is sent, because the cluster may have confirmed the peer
-    /// even if that call fails.
+    /// Whether the request to confirm the new peer may have been sent. It is set before the call,
+    /// because the cluster may have confirmed the peer even if the call fails.
     confirming: bool,
 }
 
@@ -681,7 +683,7 @@ async fn wait_until_verified(
     };
     verified.map_err(|missing| {
         let advice = if near.is_cilium() || far.is_cilium() {
-// The three minutes come from the log of Cilium's kvstoremesh 1.20.5.
+// The three-minute delay in this advice was taken from the log of Cilium's kvstoremesh 1.20.5.
             "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It takes a peer back three \
              minutes after its removal at the earliest"
         } else {
@@ -700,7 +702,8 @@ async fn wait_for<T>(
     loop {
         let verified = match tokio::try_join!(near.status(), far.status()) {
             Ok((near_status, far_status)) => check([&near_status, &far_status]),
-            // One slow response is no reason to undo everything.
+            // Keep polling after a failed status query, because one slow response is no reason to
+            // undo the connection.
             Err(error) => Err(vec![format!("{error:#}")]),
         };
         if verified.is_ok() || Deadline::now() >= deadline {

@@ -189,8 +189,9 @@ impl Drain {
         })
     }
 
-    /// Checks, starts and follows the drain in each of `members`. Returns the exit code, and stores
-    /// the clusters' replies in `responses` and `drains`.
+    /// Validates and starts the drain in each cluster of `members`, and waits for it to take
+    /// effect. Returns the exit code, and stores the replies of the clusters in `responses` and
+    /// `drains`.
     async fn drain(
         &self,
         part: &Part,
@@ -450,7 +451,8 @@ impl Undrain {
         let mut lines = BTreeSet::new();
         let mut is_in_service = true;
         for (name, response) in responses {
-            // Peers may not have received the owner's change yet, so prefer the owner's response.
+            // Prefer the response of the cluster that owns the drain target, because its peers may
+            // not have received the change yet.
             let is_current = |drain: &&DrainStatus| drain.only_here || *name == owner || !has_owner;
             for drain in response.remaining.iter().filter(is_current) {
                 is_in_service &= !part.is_drained_by(owner, drain);
@@ -530,7 +532,8 @@ impl Target {
         }
     }
 
-    /// Connects to the `--from` clusters. Also returns their peer name for the drained cluster.
+    /// Connects to the `--from` clusters. Also returns the name by which these clusters know the
+    /// drained cluster.
     async fn clients(&self, part: &Part) -> anyhow::Result<(Mesh, String)> {
         let mesh = Mesh::of(self.contexts.find_all(&self.from)?, *self.timeout).await;
         // The drained cluster is probably down, so ask it for its name only if no client cluster
@@ -563,7 +566,7 @@ impl Target {
         )
     }
 
-    /// What to do if the cluster to be drained does not respond.
+    /// Returns advice for the user when the cluster to be drained does not respond.
     async fn advice(&self, part: &Part) -> String {
         let mesh = Mesh::open(&self.contexts, &[], *self.timeout).await;
         let other_clusters: Vec<_> = mesh

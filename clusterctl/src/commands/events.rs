@@ -155,7 +155,8 @@ impl Events {
     }
 }
 
-/// Collects the active problems and failovers. An unreachable cluster keeps its previous entries.
+/// Collects the active problems and failovers. For an unreachable cluster, the previously known
+/// problems and failovers are kept.
 fn state(answers: &Answers, previous_state: &State) -> State {
     let key = |cluster: &str, code: &str, subject: &str| Key {
         cluster: cluster.to_owned(),

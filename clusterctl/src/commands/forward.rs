@@ -117,7 +117,8 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     listener
 }
 
-/// Forwards connections. Never returns.
+/// Forwards each connection on the local Unix socket to the cluster's apiserver. This function
+/// never returns.
 async fn forward(listener: &mut UnixListener, target: &Target, access: &Access) -> ! {
     let mut connections = JoinSet::new();
     loop {

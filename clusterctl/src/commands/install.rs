@@ -211,7 +211,7 @@ impl Upgrade {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Install,
-    /// Installs, and removes other CNIs.
+    /// Installs Landbridge, and removes other CNIs.
     Replace,
     Upgrade,
 }
@@ -268,7 +268,8 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         finish_deletion(&client, namespace, deadline).await?;
     }
     if owner(&client, namespace).await? == Owner::User {
-        // Without this label, `uninstall` leaves the user's namespace in place.
+        // Remove the managed-by label, so that `uninstall` leaves the user's own namespace in
+        // place.
         objects[0].labels_mut().remove(MANAGED_BY_LABEL);
     }
     if !settings.dry_run && !settings.ignore_problems {
@@ -397,7 +398,7 @@ async fn restart_pods(client: &Client, pods: &[OldPod]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Changes the objects of an installation.
+/// Applies and deletes the Kubernetes objects of a Landbridge installation.
 struct Rollout<'a> {
     client: &'a Client,
     namespace: &'a str,
@@ -460,8 +461,8 @@ impl Rollout<'_> {
                 && apply(client, object, true).await? == Change::Changed
             {
                 delete_lost_apiservers(client, namespace, true).await?;
-                // Kubernetes cannot roll out the change without a quorum, so recreate the
-                // Deployment. The data of the store stays on the nodes.
+                // Kubernetes cannot roll out a change while the apiserver replicas lack a quorum,
+                // so recreate their Deployment. The data of the store stays on the nodes.
                 delete(client, object, deadline).await?;
             }
 

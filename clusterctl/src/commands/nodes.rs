@@ -96,7 +96,8 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
     ]
 }
 
-/// Formats how many nodes answer this node's probes, including paths that the status only counts.
+/// Formats the number of nodes that answer the health probes of this node, including nodes that the
+/// status counts but does not list.
 fn reachable_nodes_cell(node: &NodeStatus) -> String {
     let mut reachable_count = node.paths.iter().filter(|path| path.reachable).count();
     let mut total_count = node.paths.len();

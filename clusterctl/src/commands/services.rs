@@ -377,7 +377,8 @@ async fn set_weights(
     join_all(members.iter().map(call)).await
 }
 
-/// Reports the unreachable and unknown clusters, whose weights are unchanged. Returns the exit code.
+/// Reports the clusters in which the service weights were not changed, because the clusters are
+/// unreachable or unknown. Returns the exit code.
 fn report_unchanged(mesh: &Mesh) -> ExitCode {
     for error in &mesh.unreachable {
         eprintln!("{} its clients are unchanged: {error:#}", Mark::Bad);

@@ -328,7 +328,7 @@ fn problems(answers: &Answers) -> String {
 
 fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
     let mut by_code: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    // An older apiserver sends no codes.
+    // An older apiserver reports problems without their check codes.
     let codes = cluster
         .problem_codes
         .iter()

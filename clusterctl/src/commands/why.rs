@@ -413,7 +413,8 @@ impl Why {
             Ok(owner) => owner,
             Err(error) => {
                 answer.unknown.push(format!("{error:#}"));
-                // The server's cluster is unreachable, but the client's cluster mirrors its records.
+                // The server's cluster is unreachable, so ask the client's cluster, which keeps a
+                // copy of the store records of its peers.
                 let is_service = !self.pod && find(clusters, client, name).await?.is_service;
                 let kind = if is_service {
                     Kind::Service(name.clone())
@@ -430,7 +431,8 @@ impl Why {
             service_ports,
             is_node: _,
         } = find(clusters, &owner, name).await?;
-        // If a service and a pod have the same name, the port decides.
+        // If a service and a pod have the same name, the port decides which of the two the user
+        // means.
         let is_service_port = to
             .port
             .is_none_or(|port| service_ports.contains(&port.into()));

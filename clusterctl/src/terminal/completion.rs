@@ -108,7 +108,7 @@ pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Completes the code of a check.
+/// Returns shell completions for check codes such as `M0501`.
 pub(crate) fn checks() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
         let candidate =

@@ -80,7 +80,7 @@ pub(crate) struct Reading {
     watch: bool,
 }
 
-/// The responses of all clusters.
+/// The responses of all clusters to a status and traffic query.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answers {
     pub(crate) clusters: Vec<GetStatusResponse>,
@@ -117,7 +117,8 @@ impl Answers {
 }
 
 impl Reading {
-    /// Asks all clusters at the same time, and prints what `show` returns.
+    /// Queries the status of all clusters concurrently, and prints the output that `show` renders
+    /// from the responses.
     pub(crate) fn run(
         &self,
         question: impl Into<Question>,
@@ -209,7 +210,7 @@ impl Asking {
         *self.timeout
     }
 
-    /// Returns the flags that select the files with the names of clusters.
+    /// Returns the flags that select the configuration files in which cluster names are looked up.
     pub(crate) const fn files(&self) -> &Contexts {
         &self.contexts
     }
@@ -285,7 +286,7 @@ impl Asking {
 }
 
 impl Answers {
-    /// Names the clusters that did not respond, and the nodes whose traffic is missing.
+    /// Prints the clusters that did not respond, and the nodes whose traffic data is missing.
     pub(crate) fn report_unreachable(&self) {
         for Unreachable { reason, .. } in &self.unreachable {
             eprintln!("{} {reason}", Mark::Bad);

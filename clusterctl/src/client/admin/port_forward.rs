@@ -38,7 +38,8 @@ pub(crate) struct ApiserverPod {
 impl ApiserverPod {
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
         let Some(namespace) = namespace_of(&client, BINDING).await? else {
-            // Errors are ignored, because the user may not be allowed to read Cilium's binding.
+            // Errors in looking for Cilium are ignored, because the user may not be allowed to read
+            // its `ClusterRoleBinding`.
             return Err(NotInstalled {
                 cilium: namespace_of(&client, "cilium").await.unwrap_or_default(),
             }

@@ -120,8 +120,8 @@ impl Apply {
         })
     }
 
-    /// Applies the differences. Returns false if a pair stays connected because services would
-    /// otherwise lose their last healthy backends.
+    /// Connects and disconnects clusters to match the mesh file. Returns false if a pair stays
+    /// connected because services would otherwise lose their last healthy backends.
     async fn change(
         &self,
         mesh: &Mesh,
@@ -148,7 +148,8 @@ impl Apply {
                 } else {
                     progress
                 };
-                // A repair needs no confirmation, because the printed plan has announced it.
+                // Repairing a one-sided connection needs no confirmation from the user, because the
+                // printed plan has announced the repair.
                 let consent = if action == Action::Repair {
                     Consent::Given
                 } else {
@@ -186,7 +187,8 @@ impl Apply {
             };
             // `|` runs both checks, so that the affected services of both clusters are printed.
             if !self.force && (needs(near, far).await? | needs(far, near).await?) {
-                // A dry run has not made the connections that may bring other backends.
+                // This is not a failure in a dry run, which has skipped the new cluster connections
+                // that may provide other backends.
                 is_complete = self.dry_run;
             } else if !self.dry_run {
                 disconnect(near, far).await?;

@@ -21,7 +21,8 @@ use tokio::time::Instant;
 use super::{Options, Side, verify, wait_for};
 use crate::terminal::signals::Signals;
 
-/// The timeout for a step that interrupts the traffic of every node that has not yet taken it.
+/// The timeout for an encryption mode change that interrupts the traffic of each node until the
+/// node has applied it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that nodes need to report that unencrypted packets do not get through.
 const PROBE_TIME: Duration = Duration::from_secs(3);
@@ -177,7 +178,7 @@ async fn check_plain_paths(
     Ok(())
 }
 
-/// Refuses a switch that some nodes could not follow.
+/// Refuses to switch the encryption mode if some nodes could not apply the change.
 fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
     for (status, peer_status) in [(near, far), (far, near)] {
         if status

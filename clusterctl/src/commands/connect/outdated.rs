@@ -12,7 +12,8 @@ use crate::terminal::confirmation::ask;
 pub(super) enum Consent {
     Given,
     Ask,
-    /// An invite never changes an existing peer.
+    /// The connection cannot be replaced, because joining with an invite never changes an existing
+    /// peer.
     Impossible,
 }
 
@@ -50,7 +51,8 @@ pub(super) fn confirm(reason: &str, options: Options) -> anyhow::Result<()> {
         Mark::Warning
     ))?;
 
-    // Several pairs are connected at the same time, so their questions would be mixed up.
+    // Only ask the user when connecting a single pair of clusters, because the prompts of
+    // concurrent pairs would be interleaved.
     let is_only_pair = options.progress == Progress::Steps;
     let is_only_report = options.dry_run && options.progress != Progress::Nothing;
     if options.consent == Consent::Given || is_only_report {

@@ -15,7 +15,8 @@ struct View<'a> {
 /// The measurements that prove a connection, as text for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Proof {
-    /// The number of records by kind, for each direction.
+    /// The number of store records of each kind that each cluster has copied from the other
+    /// cluster.
     pub(super) records: String,
     /// The number of paths between nodes. Each direction is a path of its own.
     pub(super) paths: usize,
@@ -27,7 +28,8 @@ pub(super) struct Proof {
     pub(super) missing_nodes: Vec<String>,
 }
 
-/// Checks that every node has the records of the other cluster and reaches all of its nodes.
+/// Checks that every node has received the store records of the other cluster, and reaches all
+/// nodes of that cluster.
 ///
 /// In a large cluster, some nodes are always down or just joining. Their agents do not report, and they are not
 /// checked. But at least one agent of each cluster has to report.
@@ -38,8 +40,8 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
     verify_views(clusters, &views(clusters))
 }
 
-/// Like [`verify`], but uses only the measurements of the first cluster. A reply to a probe shows
-/// that the remote node also has the records.
+/// Like [`verify`], but uses only the measurements of the first cluster. A reply to a health probe
+/// proves that the remote node has received the store records of the first cluster.
 pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
     if reporting(clusters[1]).next().is_none() {
         return Err(vec![format!(
@@ -247,7 +249,7 @@ impl View<'_> {
             ));
         }
 
-        // Without the record of a node, no other node can reach it.
+        // A node is unreachable for other nodes if the store record that describes it is missing.
         if let (0, Some(refusal)) = (peer.nodes, peer.refusals.first()) {
             return Err(format!(
                 "cluster {cluster} refuses the nodes of {other}: {refusal}"
@@ -260,8 +262,8 @@ impl View<'_> {
         ))
     }
 
-    /// Checks that a node reaches all nodes of the other cluster. Returns the round-trip times that its report has,
-    /// in microseconds.
+    /// Checks that a node reaches all nodes of the other cluster. Returns the round-trip times that
+    /// the node has reported, in microseconds.
     fn round_trips(&self, node: &NodeStatus) -> Result<Vec<u32>, String> {
         let name = &node.name;
         let other = &self.other.cluster;
@@ -296,7 +298,8 @@ impl View<'_> {
             }
         }
 
-        // A large report lists only some paths, and has counts for the omitted paths.
+        // A large node report lists only some of the paths to other nodes, and counts the remaining
+        // paths.
         match node
             .omitted_paths
             .iter()
@@ -343,7 +346,7 @@ const NO_HANDSHAKE: &str = "gets no WireGuard handshake from";
 const NOT_FOLLOWED: &str = "does not have the encryption";
 const OTHER_MODES: &str = "the clusters disagree about encryption";
 
-/// Joins the first errors of [`verify`], and adds the next step.
+/// Joins the first few errors of [`verify`] into one message, and adds advice on what to do next.
 pub(super) fn with_advice(missing: &[String]) -> String {
     const MAX_SHOWN_ERRORS: usize = 10;
     let mut parts: Vec<_> = missing.iter().take(MAX_SHOWN_ERRORS).cloned().collect();

@@ -93,7 +93,8 @@ pub(super) struct Check {
     /// The source of the check, as `CLUSTER/NODE`.
     pub(super) from: String,
     pub(super) to: String,
-    /// `None` if the node reports the result.
+    /// The probe that a test pod runs for this check, or `None` if the result comes from the node's
+    /// status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) probe: Option<Probe>,
 }

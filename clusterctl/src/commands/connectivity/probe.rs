@@ -49,16 +49,16 @@ const MAX_GREETING_BYTES: u64 = 100;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "type")]
 pub(super) enum Probe {
-    /// Connections to `to` are answered by each of `clusters`, and by no other cluster.
+    /// Checks that connections to `to` are answered by each of `clusters`, and by no other cluster.
     Answer {
         to: SocketAddr,
         clusters: BTreeSet<String>,
     },
-    /// The port `to` does not answer, while the port `open` of the same pod does.
+    /// Checks that the port `to` does not answer, while the port `open` of the same pod does.
     Denied { to: SocketAddr, open: SocketAddr },
-    /// A large TCP stream comes back unchanged.
+    /// Checks that the echo server returns a large TCP stream unchanged.
     Stream { to: SocketAddr },
-    /// A large UDP datagram comes back unchanged.
+    /// Checks that the echo server returns a large UDP datagram unchanged.
     Datagram { to: SocketAddr },
     /// The DNS name resolves to a non-empty subset of `addresses`.
     Resolve {

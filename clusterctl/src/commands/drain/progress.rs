@@ -1,4 +1,5 @@
-//! Follows a drain until the nodes have confirmed it, or until its connections are closed.
+//! Polls the status of a drain until the nodes have confirmed it, or until the connections to the
+//! drain target are closed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,7 +17,8 @@ use crate::terminal::reading::SUMMARY;
 use crate::{PARTIAL, TIMED_OUT};
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Without `--wait`, the command waits this long for the nodes. They need about two seconds.
+/// How long the command waits for the nodes to confirm a drain if `--wait` is not set. The nodes
+/// need about two seconds.
 const SHORT_WAIT: Duration = Duration::from_secs(4);
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -36,7 +38,7 @@ pub(super) struct Wait {
     timeout: Option<humantime::Duration>,
 }
 
-/// A drain that one cluster has started, and whose progress the command follows.
+/// A drain that one cluster has started, and whose progress the command polls.
 pub(super) struct Watched<'a> {
     pub(super) part: &'a Part,
     /// The mesh name of the cluster that owns the drain target.
@@ -239,7 +241,8 @@ impl Watched<'_> {
         let progress = Progress::start("draining");
 
         self.poll_until(member, timeout, |drain| {
-            // `share` is the remaining share of new connections, in thousandths.
+            // `share` is the fraction of its usual new connections that the drain target still
+            // receives, in thousandths.
             progress.set(1000_u64.saturating_sub(drain.share.into()), 1000);
             let tenths = drain.share.div_ceil(100);
             if print_steps && (1..printed_tenths).contains(&tenths) {
@@ -317,7 +320,7 @@ impl Watched<'_> {
         }
     }
 
-    /// Returns the drain, or prints why there is none.
+    /// Returns the status of the drain, or prints why no status is available.
     fn drain_or_report(&self, state: DrainState) -> Option<DrainStatus> {
         match state {
             DrainState::Drain(drain) => return Some(*drain),

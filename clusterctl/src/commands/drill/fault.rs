@@ -113,7 +113,7 @@ impl FromStr for Link {
     }
 }
 
-/// Where packets are lost or delayed.
+/// The part of the mesh in which a failure drill drops or delays packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Where {
     /// The traffic between one cluster or node and the rest of the mesh.
@@ -147,7 +147,7 @@ impl<T: FromStr<Err = String>> FromStr for Placed<T> {
     }
 }
 
-/// A share such as `0.1%`.
+/// A percentage such as `0.1%`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Percent(pub(crate) f64);
 
@@ -188,7 +188,7 @@ impl FromStr for Delay {
     }
 }
 
-/// What happens to packets.
+/// How an injected network fault affects packets: it drops or delays them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
     /// Drops this share of the packets, in thousandths.
@@ -196,7 +196,7 @@ pub(crate) enum Disturbance {
     Delay(Duration),
 }
 
-/// The fault of a drill.
+/// The fault that a failure drill injects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DrillFault {
     Packets {
@@ -320,7 +320,7 @@ impl DrillFault {
         }
     }
 
-    /// The cluster that has the fault, as seen from `client`.
+    /// Returns the cluster that appears faulty to clients in the cluster `client`.
     pub(crate) fn cluster(&self, client: &str) -> &str {
         match self {
             Self::Packets {
@@ -431,7 +431,8 @@ impl DrillFault {
                 ..
             } => {
                 let mut injecting_clusters = peers_of(&place.cluster);
-                // The other nodes of the cluster lose the node, too.
+                // If the fault targets one node, the node's own cluster injects it as well, so that
+                // traffic within that cluster is affected too.
                 if place.node.is_some() {
                     injecting_clusters.push(place.cluster.clone());
                 }

@@ -48,7 +48,8 @@ impl Folder {
         Ok(data_home.join("landbridge/drills"))
     }
 
-    /// Creates the folder, so that a drill does not end without a report.
+    /// Creates the reports folder in advance, so that a drill does not finish with nowhere to save
+    /// its report.
     pub(super) fn create(&self) -> anyhow::Result<PathBuf> {
         let path = self.path()?;
         fs::create_dir_all(&path)

@@ -20,21 +20,23 @@ use tonic::transport::Channel;
 use crate::client::admin::Cluster;
 use crate::terminal::reading::SUMMARY;
 
-/// The fault ends after this time if this program dies.
+/// The lease duration of an injected fault. If this program dies and stops renewing the lease, the
+/// fault ends after this time.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a call to a cluster, which itself waits up to 3 seconds for an unresponsive node.
 /// The timeout is short enough for a second attempt before the lease expires.
 const CALL_TIMEOUT: Duration = Duration::from_millis(3500);
 
-/// The fault in all clusters that inject it.
+/// A handle for injecting, renewing and removing the fault of a drill in all participating
+/// clusters.
 pub(super) struct Lease {
     injections: Vec<Injection>,
-    /// All known clusters. None of them may have the fault of another drill.
+    /// All known clusters, which are checked to ensure that no other drill is injecting a fault.
     clusters: Vec<Cluster>,
 }
 
-/// The error of a drill after `clusterctl drill stop`.
+/// The error with which a drill ends when someone runs `clusterctl drill stop`.
 #[derive(Debug)]
 pub(super) struct Stopped;
 
@@ -93,7 +95,8 @@ impl Injection {
             .map_or(Ok(()), |node| Err(anyhow!("{node}")))
     }
 
-    /// Renews the lease periodically. Failed renewals are retried while the lease leaves time.
+    /// Renews the lease of the injected fault periodically. A failed renewal is retried as long as
+    /// there is time before the lease expires.
     async fn keep_renewing(&self, missing: &[MissingNode]) -> anyhow::Result<Infallible> {
         let mut renewed_at = Timestamp::now();
         loop {

@@ -1,4 +1,4 @@
-//! Reads the calls that an agent makes for a drill.
+//! Reads the results of the test calls that an agent makes to a service during a failure drill.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,12 +16,13 @@ use tonic::Status;
 use super::measure::{Call, Cause};
 use crate::client::admin::Cluster;
 
-/// The maximum number of unread responses. A full queue applies backpressure to the agent.
+/// The maximum number of queued responses from the agent's load generator. A full queue applies
+/// backpressure to the agent.
 const QUEUE_LEN: usize = 256;
 /// The timeout for the next response. The agent sends ten responses a second, even without calls.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The node that has the fault.
+/// The node that the injected fault targets.
 #[derive(Clone)]
 pub(super) struct TargetNode {
     /// The node's name in the form `CLUSTER/NODE`.
@@ -49,7 +50,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Starts the load, and waits for the first response.
+    /// Starts the load generator in an agent, and waits for the agent's first response.
     pub(super) async fn start(
         cluster: &Cluster,
         request: RunRequest,

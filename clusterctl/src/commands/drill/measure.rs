@@ -1,4 +1,5 @@
-//! Evaluates the calls of a drill. This module does no I/O and reads no clock.
+//! Computes statistics from the test calls that a failure drill makes to a service. This module
+//! does no I/O and reads no clock.
 //!
 //! ```text
 //!  0           fault on                                       fault off
@@ -13,12 +14,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How long there must be no new connection to the target, or no error, before the traffic counts
-/// as moved, or as recovered.
+/// Traffic counts as moved after this long without a new connection to the faulty cluster or node,
+/// and as recovered after this long without an error.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// Time between two points of the curves in a short drill.
+/// The interval between two data points in the report charts of a short drill.
 const SHORTEST_STEP: Duration = Duration::from_millis(500);
-/// Largest number of points in a curve.
+/// The maximum number of data points in a time series of the drill report.
 const MAX_POINTS: u32 = 300;
 
 /// Why a call has failed.
@@ -46,7 +47,7 @@ impl Cause {
     }
 }
 
-/// One call to the service.
+/// One test call that a failure drill makes to the measured service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Call {
     /// The start time of the call, relative to the start of the drill.
@@ -70,9 +71,9 @@ impl Call {
         *self.cluster == *place || *self.node == *place
     }
 
-    /// Returns the time that assigns the call to a phase. This is the call's start, except that a
-    /// call in flight when the fault begins may be hit by the fault, and belongs to the fault
-    /// phase.
+    /// Returns the time that assigns the call to the baseline, fault or recovery phase. This is the
+    /// start of the call, except that a call in flight when the fault begins may be hit by the
+    /// fault, and belongs to the fault phase.
     pub(crate) fn counts_at(&self, phases: Phases) -> Duration {
         phases
             .fault_on
@@ -104,11 +105,14 @@ pub(crate) struct Measurement {
 #[serde(rename_all = "camelCase")]
 #[allow(clippy::struct_field_names, reason = "JSON has the unit in each name")]
 pub(crate) struct Times {
-    /// From the start of the fault to the last new connection to its target. `None` if the traffic has not moved.
+    /// The time from the start of the fault to the last new connection to the faulty cluster or
+    /// node. `None` if the traffic has not moved away.
     pub(crate) detect_millis: Option<u64>,
-    /// From the start of the fault to the end of the last failed call. 0 without errors, `None` if errors did not end.
+    /// The time from the start of the fault to the end of the last failed call. It is 0 if no call
+    /// failed, and `None` if the errors did not stop.
     pub(crate) recover_millis: Option<u64>,
-    /// From the end of the fault to the first successful call to its target, if the traffic had moved.
+    /// The time from the end of the fault to the first successful call to the restored cluster or
+    /// node, if the traffic had moved away.
     pub(crate) return_millis: Option<u64>,
 }
 
@@ -147,7 +151,7 @@ pub(crate) struct Summary {
     pub(crate) calls: u32,
     pub(crate) errors: u32,
     pub(crate) causes: BTreeMap<Cause, u32>,
-    /// Successful calls by cluster of the backend.
+    /// The number of successful calls, keyed by the cluster of the backend.
     pub(crate) clusters: BTreeMap<String, u32>,
     /// The latency of the successful calls.
     pub(crate) latency: Latency,
@@ -199,7 +203,7 @@ impl Summary {
         summary
     }
 
-    /// Share of a cluster in the successful calls, in percent.
+    /// Returns the percentage of successful calls that backends in `cluster` served.
     pub(crate) fn share(&self, cluster: &str) -> f64 {
         let total: u32 = self.clusters.values().sum();
         percent(
@@ -208,7 +212,7 @@ impl Summary {
         )
     }
 
-    /// Share of calls that failed, in percent.
+    /// Returns the percentage of calls that failed.
     pub(crate) fn error_percent(&self) -> f64 {
         percent(self.errors, self.calls)
     }
@@ -277,7 +281,8 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
     let fault_end = phases.fault_off.unwrap_or(phases.end);
     let is_affected = |call: &&Call| target.is_some_and(|target| call.is_to(target));
 
-    // Trial calls to ejected backends are left out, because they do not mean a slow failover.
+    // Leave out the trial calls that test whether ejected backends have recovered, because these
+    // calls do not indicate a slow failover.
     let trials_start = first_trial(
         counted_in(calls, phases, fault_start, fault_end)
             .map(|call| CallStart {
@@ -383,7 +388,7 @@ fn curve(calls: &[Call], end: Duration) -> Vec<Point> {
         .map(|index| (index, Vec::new()))
         .collect();
     for call in calls {
-        // Calls after the end are in no phase.
+        // Calls that start after the end of the drill belong to none of its phases.
         if let Some(interval) = intervals.get_mut(&(millis(call.start) / step)) {
             interval.push(call);
         }

@@ -9,12 +9,14 @@ use super::measure::{Call, Phases, Summary, Times, times};
 use super::report::{latency, seconds};
 use crate::commands::services::shares;
 
-/// The minimum time between two evaluations of all calls.
+/// The minimum interval at which the test calls of a running drill are evaluated for events to
+/// print.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
 /// A summary line is printed after this time even if there is no event.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 
-/// Prints each event once, with a summary of the calls since the line before.
+/// Prints each event of a running drill once, with a summary of the test calls since the previous
+/// output line.
 pub(super) struct Narrator {
     is_for_people: bool,
     /// The number of calls that earlier lines have summarized.

@@ -23,7 +23,7 @@ struct Page<'a> {
     charts: [Chart; 3],
 }
 
-/// Returns the page of a report.
+/// Renders a drill report as an HTML page.
 pub(super) fn page(report: &Report) -> String {
     let failed = percent_text(percent(report.budget.errors, report.budget.calls));
     Page {
@@ -63,7 +63,7 @@ fn charts(report: &Report) -> [Chart; 3] {
     ]
 }
 
-/// Builds a series from one value of each point of the curve.
+/// Builds a chart series by taking one value from each time interval of the drill.
 fn series(
     name: &str,
     class: &str,
@@ -98,7 +98,7 @@ fn latency_series(curve: &[Point]) -> Vec<Series> {
     ]
 }
 
-/// Returns stacked areas that show the share of each cluster in the successful calls.
+/// Returns stacked chart areas that show what fraction of the successful calls each cluster served.
 fn share_series(curve: &[Point]) -> Vec<Series> {
     let clusters: BTreeSet<&String> = curve
         .iter()

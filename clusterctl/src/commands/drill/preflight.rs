@@ -1,4 +1,5 @@
-//! Finds out what a drill would do, and refuses it if it is not safe or cannot show anything.
+//! Determines what a failure drill would do, and refuses the drill if it is unsafe or cannot
+//! produce a meaningful result.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::client::admin::CALL_TIMEOUT;
 use crate::client::contexts::Contexts;
 use crate::client::mesh::{Member, Mesh};
 
-/// A drill that can start.
+/// The plan for a failure drill that has been checked against the mesh and can start.
 pub(super) struct Plan {
     pub(super) fault: DrillFault,
     pub(super) lease: Lease,
@@ -33,11 +34,11 @@ pub(super) struct Plan {
     pub(super) is_demo: bool,
 }
 
-/// What the user has asked for.
+/// The parameters of the failure drill that the user has requested.
 pub(super) struct DrillRequest<'a> {
     pub(super) fault: DrillFault,
     pub(super) service: &'a str,
-    /// Where the calls come from.
+    /// The cluster or node that should send the test calls to the service.
     pub(super) from: Option<&'a Place>,
     pub(super) fault_id: &'a str,
     /// Whether to start the drill even if it is dangerous.

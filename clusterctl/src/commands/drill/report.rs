@@ -17,7 +17,7 @@ pub(super) const KIND: &str = "DrillReport";
 pub(super) struct Report {
     pub(super) api_version: String,
     pub(super) kind: String,
-    /// Date and number, such as `2026-11-20-3`.
+    /// The report ID, which consists of the date and a sequence number, such as `2026-11-20-3`.
     pub(super) id: String,
     /// The start time of the drill, in RFC 3339 format.
     pub(super) started: String,
@@ -50,13 +50,14 @@ pub(super) struct Report {
 #[serde(rename_all = "camelCase")]
 pub(super) enum DrillResult {
     Passed,
-    /// More errors than `--max-errors` allows.
+    /// The drill caused more failed calls than `--max-errors` allows.
     BudgetExceeded,
     /// Calls failed for longer than `--max-recovery`.
     TooSlow,
     Interrupted,
     Failed,
-    /// The report from the start of a drill, which still runs or was killed.
+    /// The report is the preliminary version saved at the start of the drill. The drill is still
+    /// running or was killed.
     Unfinished,
 }
 
@@ -81,7 +82,7 @@ impl DrillResult {
     }
 }
 
-/// Errors since the start of the fault, and how many were allowed.
+/// The number of failed calls since the start of the fault, and the number that was allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BudgetUse {
@@ -93,7 +94,8 @@ pub(super) struct BudgetUse {
 }
 
 impl Report {
-    /// Errors since the start of the fault by cause, the most frequent first.
+    /// Returns the number of failed calls per cause since the start of the fault, with the most
+    /// frequent cause first.
     pub(super) fn causes(&self) -> Vec<(Cause, u32)> {
         let mut causes: BTreeMap<Cause, u32> = BTreeMap::new();
         let phases = self
@@ -193,7 +195,7 @@ impl Report {
         text
     }
 
-    /// Sentences about how fast the mesh has reacted.
+    /// Returns sentences that describe how quickly the mesh reacted to the fault.
     pub(super) fn times(&self) -> Vec<String> {
         let times = self.measurement.times;
         let cluster = escaped(&self.cluster);
@@ -207,7 +209,8 @@ impl Report {
                 "time to detect: {}, until new connections avoided the fault",
                 seconds(millis)
             )),
-            // Nothing had to be avoided, as with `--store-leader`.
+            // The fault did not require clients to avoid any backends, as is the case with
+            // `--store-leader`.
             None if self.had_traffic() && times.recover_millis == Some(0) => {}
             None if self.had_traffic() => {
                 lines

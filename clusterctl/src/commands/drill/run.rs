@@ -34,7 +34,7 @@ use crate::{PROBLEMS, REFUSED, runtime};
 const INTERRUPTED: u8 = 130;
 /// The maximum number of calls in a drill, because all calls are kept in memory.
 const MAX_CALLS: u64 = 1_000_000;
-/// Extra running time of the load, which covers injecting and removing the fault.
+/// The extra time for which the load generator runs, to cover injecting and removing the fault.
 const MARGIN: Duration = Duration::from_secs(25);
 /// How much the baseline is extended at most while no call has reached the target cluster. The
 /// cluster may still be recovering from another drill.
@@ -206,7 +206,7 @@ impl Run {
         self.load.check()
     }
 
-    /// The fault and the service, as text.
+    /// Returns a text that names the injected fault and the measured service.
     pub(super) fn subject(&self) -> anyhow::Result<String> {
         Ok(format!(
             "{}, {}",
@@ -402,7 +402,8 @@ impl Run {
             errors: 0,
             calls: 0,
         };
-        // The first phase is the baseline, which does not count against the budget.
+        // Skip the baseline phase, because errors before the fault do not count against the error
+        // budget.
         for phase in measurement.phases.iter().skip(1) {
             budget.calls += phase.summary.calls;
             budget.errors += phase.summary.errors;
@@ -424,7 +425,8 @@ impl Run {
                 DrillResult::Failed,
                 "no call was measured since the start of the fault".to_owned(),
             ),
-            // The percentage is checked as well, because there can be fewer calls than planned.
+            // The error percentage is checked as well as the error count, because the node may have
+            // made fewer calls than planned.
             None if drill.budget().allows(errors)
                 && percent(errors, calls) <= self.max_errors.0 =>
             {
@@ -540,7 +542,7 @@ fn long_lived_note(broken_connections: &[Call], open_count: u32, fault_start: Du
 #[derive(Clone, Copy)]
 struct Limit {
     max_percent: f64,
-    /// Calls per second.
+    /// The planned number of test calls per second.
     rate: u32,
     time: Duration,
 }
@@ -560,7 +562,7 @@ struct Running {
     limit: Limit,
     /// The timeout of a single call.
     timeout: Duration,
-    /// Connections of real clients that agents have closed since the start of the fault.
+    /// The number of real client connections that agents have closed since the start of the fault.
     aborted: u64,
     keep_going: bool,
     force: bool,
@@ -606,7 +608,8 @@ impl Running {
 
         self.phases.end = self.load.start.elapsed();
         if !matches!(stop, Some(Stop::Interrupted | Stop::Failed(_))) {
-            // Calls that are still open count, too.
+            // Wait for the test calls that are still in flight, so that the report includes their
+            // results.
             let _ = timeout(*times.timeout, async {
                 while self.load.read().await.is_ok() {}
             })
@@ -656,7 +659,8 @@ impl Running {
         self.baseline_calls = std::mem::take(&mut self.calls);
         self.phases.fault_on = Some(self.load.start.elapsed());
 
-        // If there are dangers, `--force` has accepted that some nodes may not inject the fault.
+        // If the preflight checks found dangers, the user has passed `--force`, which accepts that
+        // some nodes may not inject the fault.
         let needs_all_nodes = plan.dangers.is_empty();
         let stop = match plan.lease.inject(needs_all_nodes).await {
             Ok(missing_nodes) => {
@@ -792,7 +796,7 @@ fn clusters(names: &[String]) -> String {
     )
 }
 
-/// Asks the user. Without a terminal, the answer is no.
+/// Asks the user to confirm the drill. Without a terminal, the drill counts as not confirmed.
 fn is_confirmed() -> anyhow::Result<bool> {
     Ok(crate::terminal::confirmation::ask(
         "These are not the clusters of `demo up`. Start the drill?",

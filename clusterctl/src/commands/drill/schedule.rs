@@ -1,4 +1,5 @@
-//! `clusterctl drill schedule`: prints objects and units that repeat a drill.
+//! `clusterctl drill schedule`: prints Kubernetes objects or systemd units that run a failure drill
+//! on a schedule.
 
 use std::fs;
 use std::path::PathBuf;

@@ -16,7 +16,7 @@ use super::rollout::linux_nodes;
 use super::values::Values;
 use crate::client::kubernetes::api_error;
 
-/// Ranges of pod addresses that the apiserver has assigned to a node.
+/// The node annotation that lists the pod CIDRs that the apiserver has assigned to the node.
 pub(super) const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
 /// The `DaemonSet` of the agents.
 pub(super) const AGENTS: &str = "landbridge-agent";
@@ -77,7 +77,7 @@ pub(super) struct Facts {
     pub(super) api_servers: Vec<(String, i32)>,
     /// Host and port of the Kubernetes API in the user's kubeconfig.
     pub(super) server: (String, u16),
-    /// Values of an existing installation.
+    /// The chart values of the existing Landbridge installation, if there is one.
     pub(super) installed: Option<Value>,
     pub(super) installed_version: Option<String>,
     /// The image of the agents of an existing installation.
@@ -97,7 +97,7 @@ impl Facts {
         namespace: &str,
     ) -> anyhow::Result<Self> {
         let version = client.apiserver_version().await.map_err(api_error)?;
-        // Some distributions append a plus sign.
+        // Some Kubernetes distributions append a plus sign to the version number.
         let number = |text: &str| text.trim_end_matches('+').parse().unwrap_or_default();
 
         let list_params = ListParams::default();
@@ -106,7 +106,8 @@ impl Facts {
             .list(&list_params)
             .await
             .map_err(api_error)?;
-        // A tenant can use the same name in another namespace.
+        // The name alone does not identify the agent `DaemonSet`, because a tenant can use the same
+        // name in another namespace.
         let agents = daemon_sets.iter().find(|daemon_set| {
             daemon_set.name_any() == AGENTS && daemon_set.namespace().as_deref() == Some(namespace)
         });
@@ -202,7 +203,8 @@ impl Facts {
             values["k8sServiceHost"] = name.clone().into();
             values["k8sServicePort"] = (*port).into();
         } else if let Some((address, port)) = self.api_servers.first() {
-            // The loss of one API server must not stop all replicas.
+            // If possible, each Landbridge apiserver uses the Kubernetes API server on its own
+            // node, so that losing one Kubernetes API server does not stop all replicas.
             let has_local_api_servers =
                 control_plane.len() >= 3 && control_plane.iter().all(is_api_server);
             values["k8sServiceHost"] = if has_local_api_servers {

@@ -111,7 +111,7 @@ impl Migrate {
     }
 }
 
-/// A cluster in a migration.
+/// A cluster that is being migrated between another CNI and Landbridge.
 struct Cluster {
     client: Client,
     namespace: String,

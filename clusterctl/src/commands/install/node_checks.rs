@@ -306,7 +306,7 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
     })
 }
 
-/// Returns a text such as `nodes a1, a2`.
+/// Formats node names for a message, such as `nodes a1, a2`.
 fn list(nodes: &[String]) -> String {
     let mut shown = nodes.to_vec();
     shown.sort();

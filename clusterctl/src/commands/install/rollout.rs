@@ -23,10 +23,10 @@ pub(super) const PROXY: &str = "landbridge-proxy";
 /// The grace period of proxies whose `DaemonSet` is deleted, in seconds.
 const REMOVED_PROXY_GRACE_SECONDS: u32 = 10;
 
-/// What to wait for.
+/// The state of the Landbridge installation that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// All parts run, and all nodes are Ready.
+    /// All Landbridge components are running, and all nodes are Ready.
     Running,
     /// The apiserver has stopped.
     ApiserverStopped,
@@ -34,7 +34,7 @@ pub(super) enum Goal {
     CleanedUp,
 }
 
-/// The objects that decide whether a goal is reached.
+/// The Kubernetes objects that show whether the installation has reached the awaited state.
 struct Observed {
     apiserver: Option<Box<Deployment>>,
     /// All Landbridge pods, including terminating pods.
@@ -93,7 +93,8 @@ pub(super) struct SkippedNodes {
     pub(super) without_agent: Vec<String>,
 }
 
-/// Waits for a goal, and prints each step towards it.
+/// Waits until the installation reaches a goal state, such as running on all nodes, and prints the
+/// progress.
 ///
 /// # Errors
 /// If the goal is not reached by the deadline. The error describes the pods that are not ready.
@@ -357,7 +358,8 @@ fn count_agents(observed: &Observed) -> Option<AgentCounts> {
     }
 
     let lost_agents = observed.pods("landbridge-agent", true);
-    // Kubernetes deletes a pod of an earlier version at once if it is not ready.
+    // An agent pod on an unresponsive node is up to date unless it is terminating, because
+    // Kubernetes immediately deletes outdated pods that are not ready.
     let updated_lost = lost_agents
         .iter()
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())

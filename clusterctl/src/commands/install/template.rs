@@ -30,7 +30,8 @@ impl Chart {
     /// # Errors
     /// If the template is invalid, or a required value is missing.
     pub(super) fn render(self, template: &str, context: &Value) -> anyhow::Result<String> {
-        // The function `include` needs the parsed template, which needs all functions.
+        // The parsed template is filled in later to break a cycle: `include` needs the parsed
+        // template, and parsing needs all template functions.
         let parsed = Arc::new(OnceLock::new());
         let with_function = |template: Template, name: &'static str| {
             let parsed = Arc::downgrade(&parsed);

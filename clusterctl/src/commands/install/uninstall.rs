@@ -269,7 +269,8 @@ async fn has_remains(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     Ok(owner(client, namespace).await? == Owner::Clusterctl)
 }
 
-/// Deletes what the apiserver has written to a namespace that stays.
+/// Deletes the `ConfigMap`s and Secrets that the apiserver has written, for when the namespace
+/// itself is kept.
 async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let config_maps = Api::<ConfigMap>::namespaced(client.clone(), namespace);
     let secrets = Api::<Secret>::namespaced(client.clone(), namespace);

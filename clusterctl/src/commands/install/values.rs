@@ -658,7 +658,8 @@ fn merge(values: &mut Value, layer: &Value) {
     }
 }
 
-/// Reads the values of the command line: files first, then single values.
+/// Reads the chart values from the command line: first the `--values` files, then the `--set`
+/// assignments.
 ///
 /// # Errors
 /// If a file cannot be read, or an assignment is malformed.

@@ -50,7 +50,7 @@ impl Printer {
         }
     }
 
-    /// Prints an encoded flow. `response` is its envelope.
+    /// Prints an encoded flow. `response` is the API response that carried the flow.
     pub(super) fn print(
         &mut self,
         response: &GetFlowsResponse,

@@ -12,14 +12,14 @@ use crate::terminal::cells::list;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Health {
-    /// Accepted connections, by the cluster of the backend.
+    /// The number of accepted connections, keyed by the cluster of the backend.
     pub(crate) accepted: BTreeMap<String, u64>,
     refused: u64,
     unanswered: u64,
     stalled: u64,
     failed: u64,
     server_errors: u64,
-    /// Open connections, by the cluster of the backend.
+    /// The number of open connections, keyed by the cluster of the backend.
     pub(crate) open: BTreeMap<String, u64>,
     /// The addresses of ejected backends, by cluster.
     pub(crate) ejected: BTreeMap<String, BTreeSet<String>>,

@@ -24,9 +24,10 @@ pub(super) struct MeshService {
     /// The clusters whose clients use backends in other clusters.
     imported_by: BTreeSet<String>,
     pub(super) backends: BTreeMap<String, Backends>,
-    /// Share of each cluster in thousandths, if `services weight` has set it.
+    /// The fraction of traffic assigned to each cluster, in thousandths, if `services weight` has
+    /// set weights.
     weights: BTreeMap<String, u32>,
-    /// New connections within the last minute, by the cluster of their backend.
+    /// The number of new connections within the last minute, keyed by the cluster of their backend.
     connections: BTreeMap<String, u64>,
     health: Health,
     /// The cluster preference orders in effect. Each client cluster may use a different order.
@@ -47,13 +48,14 @@ pub(super) struct Backends {
     on_drained_nodes: u32,
     /// The number of backends, healthy or not. `None` if their cluster did not respond.
     total: Option<u32>,
-    /// Share of the usual new connections that a drain leaves, in thousandths.
+    /// The fraction of their usual new connections that these backends still receive during a
+    /// drain, in thousandths.
     share: u32,
     /// The node that runs all healthy backends. Empty if they run on several nodes.
     only_node: String,
 }
 
-/// The share of a cluster that is not drained, in thousandths.
+/// The fraction of its usual new connections that an undrained cluster receives, in thousandths.
 const FULL_SHARE: u32 = 1000;
 
 /// Merges the service status of all clusters, keyed by namespace and name.
@@ -134,7 +136,8 @@ impl MeshService {
 
             self.exported_by.insert(name.clone());
             self.imported_by.insert(cluster.to_owned());
-            // A cluster's report of its own backends takes precedence over this remote view.
+            // What a cluster reports about its own backends takes precedence over what other
+            // clusters report about them.
             self.backends.entry(name.clone()).or_insert(Backends {
                 healthy: *healthy,
                 on_drained_nodes,

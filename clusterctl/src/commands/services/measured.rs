@@ -1,4 +1,5 @@
-//! `clusterctl services weight --watch`: compares the measured shares with the weights.
+//! `clusterctl services weight --watch`: compares the measured distribution of connections across
+//! clusters with the configured weights.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -18,9 +19,11 @@ use crate::client::traffic::by_service;
 
 /// The number of traffic intervals in the sliding window, which covers 10 seconds.
 const INTERVALS: usize = 5;
-/// The minimum number of connections for the measured shares to be meaningful.
+/// The minimum number of connections for their measured distribution across clusters to be
+/// meaningful.
 const MIN_CONNECTIONS: u64 = 50;
-/// Largest difference between a share and the weight, in percentage points.
+/// The largest accepted difference between the measured and the configured percentage of
+/// connections for a cluster, in percentage points.
 const TOLERANCE: u64 = 5;
 
 /// A sliding window over the most recent traffic intervals.
@@ -30,7 +33,7 @@ struct Window(VecDeque<Interval>);
 #[derive(Debug)]
 struct Interval {
     length: Duration,
-    /// New connections, by the cluster of the backend.
+    /// The number of new connections, keyed by the cluster of the backend.
     connections: BTreeMap<String, u64>,
 }
 

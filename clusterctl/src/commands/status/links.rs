@@ -13,7 +13,7 @@ const MAX_ROWS: usize = 15;
 /// The combined status that two connected clusters report about each other.
 #[derive(Default)]
 struct Pair<'a> {
-    /// The paths of both directions together.
+    /// The status of the node-to-node paths between the two clusters, combined for both directions.
     link: LinkStatus,
     directions: Vec<&'a LinkStatus>,
     /// Store replication problems, such as "a cannot read b".
@@ -39,7 +39,8 @@ impl<'a> Pair<'a> {
             .unwrap_or_default();
     }
 
-    /// Describes the paths that new connections avoid. `None` if all are good.
+    /// Describes the faulty node-to-node paths that new connections avoid. Returns `None` if all
+    /// paths are healthy.
     fn bad_paths(&self) -> Option<String> {
         let LinkStatus {
             paths,

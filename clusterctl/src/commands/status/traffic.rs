@@ -11,7 +11,7 @@ use crate::commands::drain::{Part, time_until, undo_of};
 use crate::commands::services::health::Health;
 use crate::commands::services::shares;
 
-/// The share of a cluster that is not drained, in thousandths.
+/// The fraction of its usual new connections that an undrained cluster receives, in thousandths.
 const FULL_SHARE: u32 = 1000;
 /// The maximum number of drains or degraded services listed per cluster.
 const MAX_ROWS: usize = 20;
@@ -66,7 +66,8 @@ pub(super) fn drain_rows(
     rows
 }
 
-/// Describes the share of new connections that a drain target gets, now and after the ramp.
+/// Describes the fraction of new connections that a drain target receives, both now and when the
+/// gradual change has finished.
 fn connections(drain: &DrainStatus) -> String {
     let share = |share: u32| match share {
         0 => "none".to_owned(),

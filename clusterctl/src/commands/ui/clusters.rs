@@ -44,7 +44,7 @@ struct Member {
 /// The latest state of all clusters, shared with the HTTP handlers. It is cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct State {
-    /// The flow relays.
+    /// The flow relays of the clusters. A relay merges the network flows that nodes report.
     pub(super) servers: Arc<Vec<FlowServer>>,
     /// The status as one line of JSON. Empty until the first round of queries has finished.
     pub(super) status: Arc<str>,

@@ -1,4 +1,5 @@
-//! Builds flow filters for the cards on the map, such as pods, services and nodes.
+//! Builds flow filters for the cards of the web UI. A card is an item on the mesh map, such as a
+//! pod, a service or a node.
 
 use anyhow::{Context as _, bail};
 use landbridge_api::hubble::flow::{EventTypeFilter, FlowFilter, Verdict, Workload};
@@ -10,7 +11,7 @@ const MAX_FLOWS: u64 = 60;
 /// Cilium's event type number for policy verdicts.
 const POLICY_VERDICT: i32 = 5;
 
-/// The conditions for one side of a flow.
+/// The filter conditions for the source or the destination of a flow.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Side {
     clusters: Vec<String>,
@@ -23,7 +24,8 @@ struct Side {
     nodes: Vec<String>,
 }
 
-/// Builds the request for the most recent flows between two cards, or to and from a single card.
+/// Builds the request for the most recent flows between two cards (items in the web UI, such as
+/// pods), or to and from a single card.
 ///
 /// The URL query has either the parameters `from` and `to`, or the parameter `with`. Their values
 /// are card IDs such as `pod:CLUSTER/NAMESPACE/NAME`.
@@ -91,7 +93,7 @@ fn filter(source: Side, destination: Side) -> FlowFilter {
     }
 }
 
-/// Returns the conditions for a card.
+/// Returns the flow filter conditions that match an item in the web UI, such as a pod or a service.
 fn side(id: &str) -> anyhow::Result<Side> {
     let unknown = || format!("{id:?} is no card of the map");
     let (kind, name) = id.split_once(':').with_context(unknown)?;

@@ -1,4 +1,4 @@
-//! The HTTP server of the page.
+//! The HTTP server behind the web page of `clusterctl ui`.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -183,7 +183,8 @@ impl Server {
         Box::pin(stream::select(status, traffic))
     }
 
-    /// Streams the most recent flows of the map cards that `query` selects, oldest first.
+    /// Streams the most recent flows of the pods, services or other items that `query` selects,
+    /// oldest first.
     fn flows(&self, query: &str) -> anyhow::Result<Lines> {
         let state = self.0.state.borrow().clone();
         let request = flows::request(query)?;

@@ -1,4 +1,4 @@
-//! The state of all clusters, as the page needs it.
+//! The state of all clusters, in the form that the web UI needs.
 
 use landbridge_api::admin::{
     DrainStatus, FailoverStatus, GetStatusResponse, LinkStatus, ServiceHealth, ServiceStatus,

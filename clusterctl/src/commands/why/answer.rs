@@ -26,7 +26,7 @@ pub(super) struct Answer {
     pub(super) protocol: String,
     /// Whether the connection is allowed. `None` if the trace found no obstacle but is incomplete.
     pub(super) allowed: Option<bool>,
-    /// The steps that happen before a destination address is chosen.
+    /// The packet processing steps that happen before a destination address is chosen.
     pub(super) steps: Vec<NodeStep>,
     /// One path per backend of a service, or a single path for any other destination.
     pub(super) ways: Vec<WayAnswer>,
@@ -35,13 +35,13 @@ pub(super) struct Answer {
     /// The traces to the backends of a route, starting from a Gateway or from the client.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) next_hops: Vec<Self>,
-    /// Why parts of the answer are missing.
+    /// The reasons why parts of the connection could not be traced.
     pub(super) unknown: Vec<String>,
     /// Additional information for the user that does not affect the verdict.
     pub(super) notes: Vec<String>,
 }
 
-/// A step with the node that it happens on.
+/// One step of a connection trace, with the node on which it happens.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct NodeStep {
     /// Where the step happens: `CLUSTER/NODE`, or only the cluster name.
@@ -238,7 +238,8 @@ impl Answer {
         std::iter::once(self).chain(&self.next_hops)
     }
 
-    /// Iterates over the obstacles and their steps, in the order that a connection meets them.
+    /// Iterates over everything that blocks the connection, each with its trace step, in the order
+    /// of the connection's path.
     pub(super) fn obstacles(&self) -> impl Iterator<Item = (&NodeStep, &Obstacle)> {
         let steps = self.hops().flat_map(|hop| {
             hop.steps

@@ -68,7 +68,8 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
     Ok(())
 }
 
-/// Prints the first policy that would help, as a manifest.
+/// Prints the manifest of the first suggested network policy that would allow the denied
+/// connection.
 pub(super) fn policy(answer: &Answer) -> anyhow::Result<()> {
     let policy = answer
         .obstacles()
@@ -191,7 +192,8 @@ fn summary(way: &WayAnswer) -> Vec<[String; 3]> {
     vec![[escaped(&way.node), "backend".to_owned(), result]]
 }
 
-/// Returns advice for an obstacle, or the command that generates and applies an allowing policy.
+/// Returns advice for a problem that blocks the connection, or the command that generates and
+/// applies a policy to allow the connection.
 fn fix(answer: &Answer, step: &NodeStep, obstacle: &Obstacle, clusters: &Clusters<'_>) -> String {
     if obstacle.policy.is_empty() {
         return obstacle.advice.clone();

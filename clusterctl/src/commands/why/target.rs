@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Context as _, bail};
 use clap::ValueEnum;
 
-/// A side of a connection.
+/// The client or the server of a connection to trace, as named on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) name: Name,
@@ -117,7 +117,8 @@ fn host(text: &str) -> Name {
     }
 }
 
-/// A target whose name has not been parsed yet.
+/// A client or server argument whose port has been split off, but whose name has not been parsed
+/// yet.
 struct TargetParts<'a> {
     name: &'a str,
     port: Option<u16>,

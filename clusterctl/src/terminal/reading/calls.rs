@@ -51,7 +51,7 @@ impl Asking {
 }
 
 impl<T> Responses<T> {
-    /// Names the clusters that did not respond.
+    /// Prints the clusters that did not respond to the API call.
     pub(crate) fn report_unreachable(&self) {
         for Unreachable { reason, .. } in &self.unreachable {
             eprintln!("{} {reason}", Mark::Bad);

@@ -181,7 +181,8 @@ impl Mesh {
         })
     }
 
-    /// Compares the mesh with the status of each of its clusters.
+    /// Returns the differences between the mesh file and the status that each of its clusters
+    /// reports.
     pub(super) fn differences(&self, statuses: &[&GetStatusResponse]) -> Vec<Difference> {
         let peer = |near_index: usize, far_index: usize| {
             statuses[near_index]

@@ -71,10 +71,11 @@ pub(super) struct Installation {
     pub(super) ca: BTreeMap<String, String>,
     /// The server certificate of Cilium's store, if it is in the [`STORE_CERTIFICATE`] Secret.
     pub(super) store_certificate: Option<String>,
-    /// The Secret cilium-clustermesh.
+    /// The `cilium-clustermesh` Secret, which contains the configuration files for connected
+    /// clusters.
     pub(super) peer_files: Option<Secret>,
     pub(super) has_kvstoremesh: bool,
-    /// Whether each peer has a user of its own.
+    /// Whether each connected cluster has its own user in Cilium's store.
     pub(super) has_users: bool,
     pub(super) service: Option<Service>,
     pub(super) nodes: Vec<Node>,

@@ -147,7 +147,7 @@ pub(super) fn secrets(
     ]
 }
 
-/// The user of a peer in Cilium's store.
+/// Returns the user name with which a connected cluster reads Cilium's store.
 pub(super) fn user(peer: &str) -> String {
     format!("remote-{peer}")
 }

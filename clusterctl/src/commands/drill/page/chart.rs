@@ -1,4 +1,4 @@
-//! Curves over the time of a drill, as SVG.
+//! Draws the time series of a failure drill as SVG charts.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -24,13 +24,14 @@ pub(super) enum Shape {
     Area,
 }
 
-/// Values over time.
+/// One time series in a chart.
 pub(super) struct Series {
     pub(super) name: String,
     /// The CSS class that sets the colour of the series.
     pub(super) class: String,
     pub(super) shape: Shape,
-    /// Milliseconds since the start, and the value.
+    /// The data points, each as a pair of the milliseconds since the start of the drill and the
+    /// value at that time.
     pub(super) values: Vec<(u64, f64)>,
 }
 

@@ -22,7 +22,7 @@ const MAX_NAMES: usize = 3;
 pub(super) struct UnreadKind {
     pub(super) api_version: &'static str,
     pub(super) kind: &'static str,
-    /// What happens instead with Landbridge.
+    /// Describes what happens under Landbridge, which ignores this kind of Cilium resource.
     consequence: &'static str,
 }
 
@@ -333,7 +333,7 @@ const INTERNAL_ANNOTATIONS: [&str; 4] = [
     "clustermesh.cilium.io/supported-ip-families",
 ];
 
-/// What was read from a cluster.
+/// The Cilium configuration and the related Kubernetes objects that were read from a cluster.
 #[derive(Default)]
 pub(super) struct CiliumCluster {
     pub(super) config: BTreeMap<String, String>,
@@ -342,7 +342,8 @@ pub(super) struct CiliumCluster {
     pub(super) policies: Vec<DynamicObject>,
     /// The objects of the kinds in [`UNREAD_KINDS`].
     pub(super) others: Vec<DynamicObject>,
-    /// Objects that may have annotations of Cilium. Only Services have more than their metadata.
+    /// The objects that may carry Cilium annotations. Services are read in full, and for other
+    /// objects only the metadata is read.
     pub(super) annotated: Vec<DynamicObject>,
 }
 

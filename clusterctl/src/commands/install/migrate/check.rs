@@ -1,4 +1,5 @@
-//! Checks a switched node with short-lived pods.
+//! Uses short-lived pods to check the connectivity of a node that has been switched to a different
+//! CNI.
 //!
 //! ```text
 //! pod on the node ◄──► pod on another node of each network        by address, and through a service
@@ -133,7 +134,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Starts servers on a node until one has an address of `network`.
+    /// Starts test server pods on a node until one of the pods gets an IP from `network`.
     async fn server_in(&self, node: &str, network: Network) -> anyhow::Result<Pod> {
         for _ in 0..MAX_WRONG_PODS {
             let server = self.server(node).await?;
@@ -157,7 +158,7 @@ impl Check<'_> {
         .await
     }
 
-    /// Starts `clusterctl connectivity` in a pod, and waits for a state.
+    /// Starts `clusterctl connectivity` in a pod, and waits until the pod satisfies `has_state`.
     async fn start(
         &self,
         node: &str,
@@ -212,7 +213,7 @@ impl Check<'_> {
         Ok(pod)
     }
 
-    /// Creates a service for all servers.
+    /// Creates a Service whose backends are all test server pods.
     async fn service(&self) -> anyhow::Result<SocketAddr> {
         let service = json!({"metadata": metadata("service"), "spec": {"selector": {LABEL: "server"}, "ports": [{"port": OPEN_PORT}]}});
         let created = self

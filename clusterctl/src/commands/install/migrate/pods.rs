@@ -18,7 +18,8 @@ pub(super) enum Network {
 }
 
 impl Network {
-    /// The network that new pods of a node get.
+    /// Returns the network, Landbridge or the former CNI, from which new pods on a node get their
+    /// IPs.
     pub(super) fn of_node(node: &Node) -> Self {
         if is_moved(node) {
             Self::Landbridge
