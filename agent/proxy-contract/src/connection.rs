@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use landbridge_bpf_maps::{Direction, Proxy};
 use serde::{Deserialize, Serialize};
 
-/// The ends of a datagram or a connection that the datapath has passed to the proxy.
+/// The client and server of a datagram or a connection that the datapath has passed to the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Intercepted {
     pub client: SocketAddr,
@@ -14,7 +14,8 @@ pub struct Intercepted {
     pub is_tcp: bool,
     /// Whether the server's ingress rules apply, rather than the client's egress rules.
     pub is_ingress: bool,
-    /// The identity of the other side.
+    /// The security identity of the local pod's peer: the client for ingress, the server for
+    /// egress.
     pub peer: u32,
 }
 
@@ -42,7 +43,7 @@ impl Intercepted {
         })
     }
 
-    /// Whether a pod is its own backend.
+    /// Whether a pod has called a service and was itself selected as the backend.
     pub fn is_hairpin(&self) -> bool {
         self.client.ip() == self.server.ip()
     }

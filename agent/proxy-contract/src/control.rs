@@ -24,14 +24,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Name of the interface in the namespace of the proxy.
 pub const INTERFACE: &str = "eth0";
-/// Longest wait for the other side.
+/// How long a process waits for the other end of a control socket.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 /// Linux passes this many file descriptors in a message (`SCM_MAX_FD`).
 const MAX_FDS: usize = 253;
 const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
 const MAX_BODY_BYTES: u64 = 256 << 20;
 
-/// The folder of the proxy.
+/// The directory with the files and Unix sockets through which the agent and the proxy communicate.
 #[derive(Clone, Debug)]
 pub struct Folder(pub PathBuf);
 
@@ -40,13 +40,15 @@ pub struct Folder(pub PathBuf);
 pub enum Request {
     /// Asks for a [`Handover`]. Both the proxy and the agent answer this request.
     Handover = b'H',
-    /// The [events](crate::events::Events) since the last such request.
+    /// Asks for the [events](crate::events::Events) that the proxy has recorded since it was last
+    /// asked.
     Events = b'E',
-    /// All [addresses](crate::dns::LearnedAddress) that pods have learned.
+    /// Asks for all [addresses](crate::dns::LearnedAddress) that pods have received in DNS answers.
     Names = b'N',
     /// The [results](crate::results::ResultCounts) of balanced requests since the last such request.
     Results = b'R',
-    /// Sends all [allowances](crate::results::Allowance) in the request body. There is no reply.
+    /// Sends the proxy all [allowances](crate::results::Allowance), which limit the requests to
+    /// ejected backends. There is no reply.
     Allowances = b'A',
 }
 
@@ -116,8 +118,9 @@ pub struct Sender {
     pub version: String,
     /// Whether Kubernetes or systemd started the process and is responsible for upgrading it.
     pub is_supervised: bool,
-    /// Whether it answers the packets that the datapath holds. The agent replaces an older proxy
-    /// at once, because that proxy would get no connections.
+    /// Whether the process handles the packets, such as SYNs, that the datapath holds until the
+    /// proxy releases them. The agent immediately replaces an older proxy that does not, because
+    /// that proxy would get no connections.
     pub releases_held_packets: bool,
 }
 
@@ -133,7 +136,8 @@ impl Sender {
 }
 
 impl Folder {
-    /// The [`Settings`], as JSON. The agent replaces the file before the maps need them.
+    /// Returns the path of the JSON file with the [`Settings`]. The agent replaces the file before
+    /// the BPF maps depend on the new settings.
     pub fn rules(&self) -> PathBuf {
         self.0.join("rules.json")
     }

@@ -24,7 +24,7 @@ pub struct DnsEvent {
     pub answer: Option<Answer>,
 }
 
-/// The queries and answers since the agent has last asked.
+/// The DNS queries and answers that the proxy has recorded since the agent last polled it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsEvents {
     pub events: Vec<DnsEvent>,
@@ -55,11 +55,11 @@ pub struct Answer {
     pub aliases: Vec<String>,
     /// The lowest TTL of the address and CNAME records, in seconds.
     pub ttl: u32,
-    /// The different types of all records.
+    /// The distinct types of the records in the DNS answer.
     pub record_types: Vec<u16>,
 }
 
-/// An address in an answer to a pod.
+/// An IP address that a pod has received in a DNS answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LearnedAddress {
     /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag) of the pod.
@@ -80,7 +80,7 @@ impl Question {
 }
 
 impl LearnedAddress {
-    /// Returns its key in the `NAMED_ADDRESSES` map.
+    /// Returns the key of this address in the `NAMED_ADDRESSES` map.
     pub fn key(&self) -> NameKey {
         NameKey {
             address: self.address.into(),

@@ -18,7 +18,7 @@ pub struct Events {
     pub streams: StreamEvents,
 }
 
-/// The requests since the agent has last asked.
+/// The requests that the proxy has recorded since the agent last polled it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamEvents {
     pub events: Vec<RequestEvent>,
@@ -50,7 +50,7 @@ pub enum Details {
     Tls {
         server_name: Option<String>,
     },
-    /// The connection does not have the protocol of its rules.
+    /// The client does not speak the protocol that the L7 rules of the connection expect.
     Unknown {
         is_tls: bool,
     },

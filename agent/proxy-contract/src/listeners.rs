@@ -31,7 +31,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
 const KEEPALIVE_PROBES: u32 = 120;
 
 sockopt_impl!(
-    /// Each datagram comes with its mark. Since Linux 5.19.
+    /// The socket option that delivers the packet mark with each datagram. It requires Linux 5.19.
     ReceiveMark,
     Both,
     libc::SOL_SOCKET,

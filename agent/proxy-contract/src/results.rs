@@ -6,13 +6,14 @@ use landbridge_agent_mesh::BackendResults;
 use landbridge_bpf_maps::{BackendKey, ConnectStats};
 use serde::{Deserialize, Serialize};
 
-/// What a client has seen of a backend since the agent last asked.
+/// The outcomes of one client's requests to one backend since the agent last polled the proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ResultCounts {
     /// A pod, or the client of a Gateway.
     pub client: IpAddr,
-    /// The address of the Gateway, which is what the policies of the backend see of its client.
+    /// The address of the Gateway that forwarded the requests. The backend's policies see this
+    /// address as the client.
     #[serde(default)]
     pub gateway: Option<IpAddr>,
     pub service: u32,
