@@ -50,7 +50,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 /// The service ID in results for which the proxy knows only the backend. The agent finds the service.
 const UNKNOWN_SERVICE: u32 = 0;
 
-/// Follows the agent's files. It belongs to the main thread.
+/// Reloads services and routes when the agent replaces their files. The main thread owns this
+/// value.
 pub(crate) struct Balancer {
     folder: Folder,
     services_file: FollowedFile,
@@ -59,7 +60,8 @@ pub(crate) struct Balancer {
     next_cleanup: Instant,
 }
 
-/// Where all threads find routes and callers.
+/// The routes, and the load balancing state of each pod or Gateway that calls a service. All
+/// threads share them.
 #[derive(Default)]
 pub(crate) struct Directory {
     routes: watch::Sender<Arc<Routes>>,
@@ -78,7 +80,8 @@ struct Frontends {
 /// The owner of a [`Caller`] and of its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Source {
-    /// With the tag, a new pod that reuses an address gets no connection of the former pod.
+    /// A pod. Its endpoint tag distinguishes it from an earlier pod with the same address, so that
+    /// it never reuses that pod's connections.
     Pod { address: IpAddr, tag: u32 },
     /// `tls_id` keeps connections with different TLS settings apart. It is 0 without TLS.
     Gateway { address: IpAddr, tls_id: u64 },
@@ -241,14 +244,15 @@ impl Directory {
         }
     }
 
-    /// Closes idle connections, and forgets callers that have none.
+    /// Closes idle backend connections, and drops the load balancing state of pods and Gateways
+    /// that have no connections left.
     pub(crate) fn clean_up(&self, now: Instant) {
         lock(&self.frontends)
             .callers
             .retain(|_, caller| caller.clean_up(now) || Arc::strong_count(caller) > 1);
     }
 
-    /// Returns the results since the last call.
+    /// Returns the request outcomes that were counted for outlier detection since the last call.
     pub(crate) fn take_results(&self) -> Vec<ResultCounts> {
         let mut counts = lock(&self.direct_results).take(UNKNOWN_SERVICE, false);
         for ((source, target), caller) in &lock(&self.frontends).callers {
@@ -262,7 +266,7 @@ impl Directory {
         counts
     }
 
-    /// Replaces all allowances.
+    /// Replaces all limits on the number of requests that ejected backends may receive.
     pub(crate) fn set_allowances(&self, allowances: &[Allowance]) {
         let mut by_service: HashMap<(u32, bool), Vec<&Allowance>> = HashMap::new();
         for allowance in allowances {

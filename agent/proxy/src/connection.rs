@@ -189,7 +189,8 @@ impl Connection {
         self.current_state().standing.access()
     }
 
-    /// Follows a new identity of the peer. The next request is authorized with it.
+    /// Updates the security identity of the peer. The next request is authorized with the new
+    /// identity.
     pub(crate) fn set_peer(&self, identity: u32) {
         let mut state = lock(&self.state);
         if state.standing.set_peer(identity) {
@@ -282,7 +283,7 @@ impl Connection {
         Ok(client)
     }
 
-    /// Returns the hop to the connection's own server.
+    /// Returns how to connect to the server that the client has called.
     pub(crate) fn server_hop(&self) -> Hop {
         let ends = self.ends();
         let method = if !ends.is_ingress && self.access().is_authenticated {
@@ -383,7 +384,8 @@ impl Connection {
         }
     }
 
-    /// Fails if the rules have changed during the handshake, so that the link must not be used.
+    /// Records whether the connection to the other pod uses mTLS. Fails if the rules have changed
+    /// during the handshake, so that the connection must not be used.
     fn set_link(&self, link: Link) -> Result<(), Cutoff> {
         let state = &mut *lock(&self.state);
         state.standing.set_link(link, &state.rules.borrow());

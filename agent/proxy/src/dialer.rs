@@ -110,13 +110,13 @@ impl Dialer {
         }
     }
 
-    /// Connects to a server, and completes the TLS handshake that the hop requires.
+    /// Connects to a server, and completes the TLS or mTLS handshake if `hop` requires one.
     pub(crate) async fn dial(&self, hop: &Hop) -> Result<Dialed, DialError> {
         let transport = self.open(hop).await?;
         self.secure(hop, transport).await
     }
 
-    /// Opens the TCP connection of a hop, without any TLS.
+    /// Opens the TCP connection to the server in `hop`, without starting TLS.
     pub(crate) async fn open(&self, hop: &Hop) -> Result<Transport, DialError> {
         // A Gateway's connection gets its mTLS in a second pass through the proxy. A failure there would look like a reset
         // by the backend.

@@ -36,7 +36,7 @@ use self::rules::RuleSet;
 use crate::followed_file::FollowedFile;
 use crate::rules::Rules;
 
-/// Longest wait for an answer, as in Cilium.
+/// How long the proxy waits for the answer of a DNS server. Cilium uses the same timeout.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often expired addresses are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);

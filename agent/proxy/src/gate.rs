@@ -52,7 +52,8 @@ const ENTRY_LIFETIME: Duration = Duration::from_secs(70);
 /// and dials afterwards, so that a SYN flood costs a server only a few connections.
 const MAX_EARLY_DIALS_OF_CLIENT: usize = 256;
 const MAX_EARLY_DIALS_OF_POD: usize = 1024;
-/// Early dials use at most this fraction of the free file descriptors.
+/// Server connections that are opened before their client is accepted may use at most the number of
+/// free file descriptors divided by this value.
 const DESCRIPTOR_FRACTION: usize = 8;
 /// Limits for tracked connections that are not accepted yet. Beyond these limits, the client's held
 /// packets are dropped.
@@ -81,7 +82,8 @@ pub(crate) struct HeldPacket {
     link: LinkAddr,
 }
 
-/// What the gate knows about a connection when the listener accepts it.
+/// What the proxy has learned from a connection's held packets by the time the listener accepts the
+/// connection.
 #[derive(Default)]
 pub(crate) struct Prepared {
     /// The latest identity of the peer, which may differ from the one in the socket's mark.
@@ -97,7 +99,7 @@ struct Unaccepted {
 
 enum Server {
     None,
-    /// The gate is connecting to the server, and holds the client's latest SYN.
+    /// The proxy is connecting to the server, and holds back the client's latest SYN meanwhile.
     Dialing(Box<HeldPacket>),
     Connected(TcpStream),
 }
@@ -255,7 +257,8 @@ impl Gate {
         }
     }
 
-    /// Returns the entry of a connection, with the identity in `ends`. `None` if there is no room.
+    /// Returns the state of a connection that is not accepted yet, with the peer identity from
+    /// `ends`. Returns `None` if too many such connections are tracked.
     fn entry(&mut self, ends: Intercepted) -> Option<&mut Unaccepted> {
         let client = ends.client.ip();
         let has_room = self.entries.len() < MAX_ENTRIES
@@ -315,7 +318,7 @@ impl Gate {
         self.early_dials_by_pod.subtract(ends.pod());
     }
 
-    /// Gives the client the answer of the server.
+    /// Answers the client's SYN in the way that the server has answered the proxy's SYN.
     fn finish_dial(&mut self, id: ConnectionId, dialed: io::Result<TcpStream>) {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;

@@ -384,8 +384,8 @@ impl Proxy {
         self.datagram_routes.pin_sessions();
         self.context.draining.cancel();
 
-        // Held packets are the successor's business now. With a socket of its own, this proxy gets
-        // copies of them, and so still learns of new identities.
+        // The new proxy now answers the packets that the datapath holds back. This proxy gets
+        // copies of them on its own socket, so it still learns when the identity of a peer changes.
         let own_socket = match self.held_since_handover.take() {
             Some((socket, _)) => Ok(socket),
             None => listen_for_held_packets(),
@@ -433,7 +433,8 @@ impl Proxy {
         self.workers.clean_up() + self.datagram_routes.open_sessions()
     }
 
-    /// Follows the identities in held packets for a while, without answering the packets.
+    /// Updates peer identities from the packets that the datapath holds back, for the given
+    /// duration and without answering the packets.
     async fn observe_for(&mut self, duration: Duration) {
         let observe = async {
             loop {
@@ -473,7 +474,8 @@ impl Proxy {
         }
     }
 
-    /// Tells the datapath that the proxy is alive, and follows the agent.
+    /// Tells the datapath that the proxy is alive, and reloads the files that the agent has
+    /// replaced.
     fn maintain(&mut self) -> anyhow::Result<()> {
         // The call also fails for lack of a file descriptor.
         let is_removed = nix::net::if_::if_nametoindex(INTERFACE) == Err(Errno::ENODEV);
@@ -556,7 +558,8 @@ impl Proxy {
         }
     }
 
-    /// Gives an open connection the identity in `ends`. Returns false if there is no such connection.
+    /// Updates the peer identity of an open connection from `ends`. Returns false if there is no
+    /// such connection.
     fn follow_peer(&self, ends: &Intercepted) -> bool {
         // The agent writes the rules for a new identity before the datapath lets its packets in.
         self.context.set_rules(&self.dns.rules());

@@ -68,7 +68,7 @@ pub(crate) enum ClientKind {
     Gateway,
 }
 
-/// What one owner has left of each resource.
+/// The amount of each resource that one client, server or namespace may still use.
 struct Quota([Arc<Semaphore>; Resource::ALL.len()]);
 
 #[derive(Default)]
@@ -108,7 +108,8 @@ impl Resource {
 }
 
 impl Owner {
-    /// Returns the owners of a connection, starting with the most specific owner.
+    /// Returns the client, server and namespace whose quotas a connection counts against, starting
+    /// with the most specific.
     fn all_of(ends: &Intercepted, kind: ClientKind, namespace: Option<&ObjectName>) -> Vec<Self> {
         let client = ends.client.ip();
         let mut owners = Vec::with_capacity(MAX_OWNERS);
@@ -172,7 +173,8 @@ impl Quota {
 }
 
 impl Quotas {
-    /// Returns the share of a new connection, or `None` if one of its owners has too many connections.
+    /// Returns the quotas that a new connection counts against, or `None` if its client, server or
+    /// namespace has too many connections.
     ///
     /// `namespace` is the namespace of the pod on this node. It is unknown for a moment after the pod has started.
     pub(crate) fn share(
@@ -237,12 +239,13 @@ impl Quotas {
 }
 
 impl Share {
-    /// Takes one unit, if every owner has one left.
+    /// Takes one unit of a resource, if all quotas of the connection have a unit left.
     pub(crate) fn try_take(&self, resource: Resource) -> Option<Permit> {
         try_take(&self.quotas, resource)
     }
 
-    /// Waits for an amount, which must be within a client's limit.
+    /// Waits until `amount` units of a resource are free, and takes them. The amount must be within
+    /// a client's limit.
     pub(crate) async fn take(&self, resource: Resource, amount: u32) -> io::Result<Permit> {
         let mut permit = Permit::default();
 

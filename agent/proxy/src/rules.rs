@@ -37,7 +37,7 @@ pub(crate) struct List {
 /// What the rules of a pod allow on a connection. By default, nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
-    /// The port is open for the peer, and the proxy only reports.
+    /// Whether the peer may send anything to the port, so that the proxy only reports its requests.
     pub(crate) allows_all: bool,
     pub(crate) is_audited: bool,
     /// The connection between the two proxies has mTLS.
@@ -50,7 +50,7 @@ pub(crate) struct Access {
 pub(crate) struct Patterns<T>(HashMap<String, Vec<(DnsPattern, T)>>);
 
 impl Rules {
-    /// Returns the next version. Lists that have not changed stay compiled.
+    /// Returns the next version of the rules. Unchanged rule lists are not compiled again.
     pub(crate) fn followed_by(&self, settings: Settings) -> Self {
         let mut compiled_lists: BTreeMap<_, _> = self
             .lists

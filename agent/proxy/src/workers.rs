@@ -32,7 +32,7 @@ pub(crate) struct Workers {
     quotas: Quotas,
     /// Entries of connections that have ended stay until [`Workers::clean_up`].
     connections: HashMap<ConnectionId, Weak<Connection>>,
-    /// The most connections since memory was last released.
+    /// The highest number of open connections since memory was last returned to the system.
     peak_connections: usize,
 }
 
@@ -138,7 +138,8 @@ impl Workers {
         self.threads[self.next_worker].runtime.spawn(task);
     }
 
-    /// Gives an open connection the identity in `ends`. Returns false if there is no such connection.
+    /// Updates the peer identity of an open connection from `ends`. Returns false if there is no
+    /// such connection.
     pub(crate) fn follow_peer(&self, ends: &Intercepted) -> bool {
         let Some(connection) = self
             .connections
@@ -151,7 +152,8 @@ impl Workers {
         true
     }
 
-    /// Probes the connections with these peers.
+    /// Sends TCP keep-alive probes on the connections with these peers, to learn their current
+    /// identities.
     pub(crate) fn probe_peers(&self, peers: &HashSet<IpAddr>) {
         for (id, connection) in &self.connections {
             if peers.contains(&id.peer())

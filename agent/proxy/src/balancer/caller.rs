@@ -52,7 +52,7 @@ pub(crate) struct Caller {
 struct KnownFrontend {
     /// The last version that the agent has sent.
     latest: Arc<Frontend>,
-    /// Whether the agent's current file has the frontend.
+    /// Whether the agent's current services file lists this service frontend.
     is_listed: bool,
 }
 
@@ -77,7 +77,8 @@ pub(super) struct State {
     quick_responses: u64,
     /// How many requests an ejected backend may still get, keyed by client and backend.
     allowances: HashMap<(IpAddr, SocketAddr), u32>,
-    /// The keys whose allowance was 0 from the start. Other backends are on trial.
+    /// The client and backend pairs for which the agent has allowed no requests at all. Other
+    /// ejected backends get trial requests.
     ejections: HashSet<(IpAddr, SocketAddr)>,
     allowances_expire_at: Instant,
 }
@@ -138,7 +139,7 @@ impl Caller {
     }
 
     pub(crate) async fn service_removed(&self) {
-        // The caller owns the sender, so the wait cannot fail.
+        // `self` owns the sender of the channel, so the wait cannot fail.
         let _ = self
             .frontend
             .subscribe()

@@ -3,7 +3,7 @@
 use landbridge_agent_mesh::{BalancedBackend, BalancedFrontend};
 use landbridge_kvstore_schema::RequestAlgorithm;
 
-/// A frontend, prepared for selections.
+/// A service frontend, with precomputed weights for selecting its backends.
 #[derive(Debug, Default)]
 pub(crate) struct Frontend {
     pub(crate) source: BalancedFrontend,
@@ -14,7 +14,7 @@ pub(crate) struct Frontend {
     step: u64,
 }
 
-/// What the caller knows about a backend.
+/// What the calling pod or Gateway knows about the load of a backend.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Load {
     pub(super) open: u64,
@@ -23,7 +23,8 @@ pub(super) struct Load {
 
 /// The attempt that needs a backend.
 pub(super) struct Draw<'a> {
-    /// Counts the first attempts of the caller.
+    /// The round-robin counter: the number of attempts of the calling pod or Gateway, excluding
+    /// retries.
     pub(super) turn: u32,
     pub(super) random: [u64; 2],
     /// The backends of the earlier attempts.

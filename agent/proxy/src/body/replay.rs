@@ -20,7 +20,8 @@ const COPY: u32 = u32::MAX;
 pub(crate) struct Replay<B = RequestBody> {
     /// `None` for an empty body.
     shared: Option<Arc<Mutex<Recording<B>>>>,
-    /// Only the reader with the highest number gets data.
+    /// The sequence number of this reader of the body. Only the reader with the highest number gets
+    /// data.
     number: u32,
     /// The number of bytes that this reader has returned.
     position: usize,

@@ -30,8 +30,8 @@ pub(super) enum Link {
     Plain,
     Authenticated {
         peer: Box<Peer>,
-        /// Set once the peer has another identity than its certificate names: the rights that it
-        /// had with the proven identity.
+        /// What the rules allowed for the identity in the peer's certificate. It is set once the
+        /// peer's current identity differs from that identity.
         proven_access: Option<Arc<Access>>,
     },
 }
@@ -84,7 +84,7 @@ impl Standing {
         }
     }
 
-    /// Returns the standing of a connection to a backend that the proxy has selected.
+    /// Returns the authorization state of a connection to a backend that the proxy has selected.
     pub(super) fn for_backend(rules: &Rules, ends: Intercepted) -> Self {
         Self {
             access: Arc::new(rules.for_backend(&ends)),
@@ -96,7 +96,8 @@ impl Standing {
         self.ends
     }
 
-    /// A connection that has to end allows nothing while it waits for that.
+    /// Returns what the connection may carry. A connection that is about to be cut may carry
+    /// nothing.
     pub(super) fn access(&self) -> Arc<Access> {
         match self.cutoff {
             Some(_) => Arc::default(),

@@ -168,7 +168,7 @@ impl Names {
                     .iter()
                     .flat_map(|name| rules.selectors(name))
                     .collect();
-                // If the map is full, the next answer makes room.
+                // If the BPF map is full, the next DNS answer evicts an address to make room.
                 allow(map, &learned.key(), rules, &selectors, expires_at);
             }
         }

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::DnsPattern;
 
 use crate::rules::Patterns;
 
-/// The selectors of a pod.
+/// The `toFQDNs` selectors in the policies of a pod.
 #[derive(Debug)]
 pub(super) struct RuleSet {
     selectors: Patterns<NameSelector>,

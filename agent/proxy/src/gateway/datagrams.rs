@@ -51,7 +51,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct DatagramRoutes {
     tasks: HashMap<ListenerId, DropGuard>,
-    /// Each new value makes the listeners pin their sessions.
+    /// Each new value makes the listeners give every UDP session a connected socket, which keeps
+    /// the session in this process during an upgrade.
     pin_requests: watch::Sender<()>,
     /// Counts the open sessions through its reference count: each session holds a clone.
     session_counter: Arc<()>,
@@ -75,7 +76,8 @@ struct Relay {
     session_counter: Weak<()>,
 }
 
-/// A datagram from the client of a pinned session.
+/// A client's datagram that arrived on the connected socket that keeps its session in this process
+/// during an upgrade.
 struct PinnedDatagram {
     received: Received,
     payload: Vec<u8>,
@@ -291,7 +293,8 @@ impl Relay {
             .select(client.ip(), &[])
             .ok_or_else(no_backend)?;
 
-        // A draining proxy may still have many of the ports. The room that is made then serves the next datagram.
+        // A draining proxy may still use many of the source ports. If binding fails, ending a
+        // session frees a port for the next datagram.
         let socket = bind((service.source, 0).into(), Type::DGRAM).inspect_err(|error| {
             if error.kind() == io::ErrorKind::AddrInUse {
                 self.make_room();
@@ -325,7 +328,8 @@ impl Relay {
         })
     }
 
-    /// Returns this listener's share of the Gateway's ports.
+    /// Returns the maximum number of UDP sessions of this listener. All listeners of a Gateway
+    /// share its source ports.
     fn max_sessions(&self) -> usize {
         let udp_listeners = self
             .directory

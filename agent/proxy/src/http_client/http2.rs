@@ -35,7 +35,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Http2Limits {
     /// How much a peer may send on a stream before the other side has read it.
     pub(crate) stream_window_bytes: u32,
-    /// The most streams on one connection.
+    /// The maximum number of concurrent streams on one HTTP/2 connection.
     pub(crate) max_streams: u32,
 }
 
@@ -50,7 +50,7 @@ struct Connection<B> {
     status: Arc<Http2Status>,
 }
 
-/// The right to send one request.
+/// A reserved HTTP/2 stream, on which one request can be sent.
 pub(crate) struct Http2Stream<B> {
     pub(crate) sender: SendRequest<B>,
     pub(crate) slot: StreamSlot,

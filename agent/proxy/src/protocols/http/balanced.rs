@@ -257,7 +257,8 @@ impl Call<'_> {
     }
 
     fn may_retry_after(&self, attempt: &Attempt, fault: &Fault) -> bool {
-        // The budget protects backends from repeated work. A failed connection has caused none.
+        // The retry budget protects backends from repeated work. A failed connection attempt has
+        // caused no work, so its retry is free.
         let needs_budget = !matches!(fault, Fault::Dial(_));
         fault.is_safe_to_repeat(self.is_idempotent()) && self.prepare_retry(attempt, needs_budget)
     }

@@ -288,7 +288,8 @@ impl Exchange {
 
     /// Sends a response that the proxy has created.
     pub(super) fn reply_by_itself(mut self, response: Response<Bytes>) -> Response<Reply> {
-        // The grant of a denied request would be revoked, which would cut this response.
+        // The next policy check would revoke a denied request and cut this response, so the request
+        // is no longer checked.
         self.grant = None;
         self.reply(response.map(|body| Either::Right(Full::new(body))))
     }

@@ -29,7 +29,7 @@ const END_TXN: KafkaApi = KafkaApi(26);
 /// Longest delay of a response without data.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// A rule with its list.
+/// A Kafka rule, together with the rule list that contains it.
 type Rule<'a> = (&'a RuleList, &'a KafkaRule);
 
 /// The header of a request.
@@ -194,7 +194,7 @@ fn rules(access: &Access) -> impl Iterator<Item = Rule<'_>> {
         .flat_map(|list| list.kafka().iter().map(|rule| (&list.source, rule)))
 }
 
-/// Returns a topic that does not keep its message in memory.
+/// Returns a copy of a topic that does not keep the buffer of the whole Kafka message alive.
 fn detached(topic: &Topic) -> Topic {
     let mut topic = topic.clone();
     topic.name = topic.name.map(|name| Bytes::copy_from_slice(&name));
