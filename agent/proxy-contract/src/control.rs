@@ -26,7 +26,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 pub const INTERFACE: &str = "eth0";
 /// How long a process waits for the other end of a control socket.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
-/// Linux passes this many file descriptors in a message (`SCM_MAX_FD`).
+/// The maximum number of file descriptors that Linux passes in one message (`SCM_MAX_FD`).
 const MAX_FDS: usize = 253;
 const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
 const MAX_BODY_BYTES: u64 = 256 << 20;
@@ -142,17 +142,21 @@ impl Folder {
         self.0.join("rules.json")
     }
 
-    /// The [`BalancedServices`](landbridge_agent_mesh::BalancedServices), as JSON. The agent replaces the file after the maps.
+    /// Returns the path of the JSON file with the
+    /// [`BalancedServices`](landbridge_agent_mesh::BalancedServices). The agent replaces the file
+    /// after it has updated the BPF maps.
     pub fn services(&self) -> PathBuf {
         self.0.join("services.json")
     }
 
-    /// The [`Routing`](landbridge_agent_mesh::Routing), as JSON, with private keys. The agent replaces it before the services.
+    /// Returns the path of the JSON file with the [`Routing`](landbridge_agent_mesh::Routing),
+    /// which includes private keys. The agent replaces this file before the services file.
     pub fn routing(&self) -> PathBuf {
         self.0.join("routing.json")
     }
 
-    /// The [`Svids`], as JSON. They may arrive after the rules that need them.
+    /// Returns the path of the JSON file with the workload certificates ([`Svids`]). They may
+    /// arrive after the rules that need them.
     pub fn certificates(&self) -> PathBuf {
         self.0.join("certificates.json")
     }
@@ -272,7 +276,8 @@ impl Handover {
         })
     }
 
-    /// Answers a handover request. At most 250 listeners are passed; the receiver opens the rest.
+    /// Sends the network namespace, BPF maps and listening sockets to a new proxy. At most 250
+    /// listeners are passed; the new proxy opens the rest.
     ///
     /// # Errors
     /// If the other side has left.

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::Verdict;
 
-/// The proxy always listens at this port.
+/// The standard DNS port, on which the proxy always listens.
 pub const PORT: u16 = 53;
 
-/// A query, or its answer.
+/// A DNS query or answer that the proxy has seen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DnsEvent {
     pub time: SystemTime,
@@ -32,7 +32,7 @@ pub struct DnsEvents {
     pub lost: u64,
 }
 
-/// The only question of a query.
+/// The question section of a DNS query, which contains exactly one question.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Question {
     /// The queried name in lower case, without the final dot. Unusual bytes are written as `\DDD`.
@@ -44,7 +44,7 @@ pub struct Question {
     pub is_lookup: bool,
 }
 
-/// What an answer says about its question.
+/// The parts of a DNS answer that concern the queried name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Answer {
     /// The response code, 0 for success.

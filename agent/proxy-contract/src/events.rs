@@ -27,7 +27,7 @@ pub struct StreamEvents {
     pub counts: Vec<RequestCount>,
 }
 
-/// A request, or its response.
+/// An event that reports an L7 request or its response.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RequestEvent {
     pub time: SystemTime,
@@ -81,7 +81,7 @@ pub struct HttpDetails {
     pub protocol: Cow<'static, str>,
     /// The header names, each with its value unless the value is redacted.
     pub headers: Vec<(String, Option<String>)>,
-    /// The headers that a rule with `mismatch` has found different.
+    /// The headers whose values differ from what a rule with a `mismatch` action expects.
     pub mismatches: Vec<String>,
     /// Why no rule could allow the request, such as an ambiguous path.
     pub defect: Option<Cow<'static, str>>,
@@ -98,7 +98,8 @@ pub struct KafkaDetails {
 /// How a request has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Without a response, the status is 499 if the client has left, and otherwise 502.
+    /// The outcome of an HTTP request. If there was no response, the status is 499 if the client
+    /// has disconnected, and otherwise 502.
     Http {
         method: Cow<'static, str>,
         protocol: Cow<'static, str>,

@@ -10,18 +10,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ResultCounts {
-    /// A pod, or the client of a Gateway.
+    /// The IP address of the calling pod, or of the client of a Gateway.
     pub client: IpAddr,
     /// The address of the Gateway that forwarded the requests. The backend's policies see this
     /// address as the client.
     #[serde(default)]
     pub gateway: Option<IpAddr>,
     pub service: u32,
-    /// `None` for counts that belong to no backend.
+    /// The backend address, or `None` for outcomes that cannot be attributed to a backend.
     pub backend: Option<SocketAddr>,
     #[serde(default)]
     pub is_udp: bool,
-    /// Indexed by [`ConnectResult`](landbridge_bpf_maps::ConnectResult), like [`ConnectStats`].
+    /// The number of attempts with each outcome, indexed by
+    /// [`ConnectResult`](landbridge_bpf_maps::ConnectResult) as in [`ConnectStats`].
     pub counts: [i64; 7],
     pub server_errors: u64,
 }
