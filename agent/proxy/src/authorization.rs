@@ -32,7 +32,7 @@ pub(crate) enum Traffic {
     Upgraded(Head),
 }
 
-/// How the traffic travels between the two pods.
+/// Whether the traffic between the two pods is protected by mTLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Security {
     Plain,
@@ -75,7 +75,8 @@ pub(crate) fn authorize<'a>(
     security: Security,
     traffic: &'a Traffic,
 ) -> Decision<'a> {
-    // `access` already takes audit mode into account for this requirement.
+    // Audit mode needs no check here, because the mTLS requirement in `access` already takes it
+    // into account.
     if access.is_authenticated && security == Security::Plain {
         return Decision::Deny(Denial::MtlsRequired);
     }

@@ -77,7 +77,7 @@ struct Frontends {
     callers: HashMap<(Source, Target), Arc<Caller>>,
 }
 
-/// The owner of a [`Caller`] and of its connections.
+/// The pod or Gateway that owns a [`Caller`] and its backend connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Source {
     /// A pod. Its endpoint tag distinguishes it from an earlier pod with the same address, so that
@@ -99,7 +99,8 @@ pub(crate) struct Service {
     pub(crate) caller: Arc<Caller>,
     /// The source address of connections to the backends.
     pub(crate) source: IpAddr,
-    /// For a pod, policies may turn this into [`DialMethod::WithMtls`] for single backends.
+    /// How to connect to the backends. A pod's policies may change this to [`DialMethod::WithMtls`]
+    /// for individual backends.
     pub(crate) method: DialMethod,
 }
 
@@ -112,7 +113,7 @@ impl Directory {
     pub(crate) async fn gateway_removed(&self, gateway: &LocalGateway, address: IpAddr) {
         let is_removed =
             |routes: &Arc<Routes>| routes.gateway_at(address).as_deref() != Some(gateway);
-        // The directory owns the sender, so the wait cannot fail.
+        // `self` owns the sender of the channel, so the wait cannot fail.
         let _ = self.routes.subscribe().wait_for(is_removed).await;
     }
 
@@ -182,7 +183,7 @@ impl Directory {
         }
     }
 
-    /// Prefers an address of an IP family in which the service has backends.
+    /// Selects one of `addresses`, preferring an IP family in which the service has backends.
     fn address_with_backends(&self, addresses: &[IpAddr], port: &BackendPort) -> Option<IpAddr> {
         if let [only_address] = addresses {
             return Some(*only_address);
@@ -332,7 +333,7 @@ impl Balancer {
         if let Some(Err(error)) = &services {
             warn!(%error, "cannot read the services, keeping the old ones: {ADVICE}");
         }
-        // The error is left out, because it may quote a key.
+        // The error is not logged, because it may quote a private key.
         if let Some(Err(_)) = &routing {
             warn!("cannot read the routes, keeping the old ones: {ADVICE}");
         }

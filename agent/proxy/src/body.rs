@@ -30,7 +30,7 @@ pub(crate) struct RequestBody {
     /// hyper tells the client to continue when the body is first polled, so that has to wait until
     /// the server has agreed.
     server_consent: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// Set when the last byte was read.
+    /// A flag that is set once the whole request body has been read.
     has_ended: Option<Arc<AtomicBool>>,
 }
 
@@ -138,7 +138,8 @@ impl Revocation {
         self.response_waker.wake();
     }
 
-    /// Waits for the revocation. Only the task that handles the response may call this.
+    /// Waits until the policies no longer allow the request. Only the task that handles the
+    /// response may call this.
     pub(crate) async fn revoked(&self) {
         poll_fn(|context| match self.check_response(context) {
             Ok(()) => Poll::Pending,
@@ -162,7 +163,7 @@ impl Revocation {
 }
 
 impl<B> Revocable<B> {
-    /// Without a revocation, the body is passed on unchanged.
+    /// Wraps a request body. If `revocation` is `None`, the body is passed on unchanged.
     pub(crate) const fn new(body: B, revocation: Option<SharedRevocation>) -> Self {
         Self { body, revocation }
     }

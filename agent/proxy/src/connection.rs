@@ -43,7 +43,8 @@ pub(crate) struct Connection {
     /// The client, and the address that it has called.
     pub(crate) client: SocketAddr,
     pub(crate) destination: SocketAddr,
-    /// A child of the context's token, so that connections share no lock.
+    /// Cancelled when the proxy starts to drain. It is a child of the proxy-wide token, so that
+    /// connections do not contend for a lock.
     pub(crate) draining: CancellationToken,
     state: Mutex<State>,
     peer_changed: Notify,
@@ -53,7 +54,8 @@ pub(crate) struct Connection {
 struct State {
     rules: watch::Receiver<Arc<Rules>>,
     standing: Standing,
-    /// Set if the proxy has selected one backend for the whole connection.
+    /// The security identity of the backend, if the proxy has selected one backend for the whole
+    /// connection.
     backend_identity: Option<BackendIdentity>,
     /// The open requests and tunnels. Dead entries are removed when the list has to grow.
     grants: Vec<Weak<Grant>>,
@@ -70,12 +72,14 @@ pub(crate) struct Selection {
 /// grant is dropped.
 pub(crate) struct Grant {
     pub(crate) traffic: Traffic,
-    /// `None` if the traffic goes to the connection's own server.
+    /// The backend that the proxy has selected, or `None` if the traffic goes to the server that
+    /// the client has called.
     backend: Option<Selection>,
     pub(crate) revocation: Arc<Revocation>,
 }
 
-/// The rights with which a [`Grant`] has to be authorized.
+/// The inputs for authorizing a request or tunnel ([`Grant`]): the client and server, what the
+/// rules allow, and whether mTLS is used.
 pub(crate) struct Rights {
     pub(crate) ends: Intercepted,
     pub(crate) access: Arc<Access>,
@@ -205,7 +209,8 @@ impl Connection {
         self.client_probe.fire();
     }
 
-    /// Registers traffic for later checks, and returns the rights to authorize it with now.
+    /// Registers a request or tunnel to be checked again when the rules change, and returns what
+    /// the rules allow now.
     ///
     /// Both happen under one lock, so that no change of the rules can fall in between.
     pub(crate) fn grant(
@@ -392,7 +397,8 @@ impl Connection {
         state.standing.cutoff().map_or(Ok(()), Err)
     }
 
-    /// Locks the state, and brings it up to date.
+    /// Locks the connection state, and applies any change of the rules or of the backend's
+    /// identity.
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
 

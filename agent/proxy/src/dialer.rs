@@ -21,7 +21,7 @@ pub(crate) trait Network: Send + Sync {
     fn connect(&self, ends: Intercepted, origin: Origin) -> BoxFuture<'_, io::Result<Transport>>;
 }
 
-/// The network namespace of the proxy.
+/// Opens real TCP connections in the network namespace of the proxy.
 pub(crate) struct KernelNetwork;
 
 pub(crate) struct Dialer {
@@ -44,7 +44,7 @@ pub(crate) enum DialMethod {
     /// Connect on behalf of the client, using mTLS with the client's certificate.
     WithMtls,
     AsGateway,
-    /// As a Gateway, with the TLS settings of a `BackendTLSPolicy`.
+    /// Connect from a Gateway, with the TLS settings of a `BackendTLSPolicy`.
     AsGatewayWithTls(Arc<BackendTls>),
 }
 
@@ -127,7 +127,7 @@ impl Dialer {
         Ok(self.network.connect(hop.ends, hop.method.origin()).await?)
     }
 
-    /// Completes the TLS handshake that the hop requires, on a connection that is already open.
+    /// Completes the required TLS or mTLS handshake on a server connection that is already open.
     pub(crate) async fn secure(
         &self,
         hop: &Hop,

@@ -75,7 +75,7 @@ struct State {
     rules_file: FollowedFile,
     names: Names,
     next_cleanup: Instant,
-    /// Whether `names` differs from its file.
+    /// Whether the learned DNS names have changed since they were last saved to their file.
     is_unsaved: bool,
     next_save: Instant,
     events: DnsEvents,
@@ -145,7 +145,7 @@ impl DnsProxy {
         state.maps.keep_alive()
     }
 
-    /// Whether any proxy runs.
+    /// Whether the BPF maps hold a recent heartbeat from any proxy process on this node.
     pub(crate) fn is_alive(&self) -> bool {
         self.state.borrow().maps.is_alive()
     }

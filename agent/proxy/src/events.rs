@@ -26,7 +26,7 @@ const MAX_EVENTS: usize = 500;
 /// Maximum number of distinct counters per pod. Further counters omit the peer IP and the Kafka
 /// topic. At twice this number, no more counters are created.
 const MAX_COUNTS: usize = 1024;
-/// How often the agent gets the counts.
+/// How often the request counts for metrics are sent to the agent.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Length limit for the reason of a failed handshake, in characters.
 const MAX_REASON_CHARS: usize = 300;
@@ -172,7 +172,7 @@ impl Recorder {
         self.begin_with(packet, Verdict::Denied, &Access::default(), None, details);
     }
 
-    /// Returns what was recorded since the last call.
+    /// Returns the request events and counts that were recorded since the last call.
     pub(crate) fn take(&self) -> StreamEvents {
         lock(&self.0).take()
     }

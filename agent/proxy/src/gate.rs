@@ -41,7 +41,8 @@ use self::frame::Segment;
 use crate::connection::Context;
 use crate::sockets::{self, ConnectionId, Origin, is_refusal, room_above};
 
-/// A held frame may be a whole GSO packet.
+/// The maximum size of a frame that the datapath holds back for the proxy. Such a frame may be a
+/// whole GSO packet.
 const MAX_FRAME_BYTES: usize = 66 << 10;
 /// How long a connection to the server waits for its client. It covers two lost SYN-ACKs.
 const SERVER_LIFETIME: Duration = Duration::from_secs(4);
@@ -75,7 +76,7 @@ pub(crate) struct Gate {
     next_clean_up: Instant,
 }
 
-/// A packet that waits for the gate's decision.
+/// A packet that the datapath holds back until the proxy releases or refuses it.
 pub(crate) struct HeldPacket {
     segment: Segment,
     /// The link-layer address that the packet came from, and to which replies are sent.
@@ -104,7 +105,7 @@ enum Server {
     Connected(TcpStream),
 }
 
-/// Counts something by address. An address with the count 0 takes no memory.
+/// A counter for each IP address. An address with the count 0 takes no memory.
 #[derive(Default)]
 struct Counts(HashMap<IpAddr, usize>);
 
@@ -221,8 +222,8 @@ impl Gate {
         Ok(())
     }
 
-    /// Closes the connections whose client has not come, for example because another backend has
-    /// answered first.
+    /// Closes the server connections whose client has not completed its handshake, for example
+    /// because another backend has answered first.
     pub(crate) fn clean_up(&mut self) {
         let now = Instant::now();
         if now < self.next_clean_up {
@@ -356,7 +357,8 @@ impl Gate {
         self.send(&packet.link, packet.segment.release());
     }
 
-    /// If the frame is lost, the client repeats its packet.
+    /// Sends a frame in reply to a held packet. If the frame is lost, the client retransmits its
+    /// packet.
     fn send(&self, link: &LinkAddr, frame: Option<Vec<u8>>) {
         if let Some(frame) = frame
             && let Err(error) = sendto(self.socket.as_raw_fd(), &frame, link, MsgFlags::empty())

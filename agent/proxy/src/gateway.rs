@@ -46,11 +46,12 @@ struct Termination {
 }
 
 enum Forwarding {
-    /// Each request finds its own route.
+    /// The connection carries HTTP, and each request is routed separately.
     Requests,
     Connection {
         backend: Box<RouteBackend>,
-        /// False if the client's own TLS is passed through.
+        /// Whether the Gateway may use TLS towards the backend. It is false if the client's own TLS
+        /// is passed through.
         may_encrypt: bool,
     },
 }
@@ -212,7 +213,7 @@ async fn accept_tls(
                 .note_denied(connection.ends(), || Details::TlsFailed {
                     reason: printable_reason(&error),
                 });
-            // A reset could overtake the alert.
+            // The connection is closed gracefully, because a reset could overtake the TLS alert.
             let _ = transport.shutdown().await;
             Err(error)
         }

@@ -48,7 +48,7 @@ pub(crate) async fn start_http1<B: OutgoingBody>(
         .await?;
 
     tokio::spawn(async move {
-        // An error also reaches the request that it affects.
+        // A connection error can be ignored here, because the affected request also receives it.
         let _ = connection.with_upgrades().await;
         on_end();
     });

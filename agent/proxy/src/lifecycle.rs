@@ -117,7 +117,7 @@ async fn serve_balanced(
         return http::serve(Arc::clone(connection), client, destination).await;
     }
 
-    // Any other protocol stays with one backend.
+    // A connection that does not carry HTTP uses one backend for its whole lifetime.
     let server = Box::pin(connection.connect_backend(&service)).await?;
     serve_with_server(connection, client, Side::new(server)).await
 }
@@ -175,7 +175,8 @@ async fn read_first_request(
 }
 
 impl Protocol {
-    /// A protocol counts only if the connection has rules for it.
+    /// Detects the protocol from the client's first bytes. Only protocols for which the connection
+    /// has rules are considered.
     fn detect(first_bytes: &[u8], access: &Access) -> Self {
         match first_bytes.first() {
             Some(&tls::HANDSHAKE)

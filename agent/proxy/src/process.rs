@@ -134,15 +134,15 @@ struct Proxy {
     relabelled_peers: RelabelledPeers,
     datagram_routes: DatagramRoutes,
     dns_ports: BTreeMap<u16, DnsPort>,
-    /// Ports whose error has already been logged.
+    /// The DNS ports that could not be opened, and whose error has already been logged.
     failed_ports: Vec<u16>,
-    /// DNS listeners and connections, and replies to the agent.
+    /// The tasks that serve DNS listeners and DNS connections, and that reply to the agent.
     tasks: JoinSet<()>,
 }
 
 struct DnsPort {
     sockets: Vec<OwnedFd>,
-    /// Ends the tasks of the sockets.
+    /// Dropping this guard stops the tasks that serve the sockets of this DNS port.
     _stop: DropGuard,
 }
 
@@ -299,7 +299,8 @@ impl Proxy {
         drop(self.workers);
         drop(self.gate);
 
-        // A restart by the supervisor would take over from the successor again.
+        // A replaced proxy waits instead of exiting. Otherwise Kubernetes or systemd would restart
+        // it, and it would take over from its successor again.
         while !stop_signal.has_arrived && self.handover.sender.is_supervised && self.dns.is_alive()
         {
             let _ = timeout(INTERVAL, stop_signal.wait()).await;
@@ -466,7 +467,7 @@ impl Proxy {
             .changed::<Svids>(|| self.folder.certificates())
         {
             Some(Ok(svids)) => self.context.dialer.authenticator.set_certificates(&svids),
-            // The error is left out, because it may quote a key.
+            // The error is not logged, because it may quote a private key.
             Some(Err(_)) => warn!(
                 "cannot read the certificates, keeping the old ones: use the same version for agent and proxy"
             ),
@@ -477,7 +478,8 @@ impl Proxy {
     /// Tells the datapath that the proxy is alive, and reloads the files that the agent has
     /// replaced.
     fn maintain(&mut self) -> anyhow::Result<()> {
-        // The call also fails for lack of a file descriptor.
+        // Not every error means that the interface is gone: the lookup also fails if no file
+        // descriptor is free.
         let is_removed = nix::net::if_::if_nametoindex(INTERFACE) == Err(Errno::ENODEV);
         ensure!(
             !is_removed,
@@ -584,7 +586,8 @@ impl Proxy {
 
         let selectors = self.dns.selectors(&ends);
         let Some(connection) = self.workers.admit(ends, selectors, room_above(&client)) else {
-            // The client must not mistake this for an empty answer.
+            // The connection is reset, because the client could mistake a regular close for an
+            // empty response.
             let _ = sockets::reset_on_close(&client);
             return;
         };
@@ -633,7 +636,8 @@ impl Proxy {
             .ok()
             .map(|socket| (socket, Instant::now()));
 
-        // Port 53 comes first, because a message has room for only so many sockets.
+        // The sockets of port 53 come first, because one message can pass only a limited number of
+        // file descriptors.
         let mut ports: Vec<_> = self.dns_ports.iter().collect();
         ports.sort_by_key(|(port, _)| **port != landbridge_proxy_contract::dns::PORT);
         let udp_sockets = ports.into_iter().flat_map(|(_, port)| &port.sockets);

@@ -37,7 +37,7 @@ impl Side {
     /// Reads until there are [`FIRST_BYTES`], the connection ends, or `needs_more` returns false.
     pub(crate) async fn read_first(&mut self, needs_more: fn(&[u8]) -> bool) -> io::Result<()> {
         while self.unread.len() < FIRST_BYTES && needs_more(&self.unread) {
-            // An idle connection needs no buffer.
+            // Waiting for data before the read means that an idle connection needs no buffer.
             poll_fn(|context| self.transport.poll_readable(context)).await?;
 
             self.unread.reserve(FIRST_READ_BYTES);

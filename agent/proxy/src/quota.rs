@@ -83,7 +83,7 @@ pub(crate) struct Share {
     _connection: Permit,
 }
 
-/// An amount of a resource. Dropping the permit returns the amount.
+/// A reserved amount of a resource. Dropping the permit returns the amount to its quotas.
 #[derive(Default)]
 pub(crate) struct Permit([Option<OwnedSemaphorePermit>; MAX_OWNERS]);
 
@@ -145,7 +145,8 @@ impl Owner {
         clients * resource.client_limit()
     }
 
-    /// Returns how many connections the owner may have while the process has this many free file descriptors.
+    /// Returns how many connections a client, server or namespace may have while the process has
+    /// this many free file descriptors.
     fn fair_connections(&self, free_descriptors: usize) -> usize {
         match self {
             Self::Sender(..) | Self::Client(..) | Self::Server(_) => free_descriptors,

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The probe is repeated, because the pod's own node may get the new identity later than this node.
+/// The number of keep-alive probes after a pod is relabelled. One is not enough, because the pod's
+/// own node may get the new identity later than this node.
 const PROBES: u32 = 4;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -17,7 +17,7 @@ use landbridge_proxy_contract::control::Settings;
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
     pub(crate) settings: Settings,
-    /// The lists of each rule set.
+    /// The L7 rule lists of each rule set, keyed by rule set ID.
     lists: BTreeMap<u32, Vec<Arc<List>>>,
     /// The previous version of the rules. The proxy receives new rules before the BPF maps do, and
     /// until then the BPF programs redirect packets according to the previous version.
@@ -212,7 +212,7 @@ impl Access {
         }
     }
 
-    /// Whether the proxy denies anything.
+    /// Whether the proxy denies requests that match no rule, instead of only reporting them.
     pub(crate) const fn is_enforced(&self) -> bool {
         !self.allows_all && !self.is_audited
     }

@@ -53,7 +53,7 @@ pub(crate) fn reset_on_close(socket: &impl AsFd) -> io::Result<()> {
     SockRef::from(socket).set_linger(Some(Duration::ZERO))
 }
 
-/// Adjusts a connection that a Gateway has accepted.
+/// Sets the socket options for a connection that a Gateway has accepted.
 pub(crate) fn tune_for_gateway(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream)
         .set_tcp_keepalive(&TcpKeepalive::new().with_retries(GATEWAY_KEEPALIVE_PROBES))
@@ -150,7 +150,8 @@ pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
         return Some((ends, Arrival::WithRules));
     }
 
-    // There is no peer yet, so the mark carries the client's tag in its place.
+    // No backend is selected yet, so the packet mark carries the client's endpoint tag instead of a
+    // peer identity.
     let tag = std::mem::replace(&mut ends.peer, identity::WORLD);
     Some((ends, Arrival::Balanced(tag)))
 }

@@ -30,7 +30,8 @@ pub(crate) struct Workers {
     next_worker: usize,
     stop: CancellationToken,
     quotas: Quotas,
-    /// Entries of connections that have ended stay until [`Workers::clean_up`].
+    /// The connections that the workers serve. Ended connections stay in this table until
+    /// [`Workers::clean_up`].
     connections: HashMap<ConnectionId, Weak<Connection>>,
     /// The highest number of open connections since memory was last returned to the system.
     peak_connections: usize,
@@ -59,15 +60,16 @@ impl Workers {
         })
     }
 
-    /// Registers a new connection. Returns `None` if its client, server or namespace has too many, or if it
-    /// would take too large a part of the `free_descriptors`.
+    /// Registers a new connection. Returns `None` if its client, server or namespace has too many
+    /// connections, or if it would take too large a part of the `free_descriptors`.
     pub(crate) fn admit(
         &mut self,
         ends: Intercepted,
         selectors: Vec<u32>,
         free_descriptors: usize,
     ) -> Option<Arc<Connection>> {
-        // A Gateway that calls a Gateway is only one client there. That ends a loop before it takes all connections.
+        // A Gateway that calls another Gateway gets only the quota of an ordinary client. This ends
+        // a routing loop before it uses up all connections.
         let routes = self.context.directory.routes();
         let is_gateway = |address: SocketAddr| routes.gateway_at(address.ip()).is_some();
         let kind = if is_gateway(ends.client) && !is_gateway(ends.server) {
@@ -102,7 +104,8 @@ impl Workers {
             .is_server_full(ends, routes.namespace_of(ends.pod()))
     }
 
-    /// Hands a connection to the next worker. `server` is the connection that the gate has opened.
+    /// Hands a connection to the next worker thread. `server` is the server connection that was
+    /// opened while the client's SYN was held back.
     pub(crate) fn serve(
         &mut self,
         connection: Arc<Connection>,

@@ -33,11 +33,11 @@ pub(crate) struct Head {
     pub(crate) host: HeaderValue,
     /// The path and query as the client sent them.
     original_target: PathAndQuery,
-    /// `None` if the path is invalid or ambiguous.
+    /// The normalized request target, or `None` if the path is invalid or ambiguous.
     normal_target: Option<NormalTarget>,
-    /// A defect of the host or the body length.
+    /// Set if the host or the body length of the request is invalid or ambiguous.
     framing_defect: Option<Defect>,
-    /// Empty unless the head was created by [`Head::with_headers`].
+    /// The request headers. They are empty unless this value was created by [`Head::with_headers`].
     headers: HeaderMap,
 }
 
@@ -76,7 +76,8 @@ impl Defect {
 }
 
 impl UpgradePolicy {
-    /// A rule without conditions allows every request, so another protocol can bypass nothing.
+    /// Returns the protocol upgrades that the matching rules permit. A rule without conditions
+    /// allows every request, so an upgrade cannot bypass it.
     pub(super) fn of_rules(rules: &[MatchedRule<'_>]) -> Self {
         let has_no_conditions = |rule: &HttpRule| *rule == HttpRule::default();
         if http_rules(rules).any(has_no_conditions) {
@@ -264,8 +265,8 @@ impl Head {
         mismatches
     }
 
-    /// Gives an allowed request the form that the rules have matched, and applies their header
-    /// actions.
+    /// Rewrites an allowed request to the normalized form that the rules have matched, and applies
+    /// their header actions.
     pub(crate) fn rewrite(&self, request: &mut Parts, access: &Access, decision: &Decision<'_>) {
         let rules = decision.matched_rules();
 
@@ -340,7 +341,7 @@ fn host_of(request: &Parts) -> Option<HeaderValue> {
     }
 }
 
-/// `host` is the result of [`host_of`], or empty.
+/// Whether the host of a request is valid. `host` is the result of [`host_of`], or empty.
 fn has_valid_host(request: &Parts, host: &HeaderValue) -> bool {
     if !host.is_empty() {
         // gRPC sends the escaped name of its target, such as the path of a socket.

@@ -43,7 +43,7 @@ pub(crate) struct Attempt {
     pool: Arc<Pool>,
     is_last: bool,
     stream_slot: Option<StreamSlot>,
-    /// Set while a request waits for its response.
+    /// When the request was sent. It is set only while the request waits for its response.
     sent_at: Option<Instant>,
     /// Whether the request has a connection. Only then can the backend stall.
     is_connected: AtomicBool,
@@ -61,7 +61,8 @@ pub(crate) enum DatagramResult {
     Silent,
 }
 
-/// Derives the result of a connection from the bytes that pass it.
+/// Watches the bytes on a backend connection to tell outlier detection whether the connection
+/// succeeded or stalled.
 struct ConnectionObserver {
     attempt: Attempt,
     first_write: Option<Instant>,
@@ -291,7 +292,7 @@ impl Attempt {
         }
     }
 
-    /// Reports that a request has ended without any sign of the backend.
+    /// Reports that a request has ended without any response from the backend.
     fn count_silence(&self, state: &mut State) {
         let address = self.backend.address;
 
@@ -312,7 +313,8 @@ impl Attempt {
     }
 }
 
-/// Counts a stall. As in the datapath, a stalled attempt also counts as accepted.
+/// Counts an attempt that the backend has left unanswered (a stall). As in the datapath, the
+/// attempt also counts as accepted.
 fn count_stall(state: &mut State, client: IpAddr, backend: SocketAddr) {
     state.results.count(client, Some(backend), Accepted);
     state.results.count(client, Some(backend), Stalled);

@@ -26,9 +26,11 @@ use super::results::{ALL_EXTERNAL_CLIENTS, Results};
 use crate::sockets::client_network;
 use crate::sync::lock;
 
-/// The maps get a new service before the proxy does, so its first connections have to wait.
+/// How long a connection waits for the backends of a new service. The wait is needed because the
+/// BPF maps get the service before the proxy does.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A response that takes longer is slow. The datapath uses the same limit for stalled connections.
+/// The latency above which a response counts as slow. The datapath uses the same limit for stalled
+/// connections.
 pub(super) const SLOW_RESPONSE: Duration = Duration::from_millis(500);
 /// A backend hangs if this many requests in a row are waiting for it, while other backends have
 /// answered as many quickly. Long polls alone do not meet the second condition.
@@ -50,7 +52,7 @@ pub(crate) struct Caller {
 }
 
 struct KnownFrontend {
-    /// The last version that the agent has sent.
+    /// The latest version of the service frontend that the agent has sent.
     latest: Arc<Frontend>,
     /// Whether the agent's current services file lists this service frontend.
     is_listed: bool,
@@ -67,7 +69,7 @@ pub(crate) struct OpenRequest {
 pub(crate) struct BackendIdentity(Arc<AtomicU32>);
 
 pub(super) struct State {
-    /// The position of round robin.
+    /// The counter from which round robin selects the next backend.
     turn: u32,
     pub(super) backends: HashMap<SocketAddr, Backend>,
     pub(super) results: Results,
@@ -98,14 +100,14 @@ pub(super) struct Backend {
 struct Silence {
     since: Instant,
     waiting_requests: u32,
-    /// [`State::quick_responses`] when the silence began.
+    /// The value of [`State::quick_responses`] when the backend stopped responding.
     quick_responses_before: u64,
 }
 
 impl Caller {
     pub(super) fn new(frontend: Option<&Arc<Frontend>>) -> Self {
         let state = State {
-            // Pods that start together begin with different backends.
+            // The random start makes pods that start together begin with different backends.
             turn: fastrand::u32(..),
             backends: HashMap::new(),
             results: Results::default(),
@@ -246,20 +248,22 @@ impl Caller {
                 known.latest = Arc::clone(new);
             }
 
-            // Connections wait only for a change of this flag.
+            // Waiting connections only need to wake up when the service appears or disappears.
             let was_listed = std::mem::replace(&mut known.is_listed, new.is_some());
             was_listed != known.is_listed
         });
     }
 
-    /// Stops waiting for deleted backends. It also leaves backends on unreachable nodes if the service has better backends.
+    /// Cancels attempts and connections to deleted backends. It does the same for backends on
+    /// unreachable nodes, if the service has better backends.
     pub(super) fn leave_backends(&self, services: &BalancedServices) {
         let frontend = self.frontend();
         let is_removed = self.is_removed();
         let has_backends = !frontend.source.backends.is_empty();
 
         for backend in self.state().backends.values() {
-            // The frontend of a removed service is outdated.
+            // The backend list of a removed service is outdated, so it may still contain a deleted
+            // backend.
             let is_in_use = frontend.uses(&backend.source);
             let is_deleted = (is_removed || !is_in_use)
                 && services
@@ -314,7 +318,7 @@ impl Caller {
         state.allowances_expire_at = Instant::now() + ALLOWANCE_LIFETIME;
     }
 
-    /// Closes idle connections. Returns whether anything is left to remember.
+    /// Closes idle backend connections. Returns whether this load balancing state is still needed.
     pub(super) fn clean_up(&self, now: Instant) -> bool {
         let frontend = self.frontend();
         let state = &mut *self.state();
@@ -404,7 +408,7 @@ impl State {
         }
     }
 
-    /// Whether a backend has responded to nothing since some time.
+    /// Whether a backend has sent no response since the given time.
     pub(super) fn is_silent_since(&self, address: SocketAddr, since: Instant) -> bool {
         let backend = self.backends.get(&address);
         backend.is_some_and(|backend| backend.last_response < Some(since))
@@ -456,7 +460,8 @@ impl State {
             .any(|client| self.ejections.contains(&(*client, backend)))
     }
 
-    /// Whether a backend may get no further request, because it is ejected or on trial.
+    /// Whether a backend may get no further request from a client, because it is ejected or has
+    /// used up its trial requests.
     fn has_used_allowance(&self, client: IpAddr, backend: SocketAddr) -> bool {
         [client, ALL_EXTERNAL_CLIENTS]
             .iter()

@@ -21,7 +21,7 @@ pub(super) struct Load {
     pub(super) is_ejected: bool,
 }
 
-/// The attempt that needs a backend.
+/// The inputs for selecting the backend of one attempt.
 pub(super) struct Draw<'a> {
     /// The round-robin counter: the number of attempts of the calling pod or Gateway, excluding
     /// retries.

@@ -18,12 +18,14 @@ use crate::http_client::{Http2Connections, Http2Limits, Http2Status, StreamSlot,
 use crate::sync::lock;
 use crate::transport::{Transport, cut_unless_finished, cut_when};
 
-/// Further streams get another connection, which limits the damage if one connection fails.
+/// The limits of a pooled HTTP/2 connection. Streams beyond the limit get another connection, so
+/// that one failed connection affects fewer requests.
 const HTTP2_LIMITS: Http2Limits = Http2Limits {
     stream_window_bytes: 128 << 10,
     max_streams: 100,
 };
-/// Node.js and Apache close an idle HTTP/1 connection after 5 s.
+/// Idle timeout of pooled HTTP/1 connections. It is below the 5 s after which Node.js and Apache
+/// close them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Idle limit for reusing a connection for a request that cannot be retried. A request that races
 /// with the backend's FIN fails, and gunicorn closes idle connections after 2 s.
@@ -272,7 +274,8 @@ impl Pool {
     async fn dial(&self, dialer: &Dialer, hop: &Hop) -> Result<Dialed, DialError> {
         let Dialed { transport, peer } = dialer.dial(hop).await?;
 
-        // With a token of its own, a connection shares no lock with the others.
+        // Each connection gets its own cancellation token, so that connections do not contend for a
+        // lock.
         let lost = self.lost.child_token();
         let transport = cut_unless_finished(transport, async move {
             lost.cancelled().await;
@@ -281,8 +284,8 @@ impl Pool {
         Ok(Dialed { transport, peer })
     }
 
-    /// A pooled connection belongs to no client connection, so it has to watch the trust in its
-    /// peer by itself.
+    /// Opens a connection for the pool. It belongs to no client connection, so it has to check by
+    /// itself that the peer's certificate stays trusted.
     async fn dial_pooled(&self, sending: &Sending<'_>) -> Result<Transport, DialError> {
         let dialed = self.dial(sending.dialer, sending.hop).await?;
         let Some(peer) = dialed.peer else {

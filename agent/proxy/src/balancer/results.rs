@@ -13,7 +13,7 @@ pub(super) const ALL_EXTERNAL_CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED
 /// counted together.
 const MAX_ENTRIES: usize = 4096;
 
-/// The results that the agent has not fetched yet.
+/// The outcomes of backend attempts that the agent has not fetched yet.
 #[derive(Default)]
 pub(super) struct Results(HashMap<ResultKey, BackendResults>);
 

@@ -18,7 +18,7 @@ const COPY: u32 = u32::MAX;
 
 /// Streams a body, and keeps its first bytes for a retry.
 pub(crate) struct Replay<B = RequestBody> {
-    /// `None` for an empty body.
+    /// The recorded body that all attempts share, or `None` if the body is empty.
     shared: Option<Arc<Mutex<Recording<B>>>>,
     /// The sequence number of this reader of the body. Only the reader with the highest number gets
     /// data.

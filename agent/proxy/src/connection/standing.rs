@@ -15,7 +15,8 @@ pub(super) struct Standing {
     /// The `toFQDNs` selectors that match a name of the server.
     selectors: Vec<u32>,
     access: Arc<Access>,
-    /// `None` before the handshake, and if each request has its own backend.
+    /// How the connection to the other pod is secured. `None` before the handshake, and if each
+    /// request has its own backend.
     link: Option<Link>,
     /// Whether the client is on this node and had no egress rules when it connected. Its connection
     /// then passes only the rules of the server.
@@ -135,7 +136,8 @@ impl Standing {
         self.check(rules);
     }
 
-    /// Returns whether the identity is new. Call [`Standing::review`] in that case.
+    /// Sets the identity of the peer, and returns whether it has changed. Call [`Standing::review`]
+    /// in that case.
     pub(super) fn set_peer(&mut self, identity: u32) -> bool {
         if identity == self.ends.peer {
             return false;

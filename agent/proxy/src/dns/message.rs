@@ -108,7 +108,7 @@ fn read_records(message: &Message<[u8]>) -> Option<Answer> {
         }
     }
 
-    // The records may have any order.
+    // The DNS records may appear in any order, not necessarily in the order of the CNAME chain.
     let mut name = message.first_question()?.into_qname();
     while let Some((_, ttl, target)) = aliases.iter().find(|(owner, ..)| *owner == name) {
         if answer.aliases.len() == MAX_ALIASES {

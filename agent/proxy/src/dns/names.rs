@@ -16,7 +16,7 @@ use super::rules::RuleSet;
 
 /// Memory for the names of a pod, in bytes: about 4,000 addresses.
 const QUOTA: usize = 1 << 20;
-/// Memory of an address, without the text of its names.
+/// The estimated memory per learned address in bytes, excluding the text of its DNS names.
 const ADDRESS_BYTES: usize = 224;
 /// Maximum number of names remembered per address. The selectors of older names stay in the map.
 const MAX_NAMES: usize = 4;
@@ -74,7 +74,8 @@ impl PodNames {
 }
 
 impl Names {
-    /// The reverse of [`Names::list`].
+    /// Restores the addresses that pods have learned through DNS from the output of
+    /// [`Names::list`].
     pub(super) fn restore(all: Vec<LearnedAddress>) -> Self {
         let mut names = Self::default();
         for learned in all {
@@ -129,7 +130,8 @@ impl Names {
         })
     }
 
-    /// Removes an entry of the pod with the most addresses from the full map.
+    /// Makes room in the full BPF map by evicting an address of the pod that has the most
+    /// addresses.
     fn make_room(&mut self, map: &mut impl AddressMap) -> bool {
         while let Some(was_in_map) = self
             .pods

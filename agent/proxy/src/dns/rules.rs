@@ -11,7 +11,7 @@ use crate::rules::Patterns;
 #[derive(Debug)]
 pub(super) struct RuleSet {
     selectors: Patterns<NameSelector>,
-    /// [`NameSelector::ports`] by [`NameSelector::number`].
+    /// Maps the [`NameSelector::number`] of each `toFQDNs` selector to its [`NameSelector::ports`].
     ports: HashMap<u32, u32>,
 }
 

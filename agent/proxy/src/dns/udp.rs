@@ -46,7 +46,7 @@ struct Upstream {
 struct Pending {
     packet: Intercepted,
     question: Question,
-    /// The ID that the client has used.
+    /// The DNS message ID in the client's original query.
     id: [u8; 2],
     sent_at: Instant,
 }

@@ -47,7 +47,7 @@ const MAX_DATAGRAM_BYTES: usize = 64 << 10;
 const PINNED_QUEUE_LEN: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The tasks of the listeners. Dropping this ends them.
+/// The tasks that serve the UDP listeners of Gateways. Dropping this value ends the tasks.
 #[derive(Default)]
 pub(crate) struct DatagramRoutes {
     tasks: HashMap<ListenerId, DropGuard>,
@@ -61,7 +61,8 @@ pub(crate) struct DatagramRoutes {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ListenerId {
     address: SocketAddr,
-    /// A Gateway that is created again gets a new interface, and needs a new socket.
+    /// The Gateway's interface. A Gateway that is recreated gets a new interface, and then needs a
+    /// new socket.
     interface: u32,
 }
 
@@ -353,8 +354,8 @@ impl Relay {
             .service_for_gateway(&self.gateway, backend, false)
     }
 
-    /// Ends the least recently used session of the client that has the most, so that one client
-    /// cannot push out the sessions of others.
+    /// Ends the least recently used UDP session of the client with the most sessions, so that one
+    /// client cannot push out the sessions of other clients.
     fn make_room(&mut self) {
         let mut sessions_by_client = HashMap::<_, usize>::new();
         for client in self.sessions.keys() {
@@ -470,7 +471,7 @@ impl BackendPath {
     }
 
     async fn pass_reply(&self, listener: &UdpSocket, client: SocketAddr) {
-        // An idle session needs no buffer.
+        // The buffer is allocated only now, so that an idle session needs none.
         let mut datagram = Vec::with_capacity(MAX_DATAGRAM_BYTES);
         if let Err(error) = self.socket.try_recv_buf(&mut datagram) {
             return self.count_error(&error);

@@ -33,7 +33,8 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Http2Limits {
-    /// How much a peer may send on a stream before the other side has read it.
+    /// The flow control window of a stream: the number of bytes that a peer may send before the
+    /// other side reads them.
     pub(crate) stream_window_bytes: u32,
     /// The maximum number of concurrent streams on one HTTP/2 connection.
     pub(crate) max_streams: u32,
@@ -41,7 +42,8 @@ pub(crate) struct Http2Limits {
 
 pub(crate) struct Http2Connections<B> {
     limits: Http2Limits,
-    /// Locked while a connection is being opened, so that a burst of requests opens only one.
+    /// The open HTTP/2 connections. The lock is held while a connection is being opened, so that a
+    /// burst of requests opens only one.
     connections: Mutex<Vec<Connection<B>>>,
 }
 
@@ -67,7 +69,7 @@ pub(crate) struct Http2Status {
     open_streams: AtomicUsize,
     /// The server's limit of concurrent streams.
     server_max_streams: AtomicUsize,
-    /// How often data has arrived from the server.
+    /// The number of reads that have returned data from the server.
     reads: AtomicU64,
     closed: CancellationToken,
     /// Set if the server has rejected the client's certificate.
@@ -206,7 +208,8 @@ impl<B: OutgoingBody> Connection<B> {
             });
 
             let serve = async {
-                // An error also reaches the requests that it affects.
+                // A connection error can be ignored here, because the affected requests also
+                // receive it.
                 let _ = drive.await;
                 on_end();
             };
@@ -297,8 +300,9 @@ impl Prober {
         }
     }
 
-    /// A refusal or an unanswered SYN proves nothing: the server may be shutting down gracefully,
-    /// or the network may be partitioned for a while.
+    /// Whether the server accepts a new connection but sends nothing on it. A refusal or an
+    /// unanswered SYN proves nothing: the server may be shutting down gracefully, or the network
+    /// may be partitioned for a while.
     async fn accepts_but_is_silent(&self) -> bool {
         let Ok(transport) = self.dialer.open(&self.hop).await else {
             return false;

@@ -18,7 +18,8 @@ use crate::sync::lock;
 
 /// How long the first connections of a new or relabelled pod wait for its certificate.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// An identity gets a new deadline if no connection has needed its certificate for this long.
+/// If no connection has needed a missing certificate for this long, the next connection waits for
+/// it with a new deadline.
 const WAIT_MEMORY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
@@ -59,7 +60,7 @@ impl Certificates {
             if let Some(certificate) = Certificate::parse(svid, provider) {
                 certificates.insert(*identity, certificate);
             } else {
-                // The error is left out, because it may quote the key.
+                // The error is not logged, because it may quote the private key.
                 warn!(identity, "invalid certificate or key for mTLS");
             }
         }

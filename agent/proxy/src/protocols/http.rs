@@ -120,7 +120,8 @@ struct ClientRequest {
 struct PendingTunnel {
     client: OnUpgrade,
     server: OnUpgrade,
-    /// `None` for a Gateway, whose policies the datapath enforces.
+    /// Lets a policy change revoke the tunnel. It is `None` for a Gateway, whose policies the
+    /// datapath enforces.
     grant: Option<Arc<Grant>>,
     /// Keeps the backend known to the balancer, which cuts the tunnel if its node is lost.
     _attempt: Option<Attempt>,
@@ -440,7 +441,8 @@ impl hyper::service::Service<Request<Incoming>> for Responder<'_> {
 }
 
 impl PendingTunnel {
-    /// Takes both connections back from hyper, and joins them.
+    /// Takes the client and server connections back from hyper after an upgrade, and copies bytes
+    /// between them.
     async fn run(self) -> io::Result<()> {
         let not_ours = |_| io::Error::other("bug: an upgraded connection has an unexpected type");
 

@@ -56,7 +56,7 @@ struct InFlightRequest {
     _permit: Option<Permit>,
 }
 
-/// Reads frames, which begin with their length.
+/// Reads length-prefixed Kafka frames from a connection.
 struct Frames<R> {
     reader: R,
     buffer: BytesMut,
@@ -121,7 +121,8 @@ async fn requests(
             ..
         } = checked;
 
-        // The queue keeps the denied topics, so their memory stays counted.
+        // The denied topics are kept until the request is answered, so their memory still counts
+        // against the quota.
         let is_kept = matches!(&reply, Reply::Corrected(denied, _) if denied.iter().any(|topics| !topics.is_empty()));
         let (queued_permit, _forwarding_permit) = if is_kept {
             (Some(permit), None)

@@ -40,7 +40,7 @@ pub(crate) async fn serve_opaque(
     run_while_granted(&grant, client, server).await
 }
 
-/// Runs a tunnel until both sides have closed it, or the grant is revoked.
+/// Runs a tunnel until both sides have closed it, or the policies no longer allow it.
 pub(crate) async fn run_while_granted(grant: &Grant, client: Side, server: Side) -> io::Result<()> {
     tokio::select! {
         biased;

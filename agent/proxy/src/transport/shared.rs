@@ -11,7 +11,8 @@ use tokio::sync::SetOnce;
 use super::{PeerState, Stream, Transport};
 use crate::sync::lock;
 
-/// All clones belong to one task, so the lock is never contended.
+/// A cloneable handle to a connection. All clones belong to one task, so the lock is never
+/// contended.
 #[derive(Clone)]
 pub(crate) struct SharedTransport(Arc<Shared>);
 
@@ -119,7 +120,7 @@ impl AsyncWrite for SharedTransport {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut lock(&self.0.state).transport).poll_shutdown(context))?;
 
-        // A second shutdown finds the cell already set.
+        // The error only means that the connection was already marked as shut down.
         let _ = self.0.shut_down.set(());
         Poll::Ready(Ok(()))
     }

@@ -16,10 +16,10 @@ pub(crate) trait Tap: Send + Unpin + 'static {
         Ok(())
     }
 
-    /// The other side has sent at least one byte.
+    /// Called when the peer has sent at least one byte.
     fn on_read(&mut self) {}
 
-    /// A read has failed.
+    /// Called when a read from the connection has failed.
     fn on_read_error(&mut self, _error: &io::Error) {}
 
     /// Whether a read error stands for the regular end of the data.
@@ -27,10 +27,10 @@ pub(crate) trait Tap: Send + Unpin + 'static {
         false
     }
 
-    /// The proxy has sent at least one byte.
+    /// Called when the proxy has sent at least one byte.
     fn on_write(&mut self) {}
 
-    /// The proxy has no more data to send.
+    /// Called when the proxy has no more data to send.
     fn on_shutdown(&mut self) {}
 }
 

@@ -45,7 +45,7 @@ struct Call<'a> {
     client_upgrade: Option<OnUpgrade>,
 }
 
-/// What follows an attempt.
+/// Whether a request is finished or retried after an attempt at one backend.
 #[expect(
     clippy::large_enum_variant,
     reason = "a box would cost every request an allocation"

@@ -33,7 +33,8 @@ pub(super) struct ClientStream {
     signals: Arc<ClientSignals>,
 }
 
-/// What the stream and the session tell each other.
+/// The state that the reader of the client's connection shares with the code that handles its HTTP
+/// requests.
 pub(super) struct ClientSignals {
     /// Set by the session when the last request has been read completely.
     pub(super) is_between_requests: Arc<AtomicBool>,

@@ -204,7 +204,8 @@ impl Upstream {
         self.http2.reserve(dialer, &hop, dial, self.on_end()).await
     }
 
-    /// Returns the connection that was opened with the client's, or else a new one.
+    /// Returns the server connection that was opened when the client connected, or else opens a new
+    /// connection.
     async fn transport(&self, connection: &Connection) -> Result<Transport, DialError> {
         let unused = lock(&self.unused).take();
 

@@ -35,7 +35,7 @@ const MAX_DISCARDED_BYTES: usize = 1 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The status in flows if the client has left before the response, as in nginx.
 const CLIENT_LEFT: u16 = 499;
-/// The methods that have a time series of their own.
+/// The HTTP methods that get their own label value in metrics.
 const KNOWN_METHODS: [&str; 9] = [
     "GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "CONNECT", "TRACE",
 ];
@@ -57,12 +57,13 @@ pub(super) struct RequestKind {
 pub(super) struct Exchange {
     session: Arc<Session>,
     kind: RequestKind,
-    /// `None` once the outcome is recorded.
+    /// The flow that reports this request, or `None` once the outcome is recorded.
     flow: Option<Flow>,
-    /// `None` for a Gateway, and for a request that goes to no server.
+    /// Lets a policy change revoke the request. It is `None` for a Gateway, and for a request that
+    /// goes to no server.
     grant: Option<Arc<Grant>>,
     permit: Option<Permit>,
-    /// These keep the request counted as open until its response has ended.
+    /// This field and the next two keep the request counted as open until its response has ended.
     pub(super) stream_slot: Option<StreamSlot>,
     pub(super) attempt: Option<Attempt>,
     open_request: Option<OpenRequest>,
@@ -232,7 +233,8 @@ impl Exchange {
             || (method == Method::CONNECT && status.is_success())
     }
 
-    /// Arranges for the two connections to be joined after this response.
+    /// Arranges for a tunnel between the client and server connections to start after this
+    /// response.
     ///
     /// `client_upgrade` is `None` if the request that the server got did not ask for an upgrade.
     pub(super) fn open_tunnel(

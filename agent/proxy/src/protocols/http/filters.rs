@@ -134,7 +134,8 @@ fn redirect(filter: &Redirect, request: &Parts, arrival: &Arrival<'_>) -> Option
         .ok()
 }
 
-/// Returns the changed path, with the query.
+/// Returns the request path after a rewrite or redirect filter has changed it, followed by the
+/// query.
 fn target(uri: &Uri, change: Option<&PathChange>, prefix: &str) -> String {
     let mut target = changed_path(uri.path(), change, prefix);
     target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));

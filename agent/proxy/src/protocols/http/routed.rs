@@ -34,7 +34,7 @@ enum Routing<'a> {
     Matched(RouteEntry),
 }
 
-/// A rule with the backend that was drawn for one request.
+/// A route rule, with the backend that was randomly selected for one request.
 struct Route<'a> {
     entry: &'a RouteEntry,
     backend: Option<&'a RouteBackend>,
@@ -328,7 +328,8 @@ fn match_target<'t, 'h>(
     Ok((entry, if keeps_spelling { original } else { normal }))
 }
 
-/// Whether a rule builds a new path from the client's. `..` could then leave the new prefix.
+/// Whether a route rule builds a new path from the request path. A `..` segment could then escape
+/// the new prefix.
 fn changes_path(entry: &RouteEntry) -> bool {
     let rule = entry.rule();
     let backend_filters = rule
@@ -341,13 +342,14 @@ fn changes_path(entry: &RouteEntry) -> bool {
         .into_iter()
         .chain(backend_filters)
         .any(|filters| {
-            // In a `Location`, a leading `//` or `/\` would matter, too.
+            // Redirects count too, because a leading `//` or `/\` changes the meaning of a
+            // `Location` header.
             filters.rewrite.path.is_some() || filters.redirect.is_some()
         })
 }
 
-/// Servers resolve dot segments and double slashes in different orders, and so may reach different
-/// folders.
+/// Whether a path has `.` or `..` segments. Servers resolve these segments and double slashes in
+/// different orders, and so may reach different directories.
 fn has_dot_segments(path: &str) -> bool {
     path.split('/').any(|segment| {
         let decoded = segment.replace("%2e", ".").replace("%2E", ".");

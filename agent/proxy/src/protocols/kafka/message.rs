@@ -13,7 +13,7 @@ use super::layouts::{Field, Kind};
 /// Maximum total number of topics and partitions in a message.
 const MAX_ELEMENTS: usize = 1 << 18;
 
-/// The version of a message.
+/// The API version of a Kafka message, which determines its encoding.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Format {
     pub(super) version: i16,
@@ -26,7 +26,7 @@ pub(super) struct Fields {
     pub(super) lists: Vec<TopicList>,
     pub(super) acks: Option<i16>,
     pub(super) max_wait_millis: i32,
-    /// Position of the ID and the epoch of a fetch session.
+    /// The byte offset of the ID and epoch of a Kafka fetch session in the message.
     pub(super) session: Option<usize>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Fields {
 pub(super) struct TopicList {
     /// The byte range of the whole array, including its length prefix.
     span: Range<usize>,
-    /// The fields of an element.
+    /// The fields of each element of the topic array.
     fields: &'static [Field],
     pub(super) topics: Vec<Topic>,
 }

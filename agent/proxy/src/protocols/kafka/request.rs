@@ -13,7 +13,7 @@ use super::layouts::Layout;
 use super::message::{Format, Reader, Topic};
 use crate::rules::Access;
 
-/// Error codes.
+/// Error codes of the Kafka protocol.
 pub(super) const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
@@ -54,7 +54,7 @@ pub(super) struct Checked<'a> {
 /// How the proxy answers a request.
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// The response of the broker, as it is.
+    /// The proxy forwards the broker's response unchanged.
     Unchanged,
     /// The broker's response, rewritten by [`Header::correct`]. The fields are the denied topics of
     /// each topic list, and the time by which to delay the response.
