@@ -23,7 +23,7 @@ const SOURCES: [&str; 7] = [
     "../verdict/src",
     "../verdict/Cargo.toml",
 ];
-/// The feature for tests, both of this crate and of the programs.
+/// The Cargo feature that enables test support, both in this crate and in the BPF programs.
 const TRIAL: &str = "trial";
 const VARIABLES: [&str; 5] = [
     "LANDBRIDGE_BPF_OBJECT",
@@ -109,8 +109,9 @@ impl Toolchain {
         let architecture = required("CARGO_CFG_TARGET_ARCH")?;
         let flags = [
             format!("--cfg=bpf_target_arch=\"{}\"", architecture.display()),
-            // With "less than" (Linux 4.14). Without it, constants are on the left side of comparisons, and the verifier of
-            // Linux 6.1 then follows branches that cannot be taken.
+            // Version 2 of the instruction set adds "less than" jumps (Linux 4.14). Without them,
+            // constants are on the left side of comparisons, and the verifier of Linux 6.1 then
+            // follows branches that cannot be taken.
             "-Ctarget-cpu=v2".to_owned(),
             "-Cdebuginfo=2".to_owned(),
             "-Clink-arg=--btf".to_owned(),

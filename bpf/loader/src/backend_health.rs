@@ -1,4 +1,5 @@
-//! The health of backends: results of connections, open connections, and allowances for new ones.
+//! Access to the BPF maps for backend health: connection outcomes, open connections, and limits on
+//! new connections.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Positions of backends in the range of their service, and the Maglev lookup table for them.
+//! Assigns each backend a position (an index in its service's part of the `BACKENDS` array), and
+//! builds the Maglev lookup table.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use landbridge_bpf_verdict::maglev::{self, Permutation};
 use landbridge_bpf_verdict::rendezvous::needs_table;
 use landbridge_bpf_verdict::selection::MAX_POSITIONS_PER_BACKEND;
 
-/// Maximum number of positions for a lookup table: the size of the largest table.
+/// The maximum number of backend indexes that a Maglev lookup table can refer to, which is the size
+/// of the largest table.
 const MAX_POSITIONS: usize = 65_521;
 
 /// Assigns positions to `backends`. A backend that is in `old_positions` keeps its position, unless

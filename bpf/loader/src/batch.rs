@@ -27,7 +27,7 @@ const BATCH_LEN: usize = 1024;
 pub(crate) struct PartialBatch {
     /// The number of entries at the start of the batch that were written or deleted.
     pub(crate) written: usize,
-    /// Why the next entry failed.
+    /// The error for the first map entry that the kernel did not process.
     pub(crate) source: io::Error,
 }
 
@@ -101,7 +101,7 @@ fn processed(attributes: &Attributes) -> usize {
     usize::try_from(u32::from_ne_bytes([a, b, c, d])).unwrap_or_default()
 }
 
-/// Writes entries in their order. Existing entries are replaced.
+/// Writes entries to a BPF map in the given order, replacing existing entries.
 pub(crate) fn update<K: Pod, V: Pod>(
     map: BorrowedFd<'_>,
     keys: &[K],

@@ -34,7 +34,7 @@ where
         })
     }
 
-    /// Writes the difference between the map and `desired`.
+    /// Makes the BPF map equal to `desired`, writing only the entries that differ.
     pub(crate) fn replace(
         &mut self,
         desired: BTreeMap<K, V>,

@@ -96,8 +96,8 @@ pub(crate) fn attach(
     Ok(is_new)
 }
 
-/// Deletes the filters that a newer Landbridge version left on the interface of a link directory.
-/// These filters are recognized by positions that this version does not use.
+/// Deletes the tc filters that a newer Landbridge version left on the interface of a link
+/// directory. These filters are recognized by priorities that this version does not use.
 pub(crate) fn detach_unknown(directory: &Path) {
     let Some(interface) = existing_interface(directory) else {
         return;
@@ -113,7 +113,7 @@ pub(crate) fn detach_unknown(directory: &Path) {
                 HANDLE,
                 None,
             );
-            // Errors are expected, because most positions have no filter.
+            // Errors are expected, because most priorities have no filter.
             drop(filter.map(SchedClassifierLink::detach));
         }
     }

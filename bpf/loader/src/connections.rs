@@ -22,13 +22,15 @@ use crate::typed_map::Entries;
 /// The maps `CONNECTION_STATES` and `CONNECTIONS`.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// The slot states of each group. An extra entry at the end holds the secret hash key.
+    /// The state of each slot of the connection table, by hash bucket (group). An extra entry at
+    /// the end holds the secret hash key.
     groups: MmapArray<ConnectionGroup>,
     slots: MmapArray<Connection>,
 }
 
 impl Connections {
-    /// Maps both arrays into memory, and generates the secret hash key if the arrays are new.
+    /// Maps the two arrays of the connection table into memory, and generates the secret hash key
+    /// if the arrays are new.
     pub(crate) fn of(object: &Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
         let map = |name| object.map(name).ok_or(DatapathError::Missing(name));
         let states = map(CONNECTION_STATES)?;
@@ -62,7 +64,8 @@ impl Connections {
         })
     }
 
-    /// Returns the group that `key` hashes to, and the fingerprint of the key.
+    /// Returns the bucket (group) of the connection table that `key` hashes to, and the fingerprint
+    /// of the key.
     fn place(&self, key: &ConnectionKey) -> (Slots<'_>, u32) {
         let secret = self.secret();
         let Location { group, fingerprint } =
@@ -127,7 +130,7 @@ impl Entries<ConnectionKey, ConnectionEntry> for Connections {
     }
 }
 
-/// The slots of an existing group.
+/// One hash bucket (group) of the connection table. Each of its slots can hold one connection.
 struct Slots<'a> {
     table: &'a Connections,
     group: u32,

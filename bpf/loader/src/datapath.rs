@@ -33,13 +33,13 @@ use crate::typed_map::Entries as _;
 use crate::upgrade::{self, MAPS, PinnedVersion};
 use crate::xdp::{self, XdpInterfaces};
 
-// Global constants of the programs.
+// The names of the global constants in the BPF programs.
 const CONFIG: &str = "CONFIG";
 const IPCACHE_LEN: &str = "IPCACHE_LEN";
 const CONNECTION_GROUPS: &str = "CONNECTION_GROUPS";
 const MASQUERADE_SLOTS: &str = "MASQUERADE_SLOTS";
 const FLOW_SLOTS: &str = "FLOW_SLOTS";
-// Directories with pinned links.
+// The names of the directories in which BPF links are pinned.
 const OVERLAY: &str = "overlay";
 const UPLINK: &str = "uplink";
 const RAW_IP: &str = "raw_ip";
@@ -96,7 +96,7 @@ pub struct DatapathOptions {
 /// until [`Datapath::remove`].
 pub struct Datapath {
     object: Ebpf,
-    /// Directory with the pins of this version.
+    /// The directory in which this version pins its BPF maps and links.
     pins: PathBuf,
     maps: DatapathMaps,
     events: Option<Events>,
@@ -221,7 +221,8 @@ impl Datapath {
         )
     }
 
-    /// Like [`Datapath::open`], with the programs of this build.
+    /// Like [`Datapath::open`], but loads the BPF programs from the object file that `build`
+    /// selects.
     ///
     /// # Errors
     /// See [`Datapath::open`].
@@ -376,7 +377,8 @@ impl Datapath {
         }))
     }
 
-    /// Copies the entries to the larger maps, and attaches their programs.
+    /// Copies the entries of the current BPF maps to the larger maps, and attaches the programs
+    /// that use the larger maps.
     ///
     /// # Errors
     /// [`DatapathError`]. A new growth can be planned then.
@@ -410,7 +412,7 @@ impl Datapath {
         self.finish_growth()
     }
 
-    /// Pins the larger maps under their names, and attaches their programs.
+    /// Pins the larger maps in place of the old maps, and attaches the programs that use them.
     fn finish_growth(&mut self) -> Result<(), DatapathError> {
         let Some(Growth { names, socket_map }) = &self.growth else {
             return Ok(());
@@ -472,7 +474,8 @@ impl Datapath {
         self.refresh_links(WIREGUARD, &WIREGUARD_PROGRAMS)?;
         self.refresh_links(PACING, &PACING_PROGRAMS)?;
 
-        // Forget the cached state, so that guards that are already attached are replaced too.
+        // Forget the cached state, so that the attached programs that drop unencrypted packets are
+        // replaced too.
         self.has_guards = None;
         let needs_guards = !self.maps.encrypted().entries()?.is_empty();
         self.set_guards(needs_guards)?;
@@ -900,12 +903,14 @@ impl Datapath {
         self.attachment
     }
 
-    /// Takes the reader of connected sockets, which another task may own. `None` after the first call.
+    /// Takes the reader of connected sockets, so that another task can own it. Returns `None` after
+    /// the first call.
     pub fn take_sockets(&mut self) -> Option<ConnectedSockets> {
         self.sockets.take()
     }
 
-    /// Takes the reader of events, which another task may own. `None` after the first call.
+    /// Takes the reader of datapath events, so that another task can own it. Returns `None` after
+    /// the first call.
     pub fn take_events(&mut self) -> Option<Events> {
         self.events.take()
     }

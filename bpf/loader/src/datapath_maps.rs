@@ -142,7 +142,8 @@ impl DatapathMaps {
         Ok(written)
     }
 
-    /// The counter of the `GENERATION` map: twice the number of changes, and odd during a change.
+    /// Returns the counter that invalidates the flow cache (`GENERATION`). It is twice the number
+    /// of map updates, and is odd during an update.
     pub fn generation(&self) -> u64 {
         self.generation.number()
     }
@@ -152,12 +153,13 @@ impl DatapathMaps {
         self.services.used()
     }
 
-    /// Security identities and nodes of addresses.
+    /// Returns the map from an IP address to its security identity and node.
     pub fn ipcache(&mut self) -> TypedMap<'_, Address, IpcacheEntry> {
         self.ipcache.borrow(&mut self.generation)
     }
 
-    /// Security identities and nodes of CIDRs, for addresses that are not in the ipcache.
+    /// Returns the map from a CIDR to its security identity and node, for addresses that are not in
+    /// the ipcache.
     pub fn cidrs(&mut self) -> TypedMap<'_, CidrKey, IpcacheEntry> {
         self.cidrs.borrow(&mut self.generation)
     }
@@ -167,17 +169,17 @@ impl DatapathMaps {
         self.routers.borrow(&mut self.generation)
     }
 
-    /// The CIDRs of each rule set.
+    /// Returns the map of the CIDRs that each set of policy rules refers to.
     pub fn ip_blocks(&mut self) -> TypedMap<'_, BlockKey, BlockEntry> {
         self.ip_blocks.borrow(&mut self.generation)
     }
 
-    /// The pods of this node.
+    /// Returns the map of this node's pods, keyed by pod IP.
     pub fn endpoints(&mut self) -> TypedMap<'_, Address, Endpoint> {
         self.endpoints.borrow(&mut self.generation)
     }
 
-    /// The policy rules.
+    /// Returns the map of network policy rules.
     pub fn policy(&mut self) -> TypedMap<'_, PolicyKey, PolicyEntry> {
         self.policy.borrow(&mut self.generation)
     }
@@ -264,7 +266,9 @@ impl DatapathMaps {
             .replace_keys(keys, &mut self.generation)
     }
 
-    /// Sets the pods with reused addresses. See [`FENCES_LEN`].
+    /// Sets the fences, which protect pods that reuse an IP address. Each value is the version
+    /// (epoch) of this cluster's records that another node must confirm before it exchanges packets
+    /// with the pod. See [`FENCES_LEN`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -310,7 +314,7 @@ impl DatapathMaps {
         self.pacing.borrow(&mut self.generation)
     }
 
-    /// The other nodes of the mesh.
+    /// Returns the map of the other nodes in the mesh.
     pub fn nodes(&mut self) -> Nodes<'_> {
         Nodes {
             map: &mut self.nodes,
@@ -318,14 +322,15 @@ impl DatapathMaps {
         }
     }
 
-    /// Services with their backends.
+    /// Returns the maps of services and their backends.
     pub fn services(&mut self) -> Services<'_> {
         Services {
             maps: &mut self.services,
         }
     }
 
-    /// Packets and bytes with this reason and direction since the maps were created, over all CPUs.
+    /// Returns the number of packets and bytes with this reason and direction since the maps were
+    /// created, summed over all CPUs.
     ///
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to read the map.
@@ -349,7 +354,8 @@ impl DatapathMaps {
             }))
     }
 
-    /// All counters since the maps were created, over all CPUs. Omits zeros.
+    /// Returns all non-zero packet and byte counters since the maps were created, summed over all
+    /// CPUs.
     ///
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to read the map.

@@ -50,7 +50,7 @@ pub enum DatapathError {
     #[error("cannot attach program {program} to {target:?}")]
     Attach {
         program: &'static str,
-        /// An interface, or the directory of a cgroup.
+        /// The interface name or cgroup directory to which the program was to be attached.
         target: String,
         source: ProgramError,
     },
@@ -133,13 +133,13 @@ impl MapError {
     /// Converts the error of a write. A full map becomes [`MapError::Full`].
     pub(crate) fn writing(map: &'static str, size: u32, source: aya::maps::MapError) -> Self {
         match errno(&source) {
-            // A hash returns E2BIG, a trie ENOSPC.
+            // A full hash map returns `E2BIG`, and a full trie returns `ENOSPC`.
             Some(libc::E2BIG | libc::ENOSPC) => Self::Full { map, size },
             _ => Self::Kernel { map, source },
         }
     }
 
-    /// Converts the error of a read.
+    /// Returns a function that adds the map name to the error of a failed map read.
     pub(crate) fn reading(map: &'static str) -> impl Fn(aya::maps::MapError) -> Self {
         move |source| Self::Kernel { map, source }
     }

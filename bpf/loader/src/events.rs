@@ -25,7 +25,7 @@ pub struct Events {
     budget: PerCpuArray<MapData, EventBudget>,
 }
 
-/// The events to report.
+/// Selects the events that the BPF programs report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscription<'a> {
     pub kinds: &'a [EventKind],
@@ -41,9 +41,9 @@ pub struct Subscription<'a> {
 /// Number of lost events of all CPUs since the maps were created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LostEvents {
-    /// Lost to the rate limit.
+    /// The number of events that were dropped by the rate limit.
     pub limited: u64,
-    /// Lost because the ring buffer was full.
+    /// The number of events that were dropped because the ring buffer was full.
     pub overflowed: u64,
 }
 

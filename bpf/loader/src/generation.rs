@@ -10,14 +10,15 @@ use crate::map_specs::GENERATION;
 /// The `GENERATION` map. [`GENERATION_LEN`](landbridge_bpf_maps::GENERATION_LEN) explains its counter.
 pub(crate) struct Generation {
     map: Array<MapData, u64>,
-    /// The present value of the counter.
+    /// The current value of the counter in the `GENERATION` map.
     number: u64,
-    /// Number of nested changes in progress.
+    /// The number of nested map updates in progress.
     depth: u32,
 }
 
 impl Generation {
-    /// Starts a new generation, because an earlier process may have died during a change.
+    /// Advances the counter to invalidate the flow cache, because an earlier process may have died
+    /// during a map update.
     pub(crate) fn new(map: Array<MapData, u64>) -> Result<Self, MapError> {
         let number = map.get(&0, 0).map_err(MapError::reading(GENERATION))?;
         let mut generation = Self {
@@ -36,7 +37,8 @@ impl Generation {
         self.number
     }
 
-    /// Begins a change: the programs ignore the flow cache until it ends. Call it before the first write.
+    /// Begins a map update, during which the BPF programs ignore the flow cache. Call it before the
+    /// first write.
     ///
     /// Changes can be nested. Only the outermost change updates the counter.
     ///
@@ -50,7 +52,7 @@ impl Generation {
         Ok(())
     }
 
-    /// Ends a change.
+    /// Ends a map update. After the outermost update, the BPF programs use the flow cache again.
     pub(crate) fn end(&mut self) {
         self.depth = self.depth.saturating_sub(1);
         if self.depth == 0 {
@@ -74,11 +76,11 @@ impl fmt::Debug for Generation {
     }
 }
 
-/// A change that ends when this value is dropped.
+/// A guard for a map update, which keeps the flow cache off until it is dropped.
 pub(crate) struct Change<'a>(&'a mut Generation);
 
 impl<'a> Change<'a> {
-    /// Begins a change.
+    /// Begins a map update that lasts until the returned guard is dropped.
     ///
     /// # Errors
     /// See [`Generation::begin`].

@@ -63,7 +63,8 @@ fn growing(sizes: &mut MapSizes) -> [GrowingMap<'_>; 7] {
     ]
 }
 
-/// Returns the sizes at the start of a process. Pinned maps keep their size if it is within `limits`.
+/// Returns the map sizes with which a process starts. Pinned maps keep their size if it is within
+/// `limits`.
 pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, DatapathError> {
     let current_directory = upgrade::directory(pins);
     let older_versions = upgrade::older(pins)?;
@@ -172,14 +173,15 @@ pub(crate) fn copy<K: Pod + Default, V: Pod + Default>(
     .map_err(|source| MapError::reading(name)(source.into()))
 }
 
-/// Gives filled maps the names of their predecessors. The call can be repeated.
+/// Renames the pins of the filled larger maps, so that they replace the old maps. The call can be
+/// repeated.
 pub(crate) fn replace_pins(maps: &Path, names: &[&str]) -> Result<(), DatapathError> {
     names
         .iter()
         .try_for_each(|name| upgrade::rename(&next_pin(maps, name), &maps.join(name)))
 }
 
-/// Deletes the maps of a growth that was not completed.
+/// Deletes the larger maps that an interrupted resize has left behind.
 pub(crate) fn remove_unfinished(maps: &Path) -> Result<(), DatapathError> {
     let specs = map_specs::all(&MapSizes::default());
     specs

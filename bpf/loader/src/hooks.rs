@@ -105,7 +105,7 @@ pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] = [
 pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] =
     [InterfaceProgram::ingress("fault_release")];
 
-/// Program for the network namespace of the proxy, and its map.
+/// The names of the BPF program that steers connections to the proxy's listener, and of its map.
 const LISTENER_PROGRAM: &str = "to_listener";
 const LISTENER_MAP: &str = "PROXY_LISTENER";
 
@@ -373,7 +373,8 @@ pub(crate) fn refresh(
     Ok(())
 }
 
-/// Replaces a program that is attached. Returns false if there is none.
+/// Replaces an attached tc program with the newly loaded version. Returns false if the program is
+/// not attached.
 pub(crate) fn refresh_classifier(
     object: &mut Ebpf,
     program: InterfaceProgram,
@@ -453,7 +454,8 @@ fn attach_classifier(
         // No program of other software may come between the raw IP programs, where packets have an Ethernet header.
         let comes_first = position(program) < 0 || RAW_IP_PROGRAMS.contains(&program);
 
-        // The kernel refuses a place next to a program that the interface does not have.
+        // The kernel refuses to insert a link relative to a program that is not attached to the
+        // interface.
         let id = match relative_places
             .into_iter()
             .find_map(|place| attach(place).ok())
@@ -663,7 +665,8 @@ pub(crate) fn existing_interface(directory: &Path) -> Option<String> {
     (current_index == index).then_some(name)
 }
 
-/// Whether the directory has a link or a filter marker of the program.
+/// Whether a program is attached, according to the pins for tcx links and clsact filters in
+/// `directory`.
 pub(crate) fn is_attached(program: InterfaceProgram, directory: &Path) -> bool {
     directory.join(program.name).exists() || clsact::marker(directory, program.name).exists()
 }

@@ -19,7 +19,8 @@ use crate::typed_map::{Entries, KernelMap};
 pub(crate) struct Ipcache {
     lines: MmapArray<IpcacheLine>,
     rest: KernelMap<Address, IpcacheEntry>,
-    /// Number of addresses in both maps. The limit is the number of buckets.
+    /// The total number of addresses in `IPCACHE` and `IPCACHE_REST`. It is limited to the number
+    /// of buckets.
     len: u32,
 }
 

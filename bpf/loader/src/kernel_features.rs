@@ -13,7 +13,7 @@ use crate::error::DatapathError;
 /// The oldest kernel version that is tested. A kernel is never rejected for its version number,
 /// because distributions backport BPF features: RHEL 9, for example, reports version 5.14.
 pub(crate) const OLDEST_TESTED: (u32, u32) = (6, 1);
-/// Every network namespace has this interface.
+/// The name of the loopback interface, which exists in every network namespace.
 const LOOPBACK: &str = "lo";
 
 /// A kernel feature that the datapath uses.
@@ -23,7 +23,7 @@ pub enum Feature {
     TcxLinks,
     /// Socket programs can choose the error that the application gets (Linux 5.18).
     SocketErrors,
-    /// `BPF_MAP_TYPE_RINGBUF`.
+    /// The kernel supports BPF ring buffers (`BPF_MAP_TYPE_RINGBUF`).
     RingBuffer,
 }
 

@@ -73,7 +73,7 @@ impl DatapathMaps {
         self.node_addresses.get(address)
     }
 
-    /// Returns another node of the mesh.
+    /// Looks up another node of the mesh by its node number.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.

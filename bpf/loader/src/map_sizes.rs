@@ -16,51 +16,59 @@ use crate::map_specs::{self, MapSpec};
 /// `affinity` and `sockets` start smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSizes {
-    /// Addresses of all pods and nodes of the mesh. 64 bytes each.
+    /// The maximum number of pod and node addresses in the mesh. Each entry takes 64 bytes.
     pub ipcache: u32,
-    /// CIDRs of all clusters, and CIDRs in policies. Pods with different rules count separately.
+    /// The maximum number of cluster CIDRs and policy CIDRs. The CIDRs of pods with different rules
+    /// count separately.
     pub cidrs: u32,
-    /// Pods of this node.
+    /// The maximum number of pods on this node.
     pub endpoints: u32,
-    /// Policy rules.
+    /// The maximum number of policy rules.
     pub policy: u32,
     /// The number of nodes in the mesh, plus one. Each entry takes 24 bytes.
     pub nodes: u32,
-    /// Service ports.
+    /// The maximum number of service ports.
     pub services: u32,
-    /// Backends of all services, and free entries between them. 24 bytes each.
+    /// The maximum number of backends of all services, including the free entries between them.
+    /// Each entry takes 24 bytes.
     pub backends: u32,
-    /// Parts of Maglev lookup tables, with 32 slots each. 64 bytes each.
+    /// The maximum number of parts of Maglev lookup tables. Each part holds 32 table slots and
+    /// takes 64 bytes.
     ///
     /// Services with weights or with session affinity need a lookup table. With 3 backends it has 16 parts.
     pub tables: u32,
-    /// Client ranges of services (`loadBalancerSourceRanges`).
+    /// The maximum number of client CIDRs of services (`loadBalancerSourceRanges`).
     pub sources: u32,
-    /// Clients with session affinity. A full map evicts the client that was inactive for the longest time.
-    /// About 110 bytes each.
+    /// The maximum number of clients with session affinity. A full map evicts the client that was
+    /// inactive for the longest time. Each entry takes about 110 bytes.
     pub affinity: u32,
-    /// Connections of this node's pods, and of external clients of services. 72 bytes each.
+    /// The maximum number of connections of this node's pods and of external clients of services.
+    /// Each entry takes 72 bytes.
     ///
     /// Connections are hashed into groups of sixteen slots. A full group evicts the connection that
     /// expires first, which favors evicting closed and unanswered connections.
     pub connections: u32,
-    /// Fragmented datagrams in transit. A full map evicts the oldest. About 110 bytes each.
+    /// The maximum number of fragmented datagrams in transit. A full map evicts the oldest
+    /// datagram. Each entry takes about 110 bytes.
     pub fragments: u32,
-    /// Masqueraded connections, with two entries each. About 140 bytes each.
+    /// The maximum number of masquerading entries, of about 140 bytes each. A connection needs two
+    /// entries.
     ///
     /// An eighth of the map stays free. Closed connections are evicted for new connections, but
     /// established connections never are.
     pub masquerade: u32,
-    /// Service connections that no socket program translated, including connections from external
-    /// clients. Entry size and eviction are the same as for `masquerade`.
+    /// The maximum number of entries for service connections that no socket program translated,
+    /// including connections from external clients. Entry size and eviction are the same as for
+    /// `masquerade`.
     pub service_flows: u32,
-    /// Connected sockets whose slot in the `CONNECTED` map is taken. About 110 bytes each.
+    /// The maximum number of connected sockets that overflow the `CONNECTED` array because another
+    /// socket uses their index. Each entry takes about 110 bytes.
     ///
     /// A full map evicts the least recently used socket. `getpeername` on that socket then returns
     /// the backend address instead of the service address.
     pub sockets: u32,
-    /// Backends of open, unconnected UDP sockets, with two entries each. A full map evicts the least recently used. About
-    /// 120 bytes each.
+    /// The maximum number of entries for the backends of open, unconnected UDP sockets. A backend
+    /// needs two entries of about 120 bytes each. A full map evicts the least recently used entry.
     pub udp_peers: u32,
     /// Size of the event ring buffer in bytes: a power of two, at least one page. An event has 72 bytes.
     pub events: u32,
@@ -113,9 +121,9 @@ pub enum InvalidSize {
 /// Estimated kernel memory of all maps, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapMemory {
-    /// Memory of empty maps.
+    /// The number of bytes that the maps take when they are empty.
     pub empty: u64,
-    /// Memory of full maps.
+    /// The number of bytes that the maps take when they are full.
     pub full: u64,
 }
 
@@ -181,7 +189,7 @@ impl MapSizes {
         self.ipcache.next_multiple_of(2)
     }
 
-    /// Number of groups in the connection table.
+    /// Returns the number of hash buckets (groups) in the connection table.
     pub(crate) const fn connection_groups(&self) -> u32 {
         let groups = self.connections.div_ceil(SLOTS_PER_CONNECTION_GROUP);
         if groups < ADJACENT_GROUPS {
@@ -191,7 +199,7 @@ impl MapSizes {
         }
     }
 
-    /// Number of slots in the connection table.
+    /// Returns the number of connections that the connection table can hold.
     pub(crate) const fn connection_slots(&self) -> u32 {
         self.connection_groups() * SLOTS_PER_CONNECTION_GROUP
     }

@@ -105,9 +105,9 @@ pub(crate) const PACING: &str = "PACING";
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct MapSpec {
     pub kind: MapType,
-    /// Bytes of a key.
+    /// The size of a key, in bytes.
     pub key_size: u32,
-    /// Bytes of a value.
+    /// The size of a value, in bytes.
     pub value_size: u32,
     pub max_entries: u32,
 }

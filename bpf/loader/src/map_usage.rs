@@ -30,7 +30,7 @@ pub struct MapUsage {
     is_masquerading: bool,
 }
 
-/// Number of entries in use of a map.
+/// The number of live entries in a BPF map, and the capacity of the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InUse {
     pub map: LruMap,
@@ -59,7 +59,8 @@ impl MapUsage {
         })
     }
 
-    /// Counts the entries in use. All other entries are closed or have expired, and are evicted first.
+    /// Counts the live entries in the maps that track connections. All other entries are closed or
+    /// have expired, and are evicted first.
     ///
     /// This reads the whole connection table, so the cost grows with the number of connections. The
     /// usage of `MASQUERADE` and `SERVICE_FLOWS` is derived from that table, because their entries

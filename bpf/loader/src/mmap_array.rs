@@ -36,7 +36,7 @@ unsafe impl<V: Pod + Send> Send for MmapArray<V> {}
 unsafe impl<V: Pod + Sync> Sync for MmapArray<V> {}
 
 impl<V: Pod> MmapArray<V> {
-    /// Size of an entry, also in the kernel.
+    /// The size of an array entry in bytes, which is the same in this process and in the kernel.
     const SIZE: usize = {
         assert!(
             size_of::<V>().is_multiple_of(8),
@@ -45,7 +45,7 @@ impl<V: Pod> MmapArray<V> {
         size_of::<V>()
     };
 
-    /// Maps the whole array.
+    /// Maps the whole BPF array into the memory of this process.
     ///
     /// # Errors
     /// [`MapError::Mmap`] if the kernel refuses the mapping.
@@ -100,7 +100,8 @@ impl<V: Pod> MmapArray<V> {
         Some(unsafe { self.memory.add(index).read_volatile() })
     }
 
-    /// A word of eight bytes in an entry; `None` if there is no such word.
+    /// Returns an eight-byte word of an array entry as an atomic, or `None` if an index is out of
+    /// range.
     fn atomic(&self, index: u32, word: usize) -> Option<&AtomicU64> {
         if index >= self.len || word >= Self::SIZE / size_of::<u64>() {
             return None;

@@ -4,7 +4,8 @@ use aya::EbpfLoader;
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::InjectedFault;
 
-// The ELF parser needs aligned bytes.
+// The object file with the BPF programs that nodes run. Its bytes are aligned, because the ELF
+// parser requires that.
 pub(crate) static RELEASED: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge.o"));
 #[cfg(feature = "trial")]

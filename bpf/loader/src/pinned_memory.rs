@@ -8,7 +8,8 @@ use aya::maps::MapData;
 
 use crate::upgrade::MAPS;
 
-/// Returns the bytes of all maps below `pins`, of all versions, as the kernel counts them.
+/// Returns the memory usage in bytes of all maps that any version has pinned below `pins`, as the
+/// kernel reports it.
 ///
 /// The open files of the agent do not show all maps: it closes arrays after it has mapped them into its memory.
 ///
@@ -20,7 +21,8 @@ pub fn pinned_memory(pins: &Path) -> io::Result<u64> {
         .sum()
 }
 
-/// Returns the bytes of the maps that any program has pinned in one folder.
+/// Returns the memory usage in bytes of the BPF maps that are pinned in one directory, whichever
+/// program has pinned them.
 ///
 /// # Errors
 /// If a map cannot be opened, or the kernel does not report its memory.

@@ -21,7 +21,7 @@ impl PrefilterMap {
         )?))
     }
 
-    /// Returns all keys, sorted.
+    /// Returns all source prefixes in the prefilter, sorted.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.

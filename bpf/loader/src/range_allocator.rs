@@ -12,13 +12,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Number of released ranges that are not reused yet.
+/// The number of most recently released ranges that are not reused, because a BPF program may still
+/// be reading them.
 const QUARANTINE: usize = 64;
 
 /// Best-fit allocator for the entries of an array.
 #[derive(Debug)]
 pub(crate) struct RangeAllocator {
-    /// Free ranges: length by first entry. Adjacent ranges are merged.
+    /// Maps the first index of each free range to its length. Adjacent ranges are merged.
     free: BTreeMap<u32, u32>,
     /// Free ranges as (length, first entry), to find the smallest one that is large enough.
     by_len: BTreeSet<(u32, u32)>,
@@ -40,7 +41,8 @@ impl RangeAllocator {
         ranges
     }
 
-    /// Number of free entries, including released ones.
+    /// Returns the number of free array entries, including released entries that are not reused
+    /// yet.
     pub(crate) fn free_len(&self) -> u32 {
         self.free.values().sum::<u32>() + self.quarantine.iter().map(|(_, len)| len).sum::<u32>()
     }

@@ -30,17 +30,19 @@ pub struct Services<'a> {
 /// The maps of services and the allocators for their arrays.
 pub(crate) struct ServiceMaps {
     services: KernelMap<ServiceKey, ServiceEntry>,
-    /// False if `services` is certainly empty, which saves lookups.
+    /// Whether the `SERVICES` map may have entries. If it is known to be empty, lookups are
+    /// skipped.
     has_services: bool,
     backends: MmapArray<Backend>,
     tables: MmapArray<SlotGroup>,
-    /// Allocates the entries of `backends`.
+    /// Allocates ranges of the `BACKENDS` array.
     backend_ranges: RangeAllocator,
-    /// Allocates the entries of `tables`.
+    /// Allocates ranges of the `MAGLEV` array.
     table_ranges: RangeAllocator,
 }
 
-/// New entries whose backends and lookup tables are already in the arrays.
+/// New entries for the `SERVICES` map, whose backends and lookup tables are already in the
+/// `BACKENDS` and `MAGLEV` arrays.
 #[derive(Default)]
 struct Prepared {
     keys: Vec<ServiceKey>,
@@ -48,7 +50,8 @@ struct Prepared {
 }
 
 impl ServiceMaps {
-    /// Finds out which ranges are in use. Returns `None` if the ranges of two services overlap.
+    /// Determines which ranges of the backend and Maglev arrays existing services use. Returns
+    /// `None` if the ranges of two services overlap.
     pub(crate) fn new(
         services: KernelMap<ServiceKey, ServiceEntry>,
         backends: MmapArray<Backend>,
@@ -74,7 +77,7 @@ impl ServiceMaps {
         Ok(is_consistent.then_some(maps))
     }
 
-    /// Number of entries in use of `backends` and `tables`.
+    /// Returns the number of used entries in the `BACKENDS` and `MAGLEV` arrays.
     pub(crate) fn used(&self) -> (u32, u32) {
         let backends = self.backends.len() - self.backend_ranges.free_len();
         (backends, self.tables.len() - self.table_ranges.free_len())
@@ -113,7 +116,8 @@ impl ServiceMaps {
             size: self.tables.len(),
         };
 
-        // With session affinity, backends keep their positions across updates.
+        // With session affinity, each backend keeps its index in the service's backend list across
+        // updates.
         let old_positions = if settings.affinity_seconds > 0 {
             self.positions(&key)?
         } else {
@@ -182,7 +186,8 @@ impl ServiceMaps {
         Ok(())
     }
 
-    /// The backends of a service by position, including free positions. Empty if the service does not exist.
+    /// Returns the backends of a service in array order, including unused entries. The list is
+    /// empty if the service does not exist.
     fn positions(&self, key: &ServiceKey) -> Result<Vec<Backend>, MapError> {
         let entry = self.services.get(key)?.unwrap_or_default();
         Ok(self
@@ -220,7 +225,8 @@ impl ServiceMaps {
         }
     }
 
-    /// Writes the prepared entries. After an error, the remaining services keep their old entries.
+    /// Writes the prepared entries to the `SERVICES` map. After an error, the remaining services
+    /// keep their old entries.
     fn write(&mut self, mut prepared: Prepared) -> Result<(), MapError> {
         let mut old_entries = Vec::new();
         if let Err(error) = self.read_replaced(&mut prepared, &mut old_entries) {
@@ -242,7 +248,8 @@ impl ServiceMaps {
         outcome
     }
 
-    /// Reads the entries that will be replaced, and copies their round-robin counters to the new ones.
+    /// Reads the service entries that will be replaced, and copies their round-robin counters to
+    /// the new entries.
     fn read_replaced(
         &self,
         prepared: &mut Prepared,

@@ -9,9 +9,10 @@ use object::{Object, ObjectSection, ObjectSymbol, RelocationTarget, SectionIndex
 
 use crate::object::RELEASED;
 
-/// The kernel allows 512 bytes. The rest is a reserve for other compilers, whose frames differ.
+/// The stack limit for a call chain. It is below the kernel's 512 bytes to leave a reserve for
+/// other compilers, whose frames differ.
 const BUDGET_BYTES: u32 = 448;
-/// `MAX_CALL_FRAMES`
+/// The maximum call depth that the verifier allows (`MAX_CALL_FRAMES`).
 const MAX_FRAMES: usize = 8;
 /// Linux 6.1 rounds each frame up to this size, also an empty one. Newer kernels round to 16.
 const FRAME_ALIGNMENT: u32 = 32;
@@ -61,7 +62,8 @@ impl Instruction {
     }
 }
 
-/// Returns the lowest byte of the stack that a function accesses, or takes the address of.
+/// Returns the stack frame size of a function in bytes, from the lowest stack offset that it
+/// accesses or takes the address of.
 fn frame_bytes(code: &[Instruction]) -> u32 {
     let mut copies_of_frame_pointer = BTreeSet::new();
     let mut lowest = 0;
@@ -114,7 +116,8 @@ fn functions(object: &[u8]) -> BTreeMap<Place, Function> {
         let calls = (first..)
             .zip(&code)
             .filter(|(_, call)| call.opcode == CALL && call.source == PSEUDO_CALL);
-        // A call counts from its symbol, or from itself if it has none.
+        // The offset of a call is relative to its relocation symbol, or to the call instruction if
+        // it has no symbol.
         let target = |(number, call): (i64, &Instruction)| {
             let (index, base) = match relocations
                 .get(&(number * 8).cast_unsigned())

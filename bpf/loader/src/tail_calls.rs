@@ -33,7 +33,7 @@ pub(crate) fn set_all(object: &mut Ebpf) -> Result<(), DatapathError> {
     Ok(())
 }
 
-/// Removes a step from the map.
+/// Removes a tail call target from the `STEPS` map.
 #[cfg(feature = "trial")]
 pub(crate) fn clear(object: &mut Ebpf, step: Step) -> Result<(), DatapathError> {
     let map = object.map_mut(STEPS).ok_or(DatapathError::Missing(STEPS))?;

@@ -35,7 +35,7 @@ pub struct Trial {
     pub prefilter: PrefilterMap,
 }
 
-/// Input of a program.
+/// The packet and metadata on which a test runs a BPF program.
 #[derive(Clone, Copy, Debug)]
 pub struct TrialPacket<'a> {
     /// The frame with its Ethernet header. The kernel needs at least 14 bytes.
@@ -53,7 +53,7 @@ pub struct TrialPacket<'a> {
 }
 
 impl<'a> TrialPacket<'a> {
-    /// A frame of the node itself at the loopback interface.
+    /// Creates a test packet that the node itself has sent on the loopback interface.
     pub fn new(frame: &'a [u8]) -> Self {
         Self {
             frame,
@@ -83,7 +83,7 @@ impl<'a> TrialPacket<'a> {
     }
 }
 
-/// Result of a program.
+/// The result of a test run of a BPF program.
 #[derive(Clone, Debug)]
 pub struct TrialResult {
     pub action: TrialAction,
@@ -125,7 +125,7 @@ const BENCHMARKS: [&str; 5] = [
     "lookup_random",
     "no_lookup",
 ];
-/// More than the size of the kernel's `struct __sk_buff`.
+/// The size of the context buffer in bytes. It exceeds the size of the kernel's `struct __sk_buff`.
 const CONTEXT_LEN: usize = 512;
 /// Maximum number of bytes that a program may add to a frame.
 const MAX_GROWTH: usize = 256;
@@ -244,7 +244,7 @@ impl Trial {
         })
     }
 
-    /// Removes a program for tail calls.
+    /// Removes a tail call target from the `STEPS` map.
     ///
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to write the map.

@@ -60,12 +60,13 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
     fn entries(&self) -> Result<BTreeMap<K, V>, MapError>;
 }
 
-/// A hash or a trie of the kernel.
+/// A BPF hash map or LPM trie.
 #[derive(Debug)]
 pub(crate) struct KernelMap<K, V> {
     name: &'static str,
     size: u32,
-    /// In a trie, the kernel looks up the longest prefix and not the exact key.
+    /// Whether the map is an LPM trie, in which the kernel looks up the longest prefix instead of
+    /// the exact key.
     is_trie: bool,
     map: HashMap<MapData, K, V>,
 }

@@ -28,7 +28,7 @@ use crate::hooks::{create_directory, directories, remove_directory};
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{self, KEPT_ON_UPGRADE, MapSpec};
 
-/// Directory with the maps of a version.
+/// The name of the subdirectory in which each version pins its BPF maps.
 pub(crate) const MAPS: &str = "maps";
 /// The directory that lists the maps that upgrades keep, as empty subdirectories such as
 /// `CONNECTIONS-9`. All directories of a version other than `kept` and `maps` contain links.
@@ -43,7 +43,7 @@ pub(crate) struct PinnedVersion {
     pub(crate) directory: PathBuf,
 }
 
-/// Directory with the pins of this version.
+/// Returns the directory in which this version pins its BPF maps and links.
 pub(crate) fn directory(pins: &Path) -> PathBuf {
     pins.join(format!("v{SCHEMA}"))
 }
