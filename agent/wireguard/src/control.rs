@@ -30,7 +30,7 @@ const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(2));
 pub enum Request {
     /// Replaces the device. The request carries a TUN interface and a UDP socket, both non-blocking.
     Start {
-        /// Index of the interface.
+        /// The index of the TUN interface that is passed with the request.
         interface: u32,
         mtu: u16,
         key: PrivateKey,
@@ -54,7 +54,8 @@ pub struct Reply {
     pub error: Option<String>,
 }
 
-/// The socket in the folder that agent and process share.
+/// Returns the path of the control socket, in the directory that the agent shares with the
+/// WireGuard process.
 pub fn socket(folder: &Path) -> PathBuf {
     folder.join("control.sock")
 }

@@ -1,4 +1,4 @@
-//! The process from start to stop.
+//! Runs the userspace WireGuard process, which serves the agent's requests on the control socket.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -52,7 +52,7 @@ pub struct Args {
     pub log: LogArgs,
 }
 
-/// Runs until a signal, or until the interface is gone.
+/// Runs the WireGuard process until a signal stops it or its TUN interface is deleted.
 ///
 /// # Errors
 /// If it cannot listen in its directory.

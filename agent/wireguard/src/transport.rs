@@ -18,7 +18,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
 
-/// Packets that are read or sent together. Linux accepts 64 segments (`UDP_MAX_SEGMENTS`).
+/// The maximum number of packets that are read or sent in one batch. Linux accepts 64 segments
+/// (`UDP_MAX_SEGMENTS`).
 const BATCH_LEN: usize = 64;
 /// Maximum size of a batch of segments, which leaves room for headers within the IP size limit.
 const MAX_BYTES: usize = 65_400;
@@ -144,7 +145,8 @@ impl UdpSend for Udp {
                     .map(|(packet, destination)| (packet.len(), *destination)),
             ));
 
-            // Segments cannot be fragmented. So they fail if the path has a smaller MTU.
+            // The kernel cannot fragment UDP segments, so sending a batch fails if its segments
+            // exceed the path MTU.
             if batch.len() == 1 || self.send_segments(batch).await.is_err() {
                 for (packet, destination) in batch {
                     let _ = self.0.send_to(packet, destination).await;
