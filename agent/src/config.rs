@@ -114,7 +114,8 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// `None` if the agent does not install the CNI plugin.
+    /// Returns the directories for the CNI plugin and its configuration, or `None` if the agent
+    /// does not install the plugin.
     pub(crate) fn cni_dirs(&self) -> Option<CniDirs> {
         let plugins = self.cni_bin_dir.clone()?;
         let configuration = self.cni_conf_dir.clone()?;
@@ -137,7 +138,8 @@ pub struct Config {
     pub(crate) edge: EdgeArgs,
     pub(crate) status: StatusArgs,
     pub(crate) hubble: HubbleArgs,
-    /// `None` if the agent does not install the CNI plugin.
+    /// The directories for the CNI plugin and its configuration, or `None` if the agent does not
+    /// install the plugin.
     pub(crate) cni_dirs: Option<CniDirs>,
 }
 

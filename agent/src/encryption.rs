@@ -44,14 +44,15 @@ use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::repair_schedule::RepairSchedule;
 use crate::node::NodeContext;
 
-/// How often the device is read and compared while nothing happens.
+/// How often the WireGuard device is compared with its desired state while no input changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the device is read while a handshake is expected. A node with a new key has no traffic
 /// until its handshake is seen.
 const FAST_INTERVAL: Duration = Duration::from_millis(40);
 /// How long fast polling lasts after another agent asks about a key, or the local key changes.
 const FAST_POLLING_TIME: Duration = Duration::from_secs(4);
-/// The pause after a step, as a multiple of its duration. This limits CPU use if many nodes change.
+/// The pause after each WireGuard update, as a multiple of the update's duration. This limits CPU
+/// use if many nodes change.
 const PAUSE_FACTOR: u32 = 3;
 /// The maximum number of nodes in [`EncryptionReport::key_waits_for`].
 const MAX_REPORTED_NODES: usize = 5;
@@ -137,7 +138,7 @@ pub(crate) struct Encryptor {
     routes: TunnelRoutes,
     peers: Peers,
     checks: KeyChecks,
-    /// Set while the next key is published.
+    /// The key rotation in progress. It is set while the node's next public key is published.
     rotation: Option<Rotation>,
     /// The last result of the health probes that this task has seen.
     reachability: Arc<Reachability>,
@@ -221,7 +222,7 @@ impl Encryptor {
         }
     }
 
-    /// Returns when the next step is due if no input changes before then.
+    /// Returns when the next WireGuard update is due if no input changes before then.
     fn next_step_time(&self, now: Instant) -> Instant {
         let mut due = now + IDLE_INTERVAL;
         let next_attempt = if self.device.is_some() {
@@ -253,7 +254,8 @@ impl Encryptor {
         due
     }
 
-    /// Answers other agents until the next step is due, which is not before `earliest`.
+    /// Answers other agents' questions about public keys until the next WireGuard update is due,
+    /// which is not before `earliest`.
     async fn wait(&mut self, plan: &EncryptionPlan, earliest: Instant) {
         let now = Instant::now();
         let mut due = self.next_step_time(now);
@@ -293,8 +295,8 @@ impl Encryptor {
         }
     }
 
-    /// Whether a node has become unreachable since the last call, while a process runs WireGuard. The next step finds out whether
-    /// that process hangs.
+    /// Returns whether a node has become unreachable since the last call while WireGuard runs in
+    /// user space. The next WireGuard update checks whether the userspace process hangs.
     fn suspects_hanging_process(&mut self) -> bool {
         let current = Arc::clone(&self.inputs.health.borrow().reachability);
         let previous = std::mem::replace(&mut self.reachability, current);

@@ -110,7 +110,7 @@ pub(crate) struct Health {
 
 /// Probes that are due within this time are sent together.
 const TICK: Duration = Duration::from_millis(10);
-/// Wake-up interval without targets.
+/// How often the prober wakes up while it has no nodes to probe.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often round-trip times are published.
 const PATHS_INTERVAL: Duration = Duration::from_millis(500);
@@ -152,7 +152,7 @@ pub(crate) struct HealthProber {
     /// Probed nodes by health address and by router address.
     nodes: BTreeMap<IpAddr, NodeRef>,
     targets: watch::Receiver<Targets>,
-    /// The targets that the prober has. `None` until they are set.
+    /// The nodes that are currently probed, or `None` until the first list of nodes arrives.
     probed: Option<Targets>,
     health: watch::Sender<Health>,
     inquiries: InquiryChannel,
@@ -213,7 +213,7 @@ impl HealthProber {
         Ok((task, results))
     }
 
-    /// Probes until `stop`.
+    /// Sends health probes to other nodes until `stop` is cancelled.
     ///
     /// # Errors
     /// If the socket fails.

@@ -1,4 +1,5 @@
-//! Linux, apart from BPF: interfaces, routes, kernel parameters, namespaces and files.
+//! Manages the Linux host apart from BPF: interfaces, routes, kernel parameters, namespaces and
+//! files.
 
 pub(crate) mod files;
 pub(crate) mod firewall;

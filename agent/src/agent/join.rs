@@ -18,10 +18,10 @@ use crate::host::pod_cidr::PodCidr;
 use crate::host::pod_network::PodNetwork;
 use crate::store::apiservers;
 
-/// Longest wait for the record of a new node.
+/// How long the agent of a new node waits for the node's record to appear in the store.
 const NODE_RECORD_TIMEOUT: Duration = Duration::from_mins(2);
 const NODE_RECORD_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the wait is logged.
+/// How often the agent logs that it is still waiting for its node record.
 const NODE_RECORD_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the network of this node's pods. Only a new node has to wait for the store.
@@ -55,7 +55,7 @@ pub(super) async fn join_cluster(
     }
 }
 
-/// Returns the network of a node behind another CNI.
+/// Returns the pod network of a node in CNI chaining mode, where another CNI assigns the pod IPs.
 fn chained_network(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNetwork> {
     if state.pod_cidr()?.is_some() {
         bail!(

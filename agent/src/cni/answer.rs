@@ -91,7 +91,7 @@ impl std::fmt::Display for CniError {
 /// The response to a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// Commands without output.
+    /// The command succeeded and has no output.
     Done,
     /// Supported versions, for VERSION.
     Versions(&'static [&'static str]),
@@ -109,7 +109,7 @@ pub(super) struct Attached {
     pub(super) interface: String,
     pub(super) pod_mac: Mac,
     pub(super) namespace: PathBuf,
-    /// Each address with its gateway.
+    /// The pod IPs, each paired with its default gateway.
     pub(super) addresses: Vec<(IpAddr, IpAddr)>,
 }
 

@@ -1,4 +1,4 @@
-//! ADD and CHECK.
+//! Implements the CNI commands ADD and CHECK, which create and verify a pod's network interface.
 
 use std::net::IpAddr;
 

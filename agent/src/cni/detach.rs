@@ -1,4 +1,4 @@
-//! DEL and GC.
+//! Implements the CNI commands DEL and GC, which remove pod interfaces and their endpoints.
 
 use std::collections::BTreeSet;
 

@@ -63,7 +63,8 @@ pub(crate) fn start(node: &mut NodeContext<'_>, dirs: Option<CniDirs>, view: Nod
 }
 
 impl CniDirs {
-    /// Installs both files when the datapath is ready for pods, and installs them again if they are gone.
+    /// Installs the CNI plugin and its configuration when the datapath is ready for pods, and
+    /// reinstalls them if they are removed.
     ///
     /// # Errors
     /// If a file cannot be written.

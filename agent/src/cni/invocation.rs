@@ -30,7 +30,7 @@ pub(super) struct Target {
     pub(super) attachment: Attachment,
     /// File of the container's network namespace.
     pub(super) namespace: PathBuf,
-    /// Empty if the container runtime does not pass it.
+    /// The pod UID, or an empty string if the container runtime does not pass a UID.
     pub(super) pod_uid: String,
 }
 
@@ -239,7 +239,8 @@ fn invalid_variable(name: &str, given: Option<&str>, expected_format: &str) -> C
     CniError::new(Code::InvalidEnvironment, message).with_details(format!("use {expected_format}"))
 }
 
-/// CNI specification 1.1.0, section 2, "Parameters".
+/// Returns whether a string is a valid container ID (CNI specification 1.1.0, section 2,
+/// "Parameters").
 fn is_container_id(id: &str) -> bool {
     id.starts_with(|first: char| first.is_ascii_alphanumeric())
         && id
@@ -247,7 +248,8 @@ fn is_container_id(id: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
-/// Same rules as `dev_valid_name` in the kernel.
+/// Returns whether a string is a valid interface name, by the same rules as `dev_valid_name` in the
+/// kernel.
 fn is_interface(name: &str) -> bool {
     name.len() <= MAX_INTERFACE_LEN
         && !matches!(name, "" | "." | "..")

@@ -65,7 +65,8 @@ enum PendingRequest {
         attachment: Attachment,
         reply: Reply<()>,
     },
-    /// Waits for the pass that deletes the endpoint from the maps.
+    /// A deletion request that waits until the reconciler has removed the endpoint from the BPF
+    /// maps.
     Delete { reply: Reply<()> },
 }
 
@@ -131,7 +132,9 @@ impl Endpoints {
         block_in_place(|| self.table.follow_store(mesh));
     }
 
-    /// Returns the epoch that other nodes must have confirmed for each activated endpoint, by the index of its interface.
+    /// Returns, by interface index, the epoch that other nodes must confirm before they exchange
+    /// packets with each activated endpoint. An epoch is a counter by which nodes confirm that they
+    /// have seen the withdrawal of old pod IPs.
     pub(crate) fn required_epochs(&self) -> BTreeMap<u32, u64> {
         let epochs = self.iter().filter_map(|record| {
             let interface = *self.interfaces.get(&record.attachment)?;
@@ -143,7 +146,8 @@ impl Endpoints {
         epochs.collect()
     }
 
-    /// Returns the epoch that the cluster has to reach for the addresses of former pods.
+    /// Returns the value that the cluster's epoch counter must reach, so that nodes can confirm the
+    /// withdrawal of all former pod IPs.
     pub(crate) fn wanted_epoch(&self) -> u64 {
         self.table.history().wanted_epoch()
     }

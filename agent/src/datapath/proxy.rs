@@ -40,7 +40,8 @@ const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
 /// If heartbeats have resumed, the unresponsive proxy has this long to notice its successor and to
 /// drain its connections.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
-/// How long a relabelled pod stays in the file when further pods follow. The proxy reads the file ten times a second.
+/// How long a pod stays in the file of relabelled pods when further pods are relabelled. The proxy
+/// reads the file ten times a second.
 const RELABELLING_MEMORY: Duration = Duration::from_secs(2);
 
 /// The reconciler's side of the proxy.
@@ -53,7 +54,8 @@ pub(crate) struct ProxyKeeper {
     is_namespace_new: bool,
     /// The rules in the proxy's rules file, or `None` until the file is written.
     rules: Option<Arc<ProxyRules>>,
-    /// See [`Settings::are_in_maps`].
+    /// Whether the BPF maps contain the rules that were published to the proxy. See
+    /// [`Settings::are_in_maps`].
     are_in_maps: bool,
     /// The [`Settings::pod_interfaces`] in the file.
     pod_interfaces: BTreeMap<IpAddr, u32>,

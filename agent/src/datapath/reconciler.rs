@@ -62,9 +62,9 @@ use crate::host::routes::{Route, RouteTable};
 use crate::node::plan::{EpochReport, NodePlan, TargetAddresses, Targets};
 use crate::store::feeds::{PREFIXES, StoreEvent};
 
-/// Store events per batch.
+/// The maximum number of store events that the reconciler handles in one batch.
 const BATCH_LEN: usize = 4096;
-/// Longest pause between two passes while events arrive.
+/// The longest pause between two reconciliations while store events keep arriving.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// A pass that computes more than single entries is followed by a pause of this many times its duration, up to [`BATCH_PAUSE`].
 const BATCH_FACTOR: u32 = 9;
@@ -106,9 +106,9 @@ pub(crate) struct Reconciler {
     failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The services without backends, for the metrics.
     without_backends: Arc<BTreeSet<NamespacedName>>,
-    /// Whether any input has changed since the last pass.
+    /// Whether any input of the reconciler has changed since the last reconciliation.
     is_dirty: bool,
-    /// End of the pause after the last pass.
+    /// The time at which the pause after the last reconciliation ends.
     next_pass: Instant,
     /// A backend, an address or a node went away since the last check of the sockets.
     are_sockets_stale: bool,
@@ -140,7 +140,7 @@ pub(crate) struct Inputs {
     /// Results of the probes.
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) network_changes: Notifications,
-    /// `None` until the namespaces were inspected once.
+    /// The network namespaces of the pods, or `None` until they have been inspected once.
     pub(crate) pod_namespaces: watch::Receiver<Option<PodNamespaces>>,
     pub(crate) announced: watch::Receiver<AddressStatus>,
     pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
@@ -452,7 +452,8 @@ impl Reconciler {
         next_cidr
     }
 
-    /// Follows a changed `PodCIDR` when the last pod is gone. Until then, pods have addresses from the old one.
+    /// Switches to the node's new pod CIDR when the last pod is gone. Until then, pods have
+    /// addresses from the old pod CIDR.
     ///
     /// # Errors
     /// [`NetworkChanged::PodCidr`] if the node must be set up again with the new pod CIDR.
@@ -483,7 +484,8 @@ impl Reconciler {
         }
     }
 
-    /// Takes over the results of the probes. Returns whether a pass is urgent.
+    /// Applies the latest health probe results. Returns whether the BPF maps must be reconciled
+    /// immediately.
     fn update_health(&mut self) -> bool {
         let health = self.inputs.health.borrow_and_update();
         let has_settled = health.settled && self.progress.probes_settled();
@@ -704,7 +706,8 @@ impl Reconciler {
 
     /// Reports the epochs that the maps reflect after a successful pass.
     fn report_epochs(&self) {
-        // An epoch comes in one feed, but stands for the records of all feeds.
+        // An epoch (the counter by which nodes confirm address withdrawals) arrives on one store
+        // watch, but covers the records of all watches.
         if !self.progress.follows_store() {
             return;
         }

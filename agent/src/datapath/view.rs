@@ -61,7 +61,7 @@ pub(crate) struct SyncStatus {
     pub(crate) synced_clusters: Arc<[ClusterName]>,
     /// Number of endpoints in the maps.
     pub(crate) endpoints: u32,
-    /// Whether the last pass wrote everything.
+    /// Whether all writes of the last reconciliation succeeded.
     pub(crate) is_written: bool,
     /// [`Mesh::takes_pods`](landbridge_agent_mesh::Mesh::takes_pods), as the maps reflect it. `None` before the first pass.
     pub(crate) takes_pods: Option<bool>,
@@ -412,7 +412,8 @@ impl NodeView {
             .await
     }
 
-    /// Returns the drains that the maps reflect; `None` while a pass is due.
+    /// Returns the drains that are applied in the BPF maps, or `None` while a reconciliation is
+    /// pending.
     pub(crate) async fn applied_drains(
         &self,
     ) -> Result<Option<BTreeMap<ClusterName, AppliedDrains>>, QueryError> {

@@ -58,7 +58,7 @@ pub(crate) struct DatapathWriter {
     refused_routes: RouteTable,
     /// When the identity of each recently relabelled address changed.
     relabelled: BTreeMap<Address, Instant>,
-    /// Map writes that failed in the last pass.
+    /// The number of BPF map writes that failed in the last reconciliation.
     failed_writes: usize,
     /// Whether the last pass blocked plaintext packets to all nodes that require encryption.
     is_guarded: bool,

@@ -30,10 +30,11 @@ struct PrefilterState {
 
 struct PrefilterWriter {
     map: PrefilterMap,
-    /// `None` before the store is read. Until then the map stays as it is.
+    /// The desired XDP prefilter, or `None` before the store is read. Until then, the BPF map stays
+    /// unchanged.
     desired: watch::Receiver<Option<Prefilter>>,
     state: watch::Sender<PrefilterState>,
-    /// The sorted keys of the map. `None` if they have to be read.
+    /// The sorted keys of the prefilter map, or `None` if they must be read from the kernel.
     actual: Option<Vec<PrefilterKey>>,
 }
 

@@ -165,10 +165,11 @@ fn port_advice() -> String {
     )
 }
 
-/// Takes over or creates the device, and starts the process if nothing else has.
+/// Takes over or creates the WireGuard device. For a userspace device, it starts
+/// `landbridge-wireguard` unless that is already running.
 pub(super) struct DeviceOpener {
     settings: DeviceSettings,
-    /// The processes that this agent has started.
+    /// The `landbridge-wireguard` processes that this agent has started.
     children: Vec<Child>,
 }
 

@@ -29,7 +29,8 @@ pub(super) enum Message {
 pub(super) struct KeyChecks(Option<UdpSocket>);
 
 impl KeyChecks {
-    /// Opens the socket, unless it is open.
+    /// Opens the socket on which agents ask each other about WireGuard keys, unless it is already
+    /// open.
     pub(super) fn open(&mut self) -> io::Result<()> {
         if self.0.is_none() {
             let socket = udp_socket(KEY_CHECK_PORT)?;

@@ -1,4 +1,4 @@
-//! Limits the number of open streams.
+//! Limits the number of gRPC streams that clients of the flow APIs may have open.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ impl ClientLimit {
         Self(Arc::new(Semaphore::new(MAX_CLIENTS)))
     }
 
-    /// Admits a client until the result is dropped.
+    /// Admits a streaming client, which counts toward the client limit until the returned permit is
+    /// dropped.
     pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(

@@ -53,11 +53,11 @@ pub(crate) struct Flow {
     pub(crate) verdict: Verdict,
     /// The traffic direction, as seen from the local endpoint.
     pub(crate) direction: Direction,
-    /// Set if the verdict is [`Verdict::Dropped`].
+    /// Why the traffic was dropped. It is set if the verdict is [`Verdict::Dropped`].
     pub(crate) drop_reason: Option<Reason>,
-    /// `None` if the application of a socket is unknown.
+    /// The source of the flow, or `None` for a socket event whose application is unknown.
     pub(crate) source: Option<FlowEndpoint>,
-    /// `None` if the called service has no backend.
+    /// The destination of the flow, or `None` if the called service has no backend.
     pub(crate) destination: Option<FlowEndpoint>,
     /// IP protocol number.
     pub(crate) protocol: u8,
@@ -91,7 +91,7 @@ pub(crate) struct ConnectionEnds {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(crate) struct PacketDetails {
     pub(crate) kind: EventKind,
-    /// Set if the event is a trace.
+    /// The point in the datapath where the packet was observed. It is set for trace events.
     pub(crate) trace_point: Option<TracePoint>,
     /// Flags of the TCP header, 0 for other protocols.
     pub(crate) tcp_flags: u8,
@@ -123,7 +123,7 @@ pub(crate) struct SocketDetails {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(crate) struct FlowEndpoint {
     pub(crate) address: IpAddr,
-    /// 0 for protocols without ports.
+    /// The port number, or 0 for protocols without ports.
     pub(crate) port: u16,
     /// Security identity, 0 if unknown.
     pub(crate) identity: u32,

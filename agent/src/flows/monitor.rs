@@ -32,11 +32,12 @@ use crate::flows::ring::{FLOW_BYTES, FlowRing};
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the programs write events after the agent has crashed.
 const LEASE: Duration = Duration::from_secs(5);
-/// How often the lease is renewed.
+/// How often the agent renews the lease that lets the BPF programs write events.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of events whose names are resolved in one query.
 const BATCH_LEN: usize = 4096;
-/// Batches per interval, so that a flood of events does not occupy the thread.
+/// The maximum number of event batches per read interval, so that a flood of events does not occupy
+/// the thread.
 const MAX_BATCHES: usize = 8;
 
 /// The flows for `landbridge-agent monitor`, with or without Hubble. They are kept only while a client follows them.
@@ -50,11 +51,12 @@ pub(crate) struct Monitor {
     events: Events,
     resolver: FlowResolver,
     live: LiveFlows,
-    /// `None` if Hubble is off.
+    /// The recorder that stores flows and updates the Hubble metrics, or `None` if Hubble is
+    /// disabled.
     recorder: Option<FlowRecorder>,
     /// In audit mode, policy verdicts are counted even without a client.
     policy_audit_mode: bool,
-    /// Limit of events per CPU.
+    /// The maximum number of events per second that the BPF programs may write on each CPU.
     events_per_second: NonZeroU32,
     audited: watch::Sender<u64>,
     /// The events that the programs write, and when that was last renewed.
@@ -73,7 +75,7 @@ struct EnabledEvents {
 
 impl LiveFlows {
     fn new() -> Self {
-        // Room for all flows of one interval.
+        // Each ring buffer has room for all flows of one read interval.
         let ring = || watch::Sender::new(FlowRing::new(MAX_BATCHES * BATCH_LEN * FLOW_BYTES));
         Self {
             without_arrivals: ring(),

@@ -12,7 +12,8 @@ use tokio::task::yield_now;
 use super::ring::{CHUNK_LEN, Entry, FlowRing};
 use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
 
-/// The maximum number of distinct connections. The reconciler checks them all between two passes.
+/// The maximum number of distinct connections in a policy preview. The reconciler checks them all
+/// between two updates of the BPF maps.
 const MAX_CONNECTIONS: usize = 8192;
 
 /// Connections that differ only in the port of the client.

@@ -11,7 +11,7 @@ use tokio::task::yield_now;
 use super::ring::{CHUNK_LEN, Entry, FlowRing};
 use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
 
-/// How far back the search goes.
+/// How far back in time the recent flows are searched for dropped packets.
 const PERIOD: Duration = Duration::from_mins(5);
 
 /// Returns the packets like `packet` that this node has dropped recently; `None` if there are none.

@@ -25,7 +25,7 @@ const OVERHEAD: usize = 40;
 pub(crate) const FLOW_BYTES: usize = size_of::<Flow>() + OVERHEAD;
 
 const MINUTE: Duration = Duration::from_mins(1);
-/// How long overwritten flows are counted.
+/// The number of minutes for which the counts of overwritten flows are kept.
 const MAX_MINUTES: usize = 24 * 60;
 /// How long a namespace is listed after its last flow, as in Hubble.
 const NAMESPACE_LIFETIME: Duration = Duration::from_hours(1);
@@ -52,7 +52,8 @@ pub(crate) struct LostEvents {
 #[derive(Debug)]
 pub(crate) struct FlowRing {
     entries: VecDeque<Entry>,
-    /// Position of the oldest entry. Positions count from the start of the agent.
+    /// The position of the oldest entry in the flow buffer. A position is a sequence number that
+    /// counts entries since the agent started.
     first: u64,
     bytes: usize,
     max_bytes: usize,
@@ -65,13 +66,14 @@ pub(crate) struct FlowRing {
     pub(crate) missed: Counter,
 }
 
-/// A part of the ring.
+/// The consecutive entries that one read of the flow buffer returns.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
-    /// Number of entries before this part that were overwritten.
+    /// The number of flow buffer entries before this chunk that were overwritten before they could
+    /// be read.
     pub(crate) missed: u64,
     pub(crate) entries: Vec<Entry>,
-    /// Position after this part.
+    /// The sequence number of the first flow buffer entry after this chunk.
     pub(crate) end: u64,
 }
 
@@ -79,7 +81,8 @@ impl FlowRing {
     /// Creates a ring that keeps at most `max_bytes` of flows.
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self {
-            // The kernel provides the memory when it is used.
+            // Reserving the full capacity is cheap, because the kernel allocates pages only when
+            // they are used.
             entries: VecDeque::with_capacity(max_bytes / FLOW_BYTES + 1),
             first: 0,
             bytes: 0,
@@ -123,7 +126,7 @@ impl FlowRing {
         self.append(Entry::Requests(Arc::new(counts)));
     }
 
-    /// Removes all entries, without resetting the positions.
+    /// Empties the flow buffer without resetting its sequence numbers.
     pub(crate) fn clear(&mut self) {
         self.first = self.end();
         self.bytes = 0;
@@ -153,12 +156,12 @@ impl FlowRing {
         }
     }
 
-    /// Position after the newest entry.
+    /// Returns the sequence number that the next entry in the flow buffer will get.
     pub(crate) fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// Position of the oldest entry.
+    /// Returns the sequence number of the oldest entry in the flow buffer.
     pub(crate) const fn first(&self) -> u64 {
         self.first
     }

@@ -36,7 +36,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const READ_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest expected delay between the timestamp of a flow and its arrival in the ring.
 const DELAY: Duration = Duration::from_millis(250);
-/// How far back clients can ask.
+/// The longest period of past traffic statistics that a client can request.
 const MAX_HISTORY: Duration = Duration::from_mins(1);
 /// [`MAX_HISTORY`] as a number of intervals.
 const MAX_INTERVALS: usize = 30;
@@ -47,7 +47,7 @@ const QUEUE_LEN: usize = 8;
 /// The number of clients that can queue for their first response.
 const WAITING_LEN: usize = 8;
 
-/// A client that wants the traffic.
+/// A client that subscribes to the traffic statistics between workloads.
 struct Subscriber {
     /// The time span that the first response covers.
     history: Duration,
@@ -74,7 +74,7 @@ pub(crate) struct TrafficReader {
 }
 
 struct CurrentInterval {
-    /// Position in the ring.
+    /// The sequence number of the next flow buffer entry to count.
     position: u64,
     end: SystemTime,
     counter: TrafficCounter,
@@ -145,7 +145,7 @@ impl TrafficReader {
             first: current.history(history),
             next: self.responses.subscribe(),
         };
-        // The client may have gone.
+        // A send error is ignored, because the client may have disconnected.
         drop(reply.send(subscription));
     }
 
@@ -238,7 +238,7 @@ impl CurrentInterval {
             self.past.pop_front();
         }
         self.end = start_of_interval(time) + INTERVAL;
-        // There may be no client any more.
+        // A send error is ignored, because all clients may have disconnected.
         drop(responses.send(response));
     }
 
@@ -339,7 +339,7 @@ fn filter_by_service(service: &str, response: &WatchResponse) -> WatchResponse {
     }
 }
 
-/// Returns the position of the first flow at or after `time`.
+/// Returns the sequence number of the first buffered flow at or after `time`.
 async fn position_of(ring: &watch::Receiver<FlowRing>, time: SystemTime) -> u64 {
     let mut position = ring.borrow().end();
     loop {

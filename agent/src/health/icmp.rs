@@ -29,13 +29,14 @@ const SECRET: Range<usize> = 8..16;
 const ECHO_LEN: usize = SECRET.end;
 /// The receive buffer size in bytes. It fits the longest notice, and longer packets are truncated.
 const PACKET_LEN: usize = 512;
-/// The header of a notice. The notice's text follows, zero-padded to an even length.
+/// The ICMP header of a notice, by which an agent tells other agents about a change. The notice's
+/// text follows, zero-padded to an even length.
 const NOTICE: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbnotice"),
 };
-/// The header of an inquiry or its answer. JSON follows, zero-padded to an even length. Older
-/// agents ignore these packets.
+/// The ICMP header of an inquiry (a question from outlier detection to a backend's node) or its
+/// answer. JSON follows, zero-padded to an even length. Older agents ignore these packets.
 const INQUIRY: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbinquir"),

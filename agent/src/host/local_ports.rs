@@ -57,7 +57,7 @@ fn has_conflict(local: &str, reserved: &str, ports: &Ports) -> bool {
     local.any(|port| !reserved.iter().any(|reserved| reserved.contains(&port)))
 }
 
-/// Parses `7` or `7-9`.
+/// Parses a single port such as `7`, or a port range such as `7-9`.
 fn parse(text: &str) -> Option<Ports> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     Some(first.parse().ok()?..=last.parse().ok()?)

@@ -87,7 +87,7 @@ pub(crate) enum InterfaceKind {
     /// A tunnel interface in external mode: each packet carries its tunnel metadata.
     Overlay {
         protocol: TunnelProtocol,
-        /// UDP port
+        /// The UDP port of the tunnel.
         port: u16,
     },
     Veth,

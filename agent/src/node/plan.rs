@@ -54,7 +54,9 @@ pub(crate) struct TargetAddresses {
     pub(crate) is_cilium: bool,
 }
 
-/// The epochs that this node has applied or requests, which other nodes need to lift their address fences.
+/// The epochs that this node has applied or requests. An epoch is a counter that confirms the
+/// withdrawal of old pod IPs. Other nodes need this confirmation to unblock traffic with reused pod
+/// IPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EpochReport {
     /// The record is empty before the first pass, and with an older apiserver that has no epochs.

@@ -16,7 +16,8 @@ use tonic::{Request, Response, Status};
 
 use crate::datapath::faults::{FaultClient, FaultError, WantedFault};
 
-/// Serves this node only, for administrators. An apiserver calls all nodes of its cluster.
+/// The gRPC service through which administrators inject faults on this node only. An apiserver
+/// calls it on all nodes of its cluster.
 pub(super) struct FaultService(pub(super) FaultClient);
 
 #[tonic::async_trait]

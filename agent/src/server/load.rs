@@ -35,9 +35,9 @@ use self::call::{CallResult, Target};
 use super::trace::check_node;
 use crate::datapath::view::{NameQuery, NodeView};
 
-/// The maximum number of concurrent runs.
+/// The maximum number of load tests that may run concurrently.
 const MAX_RUNS: usize = 4;
-/// The maximum number of concurrent calls across all runs.
+/// The maximum number of concurrent service calls across all load tests.
 const MAX_OPEN_CALLS: usize = 2000;
 /// Calls may use the file descriptor limit divided by this number. The agent keeps the rest.
 const SHARE_OF_FILES: u64 = 4;
@@ -139,7 +139,7 @@ impl Load for LoadService {
     }
 }
 
-/// A request whose values are valid.
+/// The validated settings of a load test.
 #[derive(Debug)]
 struct Settings {
     service: NamespacedName,

@@ -1,4 +1,4 @@
-//! Follows connections through this node, for `clusterctl why`.
+//! Traces how this node would handle a connection, for `clusterctl why`.
 //!
 //! ```text
 //! TraceService ─► NodeView ─► reconciler's task: the mesh, and the BPF maps as they are now

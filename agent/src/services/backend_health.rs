@@ -50,7 +50,7 @@ pub(crate) struct OutlierDetector {
     inquirer: Inquirer,
     /// When open connections are counted next, or `None` before the first count.
     next_count: Option<Instant>,
-    /// Whether the BPF map of allowances may have entries.
+    /// Whether the BPF map of backend ejections and connection limits may have entries.
     has_allowances: bool,
     /// Whether a drill had a fault at the last update.
     had_faults: bool,
@@ -86,7 +86,7 @@ impl OutlierDetector {
         }
     }
 
-    /// Runs until the future is dropped.
+    /// Runs outlier detection until the future is dropped.
     pub(crate) async fn run(mut self) -> ! {
         while !self.view.status().is_written {
             self.view.status_changed().await;
@@ -110,7 +110,8 @@ impl OutlierDetector {
                 }
             }
 
-            // On a busy node the next interval is due at once. The answers that have arrived must still count before it.
+            // On a busy node, the next detection interval is due at once. The answers that other
+            // nodes have sent about their backends must be applied first.
             if let Some(messages) = self.inquirer.receive().now_or_never() {
                 self.inquirer.handle(&mut self.outliers, messages).await;
             }
@@ -184,7 +185,8 @@ impl OutlierDetector {
             || self.outliers.pod_tag(&key.client).is_some()
     }
 
-    /// Returns the results that the BPF programs have counted since the last call.
+    /// Returns the connection successes and failures that the BPF programs have counted since the
+    /// last call.
     fn take_datapath_results(&mut self) -> Result<Results, MapError> {
         let stats = self.maps.take_stats()?;
         Ok(stats
@@ -227,7 +229,7 @@ impl OutlierDetector {
         Ok(())
     }
 
-    /// Passes the allowances to the BPF programs and to the proxy.
+    /// Passes the backend ejections and connection limits to the BPF programs and to the proxy.
     async fn write_allowances(
         &mut self,
         allowances: &BTreeMap<BackendKey, u32>,

@@ -35,13 +35,13 @@ use self::diagnosis::{Diagnosis, Socket, TCP, UDP};
 use crate::datapath::view::{NodeView, QueryError, ServiceConnection};
 use crate::host::network_namespace;
 
-/// Shortest pause between two checks.
+/// The shortest pause between two checks for sockets with a stale backend.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) struct SocketTerminator {
     connected: Arc<ConnectedSockets>,
     view: NodeView,
-    /// Each new value starts a check.
+    /// Each new value on this channel starts a check for sockets with a stale backend.
     checks: watch::Receiver<()>,
     /// Number of terminated sockets.
     terminated: watch::Sender<u64>,

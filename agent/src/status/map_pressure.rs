@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// Shortest pause between two counts of the entries that the programs write.
+/// The shortest pause between two counts of the map entries that the BPF programs write.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// Ratio of the pause to the CPU time of the last count, which grows with the number of entries.
 const PAUSE_RATIO: u32 = 200;
@@ -24,9 +24,10 @@ pub(crate) struct MapPressure {
     lru_maps: Arc<LruMaps>,
     sizes: MapSizes,
     next_count: Instant,
-    /// Result of the last count.
+    /// The usage of each LRU map when its entries were last counted.
     usage: Vec<MapUsage>,
-    /// Counters at the start of the agent. Earlier agents may have had smaller maps.
+    /// The number of failed insertions per map when the agent started. They are not reported,
+    /// because earlier agents may have had smaller maps.
     unwritten_before: Unwritten,
     unwritten: BTreeMap<String, u64>,
     /// The maps for which a "nearly full" warning has been logged.

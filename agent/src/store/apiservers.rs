@@ -1,4 +1,4 @@
-//! Follows apiservers that Kubernetes moves from node to node.
+//! Keeps the store client's endpoints up to date when Kubernetes moves apiservers between nodes.
 //!
 //! The store's member list reflects changes immediately. If all members that this agent knows are
 //! gone, the apiservers file lists their replacements. The file is a `ConfigMap`, which the kubelet

@@ -39,7 +39,7 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// Longest wait of a new node for its first certificate.
 const FIRST_TIMEOUT: Duration = Duration::from_mins(2);
 const FIRST_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the wait is logged.
+/// How often the agent logs that it is still waiting for its first certificate.
 const FIRST_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Longest wait at the start if the node has a certificate that is not due for renewal.

@@ -39,7 +39,8 @@ use super::feeds::{Change, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 use crate::host::files::replace;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the watchers get their rules, and are checked.
+/// How often the tasks that watch the stores of connected clusters are checked and get updated
+/// admission rules.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer that cannot be read for this long is a problem of the node.
 const PROBLEM_DELAY: Duration = Duration::from_secs(15);
@@ -48,7 +49,8 @@ const UPDATE_QUEUE_LEN: usize = 8;
 /// Maximum number of unreadable peers that the node reports.
 const MAX_NAMED: usize = 5;
 
-/// The task between the feeds and the reconciler.
+/// The task that merges records read directly from connected clusters into the local store's events
+/// for the reconciler.
 pub(crate) struct DirectPeers {
     local: LocalNode,
     /// The directory for credentials, with a subdirectory for each peer.

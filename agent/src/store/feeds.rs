@@ -52,11 +52,11 @@ pub(crate) enum StoreEvent {
 /// The record that a [`StoreEvent`] changes.
 pub(crate) struct Change<'a> {
     pub(crate) key: &'a str,
-    /// `None` if the record is deleted.
+    /// The new value of the record, or `None` if the record is deleted.
     pub(crate) value: Option<&'a [u8]>,
 }
 
-/// The task of one feed.
+/// The task that lists and then watches one key prefix of the store.
 struct FeedTask {
     /// The index of the feed in [`PREFIXES`].
     number: usize,

@@ -1,4 +1,5 @@
-//! Keeps the epochs that this node has applied in the store.
+//! Publishes the epochs that this node has applied to the store. An epoch is a counter by which
+//! nodes confirm that they have seen the withdrawal of old pod IPs.
 
 use std::future::pending;
 use std::time::Duration;

@@ -18,7 +18,8 @@ pub(crate) struct StoreSettings {
     pub(crate) client: ClientOptions,
     /// A file that lists the endpoints of the store. If it is set, `client` has no endpoints.
     pub(crate) apiservers_file: Option<PathBuf>,
-    /// `None` if the client certificate was issued by hand, or if the store has no TLS.
+    /// Where the agent obtains its client certificate, or `None` if the certificate was issued by
+    /// hand or the store has no TLS.
     pub(crate) certificate_source: Option<CertificateSource>,
     pub(super) has_direct_peers: bool,
 }

@@ -38,7 +38,8 @@ struct Release {
     address: IpAddr,
     /// The former pod for which the cluster may still publish the address.
     published_for: Option<NamespacedName>,
-    /// A node with this epoch knows that all other former pods have lost the address.
+    /// The value of the cluster's epoch counter from which on a node knows that all other former
+    /// pods have lost this address.
     epoch: u64,
 }
 
@@ -102,7 +103,8 @@ impl AddressHistory {
 
     /// Notes that a pod no longer has an address.
     pub(super) fn release(&mut self, address: IpAddr, pod: NamespacedName) {
-        // If the address is still published for a pod before this one, this pod must not get it back without a fence.
+        // If the address is still published for an earlier pod, this pod must not get it back
+        // without a fence, which blocks traffic with nodes that have not seen the withdrawal.
         if self.required_epoch(address) != NOT_WITHDRAWN {
             self.note_published(address, pod);
         }

@@ -1,4 +1,5 @@
-//! Follows the Gateways of the cluster, and reports those of this node.
+//! Keeps this node's Gateway endpoints in sync with the cluster's Gateways, and reports the
+//! endpoints.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! How far the agent has read its store, and when the first pass may start.
+//! Tracks how far each feed (a list-then-watch stream of one store prefix) has read, and decides
+//! when the first reconciliation may start.
 //!
 //! ```text
 //! Reading ── every feed is synced ──┬── maps were empty ─────────────────────────────────► Running
@@ -29,7 +30,7 @@ pub(super) struct StoreProgress {
     phase: Phase,
 }
 
-/// Position of a feed that has sent its first complete list.
+/// How far a store watch has read since it delivered its initial list of records.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     /// The feed has sent every change up to this revision.
@@ -72,7 +73,8 @@ impl StoreProgress {
         self.disconnected.remove(&feed) && self.disconnected.is_empty()
     }
 
-    /// Moves a feed forward to `revision`. Before its first complete list, a feed has no position.
+    /// Records that a store watch has reached `revision`. Revisions are tracked only after the
+    /// watch has delivered its initial list.
     pub(super) fn advance(&mut self, feed: usize, revision: i64, now: Instant) {
         if let Some(position) = &mut self.feeds[feed] {
             *position = Position {
@@ -113,7 +115,7 @@ impl StoreProgress {
         true
     }
 
-    /// Returns whether the first pass waits for the results of the probes.
+    /// Returns whether the first reconciliation is waiting for health probe results.
     pub(super) const fn needs_probes(&self) -> bool {
         matches!(self.phase, Phase::Probing { .. })
     }
@@ -142,7 +144,7 @@ impl StoreProgress {
         }
     }
 
-    /// Returns whether passes may write maps.
+    /// Returns whether startup is complete, so that the reconciler may write the BPF maps.
     pub(super) fn is_running(&self) -> bool {
         self.phase == Phase::Running
     }

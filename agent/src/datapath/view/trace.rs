@@ -1,4 +1,4 @@
-//! Follows connections with the BPF maps of this node.
+//! Traces how the BPF maps of this node would handle a connection.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ use super::kernel_maps::KernelMaps;
 use super::{NodeState, QueryError};
 use crate::host::node_network::Routing;
 
-/// The receiver's part of a connection.
+/// The part of a connection trace that describes the receiving side.
 #[derive(Clone, Debug)]
 pub(crate) struct Reception {
     pub(crate) steps: Vec<Step>,

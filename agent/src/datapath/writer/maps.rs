@@ -23,13 +23,14 @@ use tracing::{info, warn};
 /// The socket map is sized to this multiple of the entries in use, because the BPF programs keep
 /// adding entries between two checks.
 const ROOM_FOR_SOCKETS: u32 = 16;
-/// Pause after a growth has failed, for example for lack of memory.
+/// How long to wait before retrying after the BPF maps could not be enlarged, for example for lack
+/// of memory.
 const GROWTH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Maps {
     pub(super) datapath: Datapath,
-    /// Content of the maps.
+    /// An in-memory copy of the current content of the BPF maps.
     actual: MapContents,
     /// Whether a service has had session affinity.
     has_affinity: bool,
@@ -58,7 +59,8 @@ impl Drop for Maps {
 /// Result of a list of writes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// Writes that failed or were skipped. The next pass repeats them.
+    /// The number of BPF map writes that failed or were skipped. The next reconciliation retries
+    /// them.
     pub(super) failed: usize,
     /// The first failed write and its error.
     pub(super) error: Option<String>,
@@ -76,7 +78,7 @@ impl Outcome {
 }
 
 impl Maps {
-    /// Reads the content that the previous agent left.
+    /// Reads the BPF map entries that the previous agent left in the kernel.
     pub(super) fn read(mut datapath: Datapath) -> Result<Self, MapError> {
         let services = datapath.services().entries()?.into_iter();
         let actual = MapContents {
@@ -503,7 +505,7 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
                 .load(&services.collect())
                 .map_err(|error| (0, error))
         }
-        // A pass has only a few writes of these kinds, so they are not batched.
+        // A reconciliation produces only a few map writes of these kinds, so they are not batched.
         InsertExemption(_)
         | MapWrite::UpsertEncrypted(..)
         | MapWrite::DeleteEncrypted(_)

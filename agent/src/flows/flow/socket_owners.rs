@@ -15,7 +15,7 @@ use crate::host::network_namespace;
 pub(super) struct SocketOwner {
     /// Address of the pod, or router address of the node.
     pub(super) address: IpAddr,
-    /// Security identity.
+    /// The security identity of the pod or node that owns the socket.
     pub(super) identity: u32,
 }
 
@@ -23,7 +23,8 @@ pub(super) struct SocketOwner {
 #[derive(Debug, Default)]
 pub(super) struct SocketOwners {
     node: Option<u64>,
-    /// `None` for a pod whose namespace cannot be entered.
+    /// The network namespace cookie of each pod, or `None` for a pod whose namespace cannot be
+    /// entered.
     pods: BTreeMap<Attachment, Option<u64>>,
 }
 

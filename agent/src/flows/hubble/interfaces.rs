@@ -14,7 +14,8 @@ const MAX_NAMES: usize = 1024;
 pub(super) struct InterfaceNames(BTreeMap<u32, String>);
 
 impl InterfaceNames {
-    /// Returns the name. It is empty if the interface no longer exists.
+    /// Returns the name of the interface with this index, or an empty string if the interface no
+    /// longer exists.
     pub(super) fn get(&mut self, index: u32) -> String {
         if self.0.len() >= MAX_NAMES {
             self.0.clear();

@@ -257,7 +257,7 @@ pub(crate) const fn packet(flow: &Flow) -> Option<&PacketDetails> {
     }
 }
 
-/// Returns an identifier that is the same for all clients.
+/// Returns the UUID of a flow, which is the same for all clients that read the flow.
 pub(crate) fn uuid(flow: &Flow) -> String {
     let mut hasher = DefaultHasher::new();
     flow.hash(&mut hasher);

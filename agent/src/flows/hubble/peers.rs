@@ -31,7 +31,7 @@ pub(crate) struct PeerService {
     pub(crate) stop: CancellationToken,
 }
 
-/// Nodes by name.
+/// The Hubble peer notification for each node of the cluster, by node name.
 type Peers = BTreeMap<String, ChangeNotification>;
 
 /// The peers that a client knows about, and the notifications that it has yet to receive.
@@ -73,7 +73,7 @@ impl Peer for PeerService {
 }
 
 impl Subscription {
-    /// Waits for the next change. `None` if the agent stops.
+    /// Waits for the next change to the cluster's node list. Returns `None` if the agent stops.
     async fn next(&mut self) -> Option<ChangeNotification> {
         loop {
             if let Some(change) = self.changes.pop_front() {

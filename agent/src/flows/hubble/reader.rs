@@ -24,14 +24,14 @@ pub(super) struct Selection {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Amount {
-    /// No flows from before the request.
+    /// The client wants no flows that were recorded before its request.
     None,
     All,
     First(u64),
     Last(u64),
 }
 
-/// One item for the client.
+/// One item in a client's stream: a flow, or a notice about lost events or missed flows.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Flow(Arc<Flow>),
@@ -41,16 +41,18 @@ pub(super) enum Item {
     Missed(u64),
 }
 
-/// A client's position in the ring. It needs little memory, whatever the client does.
+/// A client's read cursor in the ring buffer of recent flows. It needs little memory, whatever the
+/// client does.
 #[derive(Debug)]
 pub(super) struct FlowReader {
     ring: watch::Receiver<FlowRing>,
     filters: Filters,
     since: Option<SystemTime>,
     until: Option<SystemTime>,
-    /// Position of the next chunk.
+    /// The sequence number of the next ring buffer entry to read.
     position: u64,
-    /// Position after the last flow; `u64::MAX` to follow.
+    /// The ring buffer sequence number at which reading ends, or `u64::MAX` to keep streaming new
+    /// flows.
     end: u64,
     /// How many more flows the client gets.
     remaining: u64,
@@ -95,7 +97,8 @@ impl FlowReader {
         reader
     }
 
-    /// Returns the next item. `None` at the end, or when the agent stops.
+    /// Returns the next flow or loss notice for the client, or `None` when the stream ends or the
+    /// agent stops.
     pub(super) async fn next(&mut self) -> Option<Item> {
         loop {
             if self.missed > 0 {

@@ -36,7 +36,7 @@ use crate::flows::flow::{
     ConnectionEnds, Flow, FlowDetails, FlowEndpoint, PacketDetails, SocketDetails, TCP,
 };
 
-/// The maximum number of edges in a response.
+/// The maximum number of edges (pairs of communicating workloads) in a response.
 pub(super) const MAX_EDGES: usize = 1000;
 /// The maximum number of address pairs per interval. The pairs with the least traffic are evicted.
 const MAX_PAIRS: usize = 16_384;
@@ -55,14 +55,14 @@ const FIRST_CLIENT_PORT: u16 = 32_768;
 pub(super) struct TrafficCounter {
     /// Cluster of this node.
     cluster: ClusterName,
-    /// Ranges of the node's pods.
+    /// The IP ranges of this node's pods.
     pub(super) pods: Vec<IpPrefix>,
     pairs: HashMap<PairKey, Pair>,
     omitted: u32,
     lost: u64,
     opening: HashMap<Client, Opening>,
     calls: HashMap<Call, Arc<Flow>>,
-    /// The edges with requests.
+    /// The L7 request counts between workloads.
     requests: TrafficTotals,
     /// Time of the newest flow.
     now: SystemTime,
@@ -240,7 +240,8 @@ impl TrafficCounter {
         }
     }
 
-    /// Removes a connection from a pair. Returns 0 if an earlier interval has reported it, and otherwise 1.
+    /// Subtracts a connection from the counters of an address pair. Returns 0 if an earlier
+    /// interval has already reported the connection, and otherwise 1.
     fn take_back(&mut self, key: PairKey) -> u64 {
         let Entry::Occupied(mut pair) = self.pairs.entry(key) else {
             return 0;
@@ -262,7 +263,8 @@ impl TrafficCounter {
     ) -> Option<Arc<Flow>> {
         let call = Call::new(source, destination, flow.protocol);
         let call = self.calls.get(&call)?;
-        // Each TCP connection has a call of its own. Datagrams of a socket share one.
+        // Each TCP connection has its own service translation, whereas all datagrams of a socket
+        // share one translation.
         let is_recent = flow.protocol != TCP || age(call, flow.time) < TCP_CALL_LIFETIME;
         is_recent.then(|| Arc::clone(call))
     }

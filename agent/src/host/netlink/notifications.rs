@@ -45,15 +45,15 @@ const RTM_NEWNETCONF: u16 = 80;
 /// The size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 
-/// Notifications of the kernel.
+/// A netlink socket that receives the kernel's notifications about network changes.
 pub(crate) struct Notifications(TokioSocket);
 
-/// What may have changed.
+/// The part of the node's network configuration that may have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NetworkChange {
     /// An address of an interface. The kernel silently removes the IPv4 routes that have a removed address as their source.
     Address,
-    /// A route of this agent, or a default route.
+    /// A route of this agent or a default route has changed.
     Route,
     /// A neighbour entry of the interface with this index is gone.
     Neighbour(u32),

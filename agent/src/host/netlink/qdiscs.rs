@@ -11,7 +11,8 @@ use super::{Netlink, NetlinkError, failed};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Qdisc {
     pub(super) parent: TcHandle,
-    /// [`TcHandle::UNSPEC`] for a default of the kernel.
+    /// The handle of the qdisc, or [`TcHandle::UNSPEC`] for a default qdisc that the kernel
+    /// installed.
     pub(super) handle: TcHandle,
     pub(crate) kind: String,
 }

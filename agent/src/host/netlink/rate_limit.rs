@@ -17,12 +17,12 @@ use super::{Netlink, NetlinkError};
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
-/// `TC_LINKLAYER_ETHERNET`
+/// The traffic control code for the Ethernet link layer (`TC_LINKLAYER_ETHERNET`).
 const ETHERNET: u8 = 1;
 
 /// The burst size, as a duration at the configured rate. A burst is at least [`MIN_BURST`] bytes.
 const BURST: Duration = Duration::from_millis(50);
-/// The kernel passes TCP segments on in packets of up to 64 KiB.
+/// The minimum burst size in bytes. The kernel passes TCP segments on in packets of up to 64 KiB.
 const MIN_BURST: u64 = 64 << 10;
 /// Maximum queueing delay. Packets that would wait longer are dropped, so that TCP slows down.
 const LATENCY: Duration = Duration::from_millis(50);

@@ -18,7 +18,8 @@ const TARGET_MAC: u8 = 2;
 /// The hop limit proves that a message comes from the same link.
 const HOP_LIMIT: u32 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// Type, code, checksum, flags, target, and one option with a MAC address.
+/// The length of a neighbour discovery message in bytes: type, code, checksum, flags, target, and
+/// one option with a MAC address.
 const MESSAGE_LEN: usize = 8 + 16 + 8;
 
 /// Sends and receives the neighbour discovery messages of one interface.

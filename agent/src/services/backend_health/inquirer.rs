@@ -22,9 +22,11 @@ const MAX_ANSWERS: usize = 2048;
 pub(super) struct Inquirer {
     channel: InquiryChannel,
     view: NodeView,
-    /// The unanswered inquiries of this interval, each with the node that may answer.
+    /// The unanswered questions about backends from this outlier detection interval, each with the
+    /// node that may answer.
     open: BTreeMap<Inquiry, NodeRef>,
-    /// The unanswered inquiries of the previous interval. Answers to them are still accepted.
+    /// The unanswered questions about backends from the previous outlier detection interval.
+    /// Answers to them are still accepted.
     previously_open: BTreeMap<Inquiry, NodeRef>,
     /// The number of inquiries accepted from each node in this interval.
     taken: BTreeMap<NodeRef, usize>,
@@ -75,7 +77,8 @@ impl Inquirer {
         messages
     }
 
-    /// Applies the answers among `messages`, and answers the questions.
+    /// Applies other nodes' answers about their backends to outlier detection, and answers their
+    /// questions about local backends.
     pub(super) async fn handle(
         &mut self,
         outliers: &mut Outliers,

@@ -48,7 +48,7 @@ impl DrainedSockets {
         )
     }
 
-    /// Runs until the future is dropped.
+    /// Counts and closes the connections of drained backends until the future is dropped.
     pub(crate) async fn run(mut self) -> ! {
         loop {
             let begin = Instant::now();

@@ -22,7 +22,7 @@ const CACHE_PREFIX: &str = "cilium/cache/";
 /// What the node has read from the store of a peer, after admission.
 #[derive(Debug)]
 pub(super) enum Update {
-    /// All records.
+    /// The complete list of records that were read from a connected cluster's store.
     List(Vec<Write>),
     Changes(Vec<Write>),
     /// The peer's drain record, or `None` if the peer drains nothing.

@@ -39,13 +39,14 @@ pub(super) struct OpenJournal {
     file: BufWriter<File>,
     len_bytes: u64,
     next_space_check_bytes: u64,
-    /// The length at which the file is compacted. `None` for a draft.
+    /// The size in bytes at which the journal file is compacted, or `None` before the file's first
+    /// commit.
     next_compaction_bytes: Option<u64>,
 }
 
 struct Entry {
     key: String,
-    /// `None` if the key was deleted.
+    /// The value of the record, or `None` if this journal entry deletes the key.
     value: Option<Vec<u8>>,
 }
 
@@ -130,7 +131,8 @@ impl Journal {
         Ok(Entries(file))
     }
 
-    /// Writes a draft with only the current records. It reads the journal twice, so that it keeps no values in memory.
+    /// Writes a new, uncommitted journal file with only the current records. The old journal is
+    /// read twice, so that no values are kept in memory.
     fn compacted_draft(&self) -> io::Result<OpenJournal> {
         let mut last_positions = BTreeMap::new();
         for (position, entry) in self.entries()?.enumerate() {

@@ -154,7 +154,8 @@ fn is_owner(workload: &Workload, owner: Owner<'_>) -> bool {
                 .is_none_or(|kind| kind.eq_ignore_ascii_case(&workload.kind)))
 }
 
-/// Parses all values. `None` if there are none, so that there is no condition.
+/// Parses all values of a filter field. Returns `None` if the field has no values and therefore
+/// restricts nothing.
 fn parse<T>(
     values: &[String],
     parse: impl Fn(&str) -> Result<T, InvalidFilter>,

@@ -13,9 +13,9 @@ pub(super) struct LabelSelector(Vec<Requirement>);
 struct Requirement {
     source: Option<String>,
     key: String,
-    /// `None` for any value.
+    /// The label values that match, or `None` if any value matches.
     values: Option<Vec<String>>,
-    /// Whether labels must not match.
+    /// Whether the requirement is negated, so that it holds only if no label matches.
     is_negated: bool,
 }
 
