@@ -1,4 +1,4 @@
-//! Calls to the agent.
+//! Makes the CNI plugin's gRPC calls to the agent.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,8 @@ pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Deadline of calls that do not wait for the store.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait of STATUS for an agent that is being restarted. The kubelet tolerates 30 s without an answer
-/// (`maxWaitForContainerRuntime`).
+/// How long the CNI STATUS command waits for an agent that is restarting. The kubelet tolerates 30
+/// s without a response (`maxWaitForContainerRuntime`).
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -102,7 +102,7 @@ pub(super) fn refused(action: &str, status: &Status) -> CniError {
     CniError::new(code, format!("the agent cannot {action}")).with_details(status.message())
 }
 
-/// Converts an attachment to its message.
+/// Converts a CNI attachment (a container ID and an interface name) to its gRPC message.
 pub(super) fn message(attachment: &Attachment) -> node::Attachment {
     node::Attachment {
         container_id: attachment.container_id.clone(),

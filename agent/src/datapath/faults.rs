@@ -59,7 +59,7 @@ pub(crate) struct WantedFault {
     pub(crate) delay_millis: u32,
     /// [`Fault::TO`] and the other flags.
     pub(crate) flags: u32,
-    /// The fault as it was requested.
+    /// The fault in the form in which the API request described it.
     pub(crate) request: faults::Fault,
 }
 
@@ -142,7 +142,7 @@ pub(crate) struct FaultMaps {
     pub(crate) targets: BTreeMap<FaultTarget, u32>,
 }
 
-/// The present faults by ID.
+/// The faults that are currently injected on this node, by ID.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Faults(BTreeMap<String, PresentFault>);
 
@@ -201,7 +201,7 @@ impl Faults {
         self.0.len() < previous_len
     }
 
-    /// When the next lease ends.
+    /// Returns the earliest time at which the lease of an injected fault expires.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.0.values().map(|fault| fault.deadline).min()
     }

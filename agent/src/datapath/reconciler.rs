@@ -282,7 +282,8 @@ impl Reconciler {
             if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
                 self.pass().await;
             } else if is_urgent {
-                // The maps may already have what the request waits for.
+                // The BPF maps may already contain the change that an endpoint request is waiting
+                // for.
                 self.answer_endpoint_requests();
             }
 
@@ -595,7 +596,7 @@ impl Reconciler {
         self.next_pass = Instant::now() + pause;
     }
 
-    /// Publishes the results of a pass that the other parts of the agent act on.
+    /// Publishes the reconciliation results that the other parts of the agent act on.
     fn publish_plan(&self, scope: PassScope, nodes: &[NodeChange]) {
         self.update_probe_targets(scope, nodes);
 
@@ -896,8 +897,8 @@ impl Reconciler {
     }
 }
 
-/// Returns how long store events wait after a pass. The pause batches a series of changes, such as
-/// new policies, into few passes.
+/// Returns how long store events wait after a reconciliation. The pause batches a series of
+/// changes, such as new policies, into few reconciliations.
 fn pause_after(pass: Duration, scope: PassScope) -> Duration {
     let batching_pause = if scope == PassScope::Entries {
         Duration::ZERO

@@ -107,7 +107,8 @@ pub(crate) struct EndpointStatus {
     pub(crate) identity: Option<u32>,
 }
 
-/// Addresses and identities to name, and packets to explain.
+/// A request to resolve addresses and identities to names, and to find the policies that decided
+/// about packets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NameQuery {
     pub(crate) addresses: BTreeSet<IpAddr>,
@@ -147,7 +148,7 @@ pub(crate) type PolicyRecords = Vec<(NamespacedName, Option<Vec<u8>>)>;
 
 type Reply<T> = oneshot::Sender<Result<T, QueryError>>;
 
-/// One query with the channel for its answer.
+/// A query about the reconciler's state, with the channel for its reply.
 pub(crate) enum Query {
     Endpoints {
         reply: Reply<Vec<EndpointStatus>>,
@@ -230,7 +231,8 @@ pub(crate) struct NodeView {
 }
 
 impl NodeView {
-    /// Creates a view and the queue that the reconciler reads.
+    /// Creates a read-only handle to the node's state, and the queue from which the reconciler
+    /// reads the handle's queries.
     pub(crate) fn new(
         status: watch::Receiver<SyncStatus>,
         service_health: watch::Receiver<Arc<ServiceHealth>>,
@@ -358,7 +360,7 @@ impl NodeView {
         self.send(|reply| Query::Depart { question, reply }).await
     }
 
-    /// Follows a connection from its arrival at this node to the receiver.
+    /// Traces a connection from its arrival at this node to the receiver.
     pub(crate) async fn arrive(
         &self,
         packet: FirstPacket,

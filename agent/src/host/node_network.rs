@@ -238,7 +238,8 @@ async fn warn_about_other_interfaces(
     Ok(())
 }
 
-/// Lists a few destinations and the number of the others. A node with BGP has thousands.
+/// Formats a few route destinations and the number of omitted destinations. A node with BGP has
+/// thousands of routes.
 fn abbreviated(destinations: &BTreeSet<IpPrefix>) -> String {
     const MAX_LISTED: usize = 8;
     let mut words: Vec<String> = destinations

@@ -31,12 +31,12 @@ pub(crate) enum TooSmall {
     V6 {
         v6: Ipv6Prefix,
         v4: Ipv4Prefix,
-        /// The longest prefix length that is allowed.
+        /// The longest prefix length that a pod CIDR may have.
         longest: u8,
     },
 }
 
-/// Number of host bits that leaves room for pods.
+/// The minimum number of host bits that a pod CIDR needs to have room for pods.
 const MIN_HOST_BITS: u8 = 3;
 /// Offset of the first pod address from the network address.
 const FIRST_POD: u32 = 3;
@@ -71,7 +71,7 @@ impl PodCidr {
         self.first
     }
 
-    /// Returns the ranges, IPv4 first.
+    /// Returns the node's pod CIDRs, IPv4 first.
     pub(crate) fn prefixes(self) -> impl Iterator<Item = IpPrefix> {
         [Some(self.first), self.second.map(IpPrefix::V6)]
             .into_iter()
@@ -121,18 +121,18 @@ impl PodCidr {
         nth(self.first, 2)
     }
 
-    /// Returns whether `address` can be a pod's, and is in the first range.
+    /// Returns whether `address` is in the node's first pod CIDR and may be assigned to a pod.
     pub(crate) fn is_for_pods(self, address: IpAddr) -> bool {
         self.offset(address)
             .is_some_and(|offset| (FIRST_POD..self.last()).contains(&offset))
     }
 
-    /// Returns the pod addresses of the first range in ascending order.
+    /// Returns the assignable pod IPs of the node's first pod CIDR, in ascending order.
     pub(crate) fn pod_addresses(self) -> impl Iterator<Item = IpAddr> {
         (FIRST_POD..self.last()).map(move |offset| nth(self.first, offset))
     }
 
-    /// Returns the position of an address in the first range.
+    /// Returns the offset of an address from the start of the node's first pod CIDR.
     fn offset(self, address: IpAddr) -> Option<u32> {
         if !self.first.contains(address) {
             return None;

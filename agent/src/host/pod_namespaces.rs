@@ -30,7 +30,8 @@ use crate::host::network_namespace;
 const STARTUP_TIME: Duration = Duration::from_mins(1);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_secs(5);
-/// A pod with more chains counts as redirecting, so that it cannot keep the agent busy.
+/// The maximum number of nftables chains to inspect per pod. A pod with more chains is assumed to
+/// redirect its connections, so that it cannot keep the agent busy.
 const MAX_CHAINS: usize = 256;
 
 /// The path of each pod's network namespace, by the index of the pod's interface.

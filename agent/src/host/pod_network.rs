@@ -29,12 +29,13 @@ impl PodNetwork {
         }
     }
 
-    /// The ranges of the node, IPv4 first.
+    /// Returns the node's pod CIDRs, IPv4 first.
     pub(crate) fn prefixes(self) -> impl Iterator<Item = IpPrefix> {
         self.cidr().into_iter().flat_map(PodCidr::prefixes)
     }
 
-    /// The first of [`PodNetwork::routers`].
+    /// Returns the node's primary source address for packets to pods, which is the first of
+    /// [`PodNetwork::routers`].
     pub(crate) fn router(self) -> IpAddr {
         match self {
             Self::Cidr(cidr) => cidr.router(),

@@ -20,7 +20,7 @@ use super::netlink::{Mac, MarkMatch, Netlink};
 use super::pod_network::set_up_host_side;
 use super::sysctl;
 
-/// The node's end of the veth pair.
+/// The name of the node's end of the veth pair that leads to the proxy's network namespace.
 pub(crate) const PROXY_INTERFACE: &str = "lb_proxy";
 /// The routing table that makes all addresses local.
 const LOCAL_TABLE: u32 = 9;

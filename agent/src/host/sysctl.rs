@@ -1,4 +1,5 @@
-//! Kernel parameters that forwarding needs. The agent writes only those that have another value.
+//! Sets the kernel parameters that packet forwarding needs. The agent writes a parameter only if
+//! its value differs.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -20,7 +21,8 @@ pub(crate) struct SysctlError {
 
 /// A packet must arrive at the interface that leads back to its source (Linux `ip-sysctl`, `rp_filter`).
 const STRICT: u8 = 1;
-/// Any interface may lead back to the source.
+/// The loose mode of the reverse path filter, in which any interface may lead back to a packet's
+/// source.
 const LOOSE: u8 = 2;
 
 /// Enables forwarding of IPv4 packets.
@@ -167,7 +169,8 @@ fn setting6(interface: &str, name: &str) -> PathBuf {
         .join(name)
 }
 
-/// The kernel uses the maximum of the values of the interface and of `all`.
+/// Returns whether reverse path filtering is strict. The kernel uses the higher of the interface's
+/// setting and the `all` setting.
 fn is_strict(all: Option<u8>, interface: u8) -> bool {
     all.map_or(interface, |all| all.max(interface)) == STRICT
 }

@@ -144,7 +144,8 @@ impl AddressAnnouncer {
             tokio::select! {
                 changed = self.wanted.changed() => {
                     if changed.is_err() {
-                        // The reconciler has ended. Its error has to be the first that the agent sees.
+                        // The reconciler has ended. Wait forever, so that the agent reports the
+                        // reconciler's error.
                         return std::future::pending().await;
                     }
                     self.set_wanted(&mut claims, &links).await;

@@ -91,7 +91,8 @@ impl Reporter {
         self.latest.subscribe()
     }
 
-    /// Reports until `stop`, and then deletes the report from the store.
+    /// Publishes the node report until `stop` is cancelled, and then deletes the report from the
+    /// store.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -21,7 +21,7 @@ use tracing::warn;
 
 use crate::host::tun;
 
-/// Name of the interface.
+/// The name of the TAP interface that receives the packets to delay.
 pub(crate) const DELAY_INTERFACE: &str = "lb_delay";
 /// Maximum frame size in bytes. The kernel segments larger packets.
 const MAX_FRAME: usize = 1 << 16;
@@ -40,7 +40,7 @@ pub(crate) struct DelayLine {
 }
 
 impl DelayLine {
-    /// Creates the interface and starts the task.
+    /// Creates the TAP interface and starts the task that delays its packets.
     ///
     /// # Errors
     /// If the kernel has no TAP interfaces, or this process may not create them.
@@ -62,11 +62,11 @@ impl DelayLine {
     /// Sends the held packets at once, and removes the interface. No fault may use it any more.
     pub(crate) async fn stop(mut self) {
         drop(self.stop.take());
-        // The task has logged its error.
+        // The result is ignored, because the task has already logged any error.
         let _ = (&mut self.task).await;
     }
 
-    /// Whether packets are held and returned.
+    /// Returns whether the task that delays packets is still running.
     pub(crate) fn is_running(&self) -> bool {
         !self.task.is_finished()
     }

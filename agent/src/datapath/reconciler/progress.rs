@@ -23,7 +23,7 @@ const PROBING_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct StoreProgress {
     feeds: [Option<Position>; PREFIXES.len()],
-    /// Feeds without a connection to the store.
+    /// The indices of the store watches that are currently disconnected.
     disconnected: BTreeSet<usize>,
     /// Feeds that have sent all their records, from the store or from the journal.
     complete: BTreeSet<usize>,
@@ -33,9 +33,9 @@ pub(super) struct StoreProgress {
 /// How far a store watch has read since it delivered its initial list of records.
 #[derive(Clone, Copy, Debug)]
 struct Position {
-    /// The feed has sent every change up to this revision.
+    /// The store revision up to which this watch has delivered every change.
     revision: i64,
-    /// When the feed was last known to be up to date.
+    /// When this store watch was last known to be up to date.
     updated_at: Instant,
 }
 
@@ -44,7 +44,8 @@ enum Phase {
     /// A feed has not sent its first complete list yet. `took_over`: the maps have content of a previous
     /// agent.
     Reading { took_over: bool },
-    /// Every feed is synced, and the first results of the probes are missing.
+    /// Every store watch is synced, and the reconciler is waiting for the first health probe
+    /// results.
     Probing { deadline: Instant },
     /// Startup is complete, and reconciler passes write the BPF maps.
     Running,
@@ -61,14 +62,15 @@ impl StoreProgress {
         }
     }
 
-    /// Records a lost connection. Returns true if all feeds were connected until now.
+    /// Records that a store watch has lost its connection. Returns true if all watches were
+    /// connected until now.
     pub(super) fn disconnected(&mut self, feed: usize) -> bool {
         let is_first = self.disconnected.is_empty();
         self.disconnected.insert(feed);
         is_first
     }
 
-    /// Records that a feed is connected. Returns true if it was the last disconnected feed.
+    /// Records that a store watch is connected. Returns true if it was the last disconnected watch.
     pub(super) fn connected(&mut self, feed: usize) -> bool {
         self.disconnected.remove(&feed) && self.disconnected.is_empty()
     }
@@ -84,7 +86,8 @@ impl StoreProgress {
         }
     }
 
-    /// Records a complete list. Returns true if it completes the first read of all feeds.
+    /// Records that a store watch has listed all its records. Returns true if this completes the
+    /// initial read of all watches.
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
         // The revision may decrease, because the store may have been restored from a backup.
         self.feeds[feed] = Some(Position {
@@ -120,7 +123,8 @@ impl StoreProgress {
         matches!(self.phase, Phase::Probing { .. })
     }
 
-    /// Ends the wait for the probes. Returns whether the first pass was waiting for them.
+    /// Ends the startup wait for health probe results. Returns whether the first reconciliation was
+    /// waiting for them.
     pub(super) fn probes_settled(&mut self) -> bool {
         let needed = self.needs_probes();
         if needed {

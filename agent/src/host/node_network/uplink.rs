@@ -45,7 +45,7 @@ pub(crate) struct UnservedInterface {
 /// Why an interface is not an uplink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Obstacle {
-    /// The user has named other interfaces.
+    /// The user has listed the uplinks explicitly, and this interface is not among them.
     NotListed,
     /// The interface carries neither Ethernet frames nor raw IP packets.
     LinkType,
@@ -95,7 +95,7 @@ impl Uplinks {
         choose(selectors, &links, &addresses, &routes)
     }
 
-    /// Finds the uplinks that the node should use by now.
+    /// Repeats the uplink selection with the node's current interfaces.
     pub(crate) async fn find_again(&self, netlink: &Netlink) -> Result<Self, UplinkError> {
         Self::find(netlink, &self.wanted).await
     }
@@ -121,7 +121,8 @@ impl Uplinks {
         unserved
     }
 
-    /// Returns the networks of the addresses that the uplinks use. `addresses` are those of all interfaces.
+    /// Returns the subnets of the uplink addresses. `addresses` lists the addresses of all
+    /// interfaces.
     pub(crate) fn subnets(&self, addresses: &[HostAddress]) -> Vec<IpPrefix> {
         let is_used = |host: &&HostAddress| {
             self.iter()

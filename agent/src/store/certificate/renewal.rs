@@ -20,7 +20,7 @@ use super::client_certificate::{ClientCertificate, seconds};
 use super::{read, request_for, write_private};
 
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// Pause while the apiserver has not answered a request.
+/// The pause between checks while the apiserver has not answered a certificate signing request.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(10);
 /// The first warning comes after five minutes without an answer, and one each day after that.
 const ANSWERS_BEFORE_WARNING: u32 = 30;

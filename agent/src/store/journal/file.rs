@@ -33,7 +33,8 @@ pub(crate) struct Journal {
     header: String,
 }
 
-/// A journal that is being written. It is a draft until its first commit.
+/// A journal file that is open for writing. It replaces the previous journal only at its first
+/// commit.
 pub(super) struct OpenJournal {
     journal: Journal,
     file: BufWriter<File>,
@@ -107,7 +108,7 @@ impl Journal {
         })
     }
 
-    /// Deletes the journal and its draft, if they exist.
+    /// Deletes the journal file and its uncommitted replacement, if they exist.
     pub(super) fn remove(&self) {
         let _ = fs::remove_file(&self.path);
         let _ = fs::remove_file(self.draft_path());
@@ -173,7 +174,7 @@ impl OpenJournal {
         Ok(())
     }
 
-    /// Makes all entries visible to the next agent.
+    /// Makes all appended journal entries visible to the next agent process.
     pub(super) fn commit(&mut self) -> io::Result<()> {
         self.file.flush()?;
 

@@ -1,4 +1,4 @@
-//! Names for the numbers in BPF maps.
+//! Translates the addresses, identities and other numbers in BPF maps into readable names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{CLUSTER_LABEL, Labels, NumericIdentity};
 
 use crate::datapath::view::protocol::protocol_name;
 
-/// Names of addresses.
+/// The readable name of each IP address in a BPF map listing.
 pub(super) struct Names(BTreeMap<IpAddr, AddressName>);
 
 impl Names {
