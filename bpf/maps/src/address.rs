@@ -16,7 +16,8 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 )]
 pub struct Address(pub [u8; 16]);
 
-/// Compares words: a comparison of bytes takes a hundred BPF instructions.
+/// Compares addresses word by word, because comparing them byte by byte takes a hundred BPF
+/// instructions.
 impl PartialEq for Address {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
@@ -53,7 +54,7 @@ impl Address {
         unsafe { core::mem::transmute(words) }
     }
 
-    /// The words of [`Address::from_words`].
+    /// Returns the address as the four 32-bit words that [`Address::from_words`] takes.
     #[inline]
     #[expect(
         unsafe_code,
@@ -82,7 +83,8 @@ impl Address {
         }
     }
 
-    /// The upper and the lower half as numbers. They sort like addresses.
+    /// Returns the upper and lower half of the address as numbers, which sort in the same order as
+    /// the addresses.
     #[must_use]
     pub const fn halves(&self) -> [u64; 2] {
         match (self.0.first_chunk(), self.0.last_chunk()) {

@@ -27,7 +27,7 @@ pub struct ConnectionKey {
 }
 
 impl ConnectionKey {
-    /// The bytes as words of eight.
+    /// Returns the connection key as 64-bit words.
     #[inline]
     #[must_use]
     #[expect(
@@ -40,7 +40,7 @@ impl ConnectionKey {
     }
 }
 
-/// State of a connection, collected from both arrays.
+/// The state of a tracked connection, combined from the `CONNECTION_STATES` and `CONNECTIONS` maps.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionEntry {
@@ -65,7 +65,8 @@ impl ConnectionEntry {
     /// The client connected to a service address, and replies get this address back here, see
     /// [`ServiceFlow`](crate::ServiceFlow).
     pub const TRANSLATED: u32 = 1 << 3;
-    /// The packets go through the proxy. It is not one of the four bits, but in [`Connection::flags`].
+    /// The connection goes through the proxy. This flag is stored in [`Connection::flags`], not in
+    /// the four flag bits of the connection state.
     pub const PROXIED: u32 = 1 << 5;
 }
 
@@ -126,7 +127,7 @@ impl Connection {
     /// See [`Connection::flags`].
     pub const CONFIRMED_PEER_SHIFT: u32 = 7;
 
-    /// The bytes as words of eight.
+    /// Returns the bytes of this value as 64-bit words.
     #[inline]
     #[must_use]
     #[expect(

@@ -18,9 +18,9 @@ pub struct Endpoint {
     pub ingress: PolicySet,
     /// Rules for traffic from the pod; [`PolicySet::NOT_ENFORCED`] without an egress policy.
     pub egress: PolicySet,
-    /// MAC address of the pod's end.
+    /// MAC address of the pod's end of the veth pair.
     pub mac: [u8; 6],
-    /// MAC address of the node's end.
+    /// MAC address of the node's end of the veth pair.
     pub host_mac: [u8; 6],
     /// Endpoint ID, unique on this node.
     pub id: u16,
@@ -48,7 +48,8 @@ impl Endpoint {
     /// The node's end of the veth pair has a queueing discipline, which packets to the pod have to pass.
     pub const RATE_LIMITED: u32 = 2;
 
-    /// Audit mode only for connections from the world. The pods of another CNI count as that if it masquerades them.
+    /// Enables audit mode only for connections from the `world` identity. That includes the pods of
+    /// another CNI if that CNI masquerades their traffic.
     pub const AUDIT_WORLD: u32 = 4;
 
     /// Distinguishes this pod from earlier pods with the same address.

@@ -58,7 +58,8 @@ impl Event {
 pub struct SocketEvent {
     /// Nanoseconds of the kernel's monotonic clock.
     pub time: u64,
-    /// Cookie of the socket. This and the next two are 0 for a packet.
+    /// The socket cookie. For an event about a packet, the socket cookie, the namespace cookie and
+    /// the cgroup ID are 0.
     pub socket: u64,
     /// Cookie of the socket's network namespace.
     pub namespace: u64,
@@ -105,25 +106,25 @@ impl EventKind {
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TracePoint {
-    /// To a pod of this node.
+    /// The packet is going to a pod on this node.
     ToEndpoint = 0,
-    /// To this node itself.
+    /// The packet is going to this node itself.
     ToHost = 2,
     /// From a pod to the node's network stack, on the way to this node or the world.
     ToStack = 3,
-    /// Into the tunnel.
+    /// The packet is entering the overlay tunnel.
     ToOverlay = 4,
-    /// From a pod.
+    /// The packet came from a pod.
     FromEndpoint = 5,
     /// From this node itself to a pod.
     FromHost = 7,
     /// From another host to a pod, through the node's network stack.
     FromStack = 8,
-    /// From the tunnel.
+    /// The packet arrived through the overlay tunnel.
     FromOverlay = 9,
-    /// From the underlay.
+    /// The packet arrived from the underlay network.
     FromNetwork = 10,
-    /// To the underlay.
+    /// The packet is going to the underlay network.
     ToNetwork = 11,
 }
 
@@ -185,7 +186,7 @@ impl EventControl {
 pub struct EventBudget {
     /// When tokens were added last, in nanoseconds of the monotonic clock.
     pub refilled_at: u64,
-    /// Tokens left at that time. The bucket gets one for each nanosecond.
+    /// Number of tokens left at the last refill. The bucket gains one token per nanosecond.
     pub tokens: u64,
     /// Number of events that were lost to the rate limit.
     pub limited: u64,

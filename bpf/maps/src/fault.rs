@@ -2,7 +2,8 @@
 
 use crate::{Address, Direction};
 
-/// Number of faults that a node can have at the same time, each with a number below it.
+/// Maximum number of injected faults that a node can have at once. Each fault is identified by a
+/// number below this limit.
 pub const FAULTS_LEN: u32 = 8;
 /// Largest number of clusters, nodes and backends with faults.
 pub const FAULT_TARGETS_LEN: u32 = 1 << 12;
@@ -60,7 +61,7 @@ pub struct HeldPacket {
 }
 
 impl HeldPacket {
-    /// Distinguishes it from a frame with addresses.
+    /// Marks a frame whose MAC addresses have been replaced with the metadata of a delayed packet.
     const MARK: u32 = 0x4c << 24;
 
     /// `identity` has 24 bits, as in a tunnel header.
@@ -113,7 +114,7 @@ pub struct FaultTarget {
     pub port: [u8; 2],
     /// IP protocol number of a backend's port, otherwise 0.
     pub protocol: u8,
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: u8,
 }
 

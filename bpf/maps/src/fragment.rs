@@ -14,7 +14,7 @@ pub struct FragmentKey {
     pub identification: [u8; 4],
     /// IP protocol number.
     pub protocol: u8,
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: [u8; 3],
 }
 
@@ -27,13 +27,14 @@ pub struct FragmentPorts {
     pub destination_port: [u8; 2],
     /// The port that policy rules are compared with: the destination port, or the ICMP type.
     pub policy_port: [u8; 2],
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: [u8; 2],
 }
 
 /// Number of fragments that each hook holds until their first fragment arrives. A new one replaces the oldest.
 pub const HELD_FRAGMENTS_PER_HOOK: u32 = 128;
-/// `from_pod`, `from_overlay` and `from_uplink`. A flood at one of them does not replace the fragments of another.
+/// Number of hooks that buffer out-of-order fragments: `from_pod`, `from_overlay` and
+/// `from_uplink`. A flood at one hook does not evict the fragments of another hook.
 pub const HOLDING_HOOKS: u32 = 3;
 /// Largest frame that is held: a jumbo frame.
 pub const MAX_HELD_LEN: usize = 9216;

@@ -83,7 +83,7 @@ pub struct BackendKey {
     pub port: [u8; 2],
     /// 1 for a UDP port, 0 for a TCP port.
     pub is_udp: u8,
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: u8,
 }
 
@@ -149,7 +149,8 @@ pub enum ConnectResult {
     Stalled = 3,
     /// The client has received data. It is counted once for a connection, at the latest when the connection ends.
     Responded = 4,
-    /// No attempt was left, or the service had no backend. A late answer decrements this count.
+    /// The connection used up all its attempts, or the service had no backend. A late reply from a
+    /// backend decrements this count.
     Failed = 5,
     /// An attempt that was counted as unanswered has received an answer after all.
     Late = 6,
