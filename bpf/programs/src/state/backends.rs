@@ -43,7 +43,7 @@ unsafe fn add(word: *mut i64, amount: i64) {
     }
 }
 
-/// The counts of one client with one backend.
+/// The counters of connection results for one client and one backend.
 #[derive(Clone, Copy)]
 pub struct Counts(*mut ConnectStats);
 
@@ -62,7 +62,8 @@ impl Counts {
         Self::of_client(key, true)
     }
 
-    /// Returns the counts of any client.
+    /// Returns the counters of connection results for a client, which may be a pod, the node or an
+    /// external client.
     #[inline(always)]
     pub fn of_client(key: &mut BackendKey, is_external: bool) -> Option<Self> {
         if is_external {
@@ -93,7 +94,7 @@ impl Counts {
     }
 }
 
-/// Counts one result of a pod or of the node.
+/// Counts one connection result for a client that is a pod or the node itself.
 #[inline(always)]
 pub fn count_result(key: &BackendKey, result: ConnectResult) {
     if let Some(counts) = Counts::of(key) {

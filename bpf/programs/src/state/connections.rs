@@ -41,7 +41,8 @@ static CONNECTION_GROUPS: Global<u32> = Global::new(1 << 14);
 /// A group of `CONNECTION_STATES`.
 struct Slots {
     states: *mut u64,
-    /// Index of its first slot in `CONNECTIONS`.
+    /// The index in `CONNECTIONS` of the first entry of this group (a bucket of the connection
+    /// table).
     first: u64,
 }
 
@@ -88,7 +89,8 @@ struct Found {
     fingerprint: u32,
     /// The slot with this fingerprint.
     slot: Option<usize>,
-    /// Whether the slot also has the key of the connection.
+    /// Whether the table entry matches the full connection key, and not only the fingerprint (a
+    /// short hash of the key).
     is_it: bool,
 }
 
@@ -389,7 +391,7 @@ impl Fragments for Maps {
 
     #[inline(always)]
     fn insert_fragment_ports(&self, key: &FragmentKey, ports: &FragmentPorts) {
-        // Without an entry, later fragments are dropped and counted.
+        // If the ports cannot be stored, later fragments of the datagram are dropped and counted.
         is_written(LruMap::Fragments, FRAGMENTS.insert(key, ports, 0));
     }
 

@@ -25,7 +25,8 @@ static EXTERNAL_RANGES: LpmTrie<Address, u8, { EXTERNAL_RANGES_LEN as usize }> =
 #[btf_map]
 static TUNNEL_SOURCES: Array<Address, { TUNNEL_SOURCES_LEN as usize }> = Array::new();
 
-/// Returns 1 if a prefilter has the source of a packet. The parser need not have come further than its IP header.
+/// Returns 1 if the source address of a packet is in a CIDR that the prefilter blocks. Only the IP
+/// header has to be parsed.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_prefiltered(flow: *const Flow) -> u64 {
