@@ -22,7 +22,8 @@ pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
     })
 }
 
-/// Tracks a packet to the proxy, so that its replies pass. Returns false if there is no room, or the connection has ended.
+/// Tracks a packet to the proxy, so that replies are allowed. Returns false if the connection table
+/// has no room, or if the connection has ended.
 #[inline(always)]
 pub fn track(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
     let key = flow.connection(Direction::Egress, tag);

@@ -2,7 +2,7 @@
 
 use landbridge_bpf_maps::EventBudget;
 
-/// Size of the bucket: a burst of the events of one second.
+/// The capacity of the token bucket, which allows a burst of one second's worth of events.
 pub const LARGEST_SAVING: u64 = 1_000_000_000;
 
 /// Takes `cost` nanoseconds out of the bucket. If they are not there, counts the event as limited and returns

@@ -34,7 +34,8 @@ pub const SECRET_WORDS: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     pub group: u32,
-    /// Tells the connection from others of its group, 28 bits.
+    /// A 28-bit hash that distinguishes the connection from the other connections in its group
+    /// (hash bucket).
     pub fingerprint: u32,
 }
 
@@ -100,7 +101,7 @@ const PORT: u32 = 9;
 /// The port bits that are part of the hash.
 const HASHED: u32 = 0xffff & !((ADJACENT_GROUPS - 1) << PORT);
 
-/// The bits of a fingerprint in a state.
+/// The mask of the fingerprint (a short hash of the connection key) in a packed connection state.
 pub const FINGERPRINT: u32 = (1 << FLAGS) - 1;
 /// Position of the flags in a state.
 const FLAGS: u32 = 28;
@@ -143,7 +144,8 @@ pub const fn pack_state(fingerprint: u32, entry: &ConnectionEntry) -> u64 {
     (fingerprint | entry.flags << FLAGS) as u64 | (entry.expires_at as u64) << 32
 }
 
-/// Reads a state. The peer is not part of it, and 0 in the result.
+/// Unpacks a connection state. The packed state does not include the peer identity, so that field
+/// is 0 in the result.
 #[inline(always)]
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "it is taken apart")]

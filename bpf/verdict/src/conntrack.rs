@@ -63,7 +63,8 @@ const REFRESH_INTERVAL: u32 = coarse_seconds(1);
 const LIFETIME_TCP: u32 = coarse_seconds(8_000);
 pub(crate) const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
-/// Seven heartbeats, as in Linux (`nf_conntrack_sctp_timeout_established`).
+/// The idle timeout of an SCTP association is seven heartbeat intervals, as in Linux
+/// (`nf_conntrack_sctp_timeout_established`).
 const LIFETIME_SCTP: u32 = coarse_seconds(210);
 /// The lifetime of a TCP connection with direct server return, as in IPVS. This node sees no
 /// replies, so the client may be spoofed. Entries from a flood must not outlast other idle
@@ -112,7 +113,8 @@ pub(crate) const fn coarse_seconds(seconds: u64) -> u32 {
     coarse_time(seconds * SECOND) + 1
 }
 
-/// What a packet is to its connection: a set of flags.
+/// Flags that describe how a packet relates to its tracked connection, such as opening it or being
+/// a reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConntrackStatus(pub u8);
 
@@ -299,7 +301,7 @@ pub const fn is_alive(entry: &ConnectionEntry, now: u64) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is_established(entry: &ConnectionEntry, now: u64) -> bool {
-    // A second more, because another CPU may have read the clock later.
+    // Add a margin of one second, because another CPU may have read the clock later.
     entry.expires_at > coarse_time(now) + LIFETIME_OPENING + REFRESH_INTERVAL
 }
 
@@ -364,7 +366,8 @@ pub fn update_entry(
         peer: entry.peer,
         flags,
     };
-    // Signed: another CPU may have written a later expiry after this CPU read the clock.
+    // The difference is signed, because another CPU may have written a later expiry after this CPU
+    // read the clock.
     let later = updated
         .expires_at
         .wrapping_sub(entry.expires_at)
