@@ -21,10 +21,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Size of the preface, with which each client begins (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
-/// Longest time until the server has the whole preface.
+/// How long a client may take to send the complete HTTP/2 preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection with what is known about its user.
+/// A gRPC client connection, together with information about the user who opened it.
 pub struct Connection<S, U = ()> {
     stream: S,
     user: U,
@@ -32,7 +32,7 @@ pub struct Connection<S, U = ()> {
     preface: Option<PendingPreface>,
     /// The deadline for a blocked write. `None` while the client keeps reading.
     deadline: Option<Pin<Box<Sleep>>>,
-    /// The connection ends when this completes.
+    /// An optional future that closes the connection when it completes.
     end: Option<MaybeDone<BoxFuture<'static, ()>>>,
     _permit: OwnedSemaphorePermit,
 }

@@ -27,7 +27,7 @@ use tracing::warn;
 
 /// Number of crashes that are kept. Older records are deleted.
 const MAX_RECORDS: usize = 200;
-/// A marker holds three numbers.
+/// Maximum size of the marker file, which identifies the active process with only three numbers.
 const MAX_MARKER_BYTES: u64 = 128;
 
 /// The crash records of one program on a node.
@@ -41,7 +41,8 @@ pub struct CrashLog {
 #[derive(Debug)]
 #[must_use = "a run that is dropped counts as a crash"]
 pub struct ActiveRun {
-    /// `None` if the marker could not be written.
+    /// The locked marker file that identifies this process as active. `None` if the file could not
+    /// be written.
     marker: Option<File>,
 }
 
@@ -51,12 +52,12 @@ struct RunId {
     /// Inode of the PID namespace. Processes in different containers can have the same PID.
     pid_namespace: u64,
     pid: u32,
-    /// In nanoseconds since 1970.
+    /// The time at which the process started to serve the node, in nanoseconds since 1970.
     started_at: u128,
 }
 
 impl CrashLog {
-    /// Uses the folder that the program shares with the agent.
+    /// Creates a crash log in the folder that the program shares with the agent.
     pub fn new(folder: &Path) -> Self {
         Self {
             folder: folder.to_owned(),
@@ -299,7 +300,7 @@ impl RunId {
             return None;
         }
 
-        // A negative number would stand for many processes.
+        // Reject negative PIDs, because a signal to a negative PID goes to many processes.
         Pid::from_raw(self.pid.try_into().ok()?)
     }
 
@@ -312,7 +313,8 @@ impl RunId {
         }
     }
 
-    /// Returns `None` for an empty or invalid marker.
+    /// Reads the ID of a process run from a marker file. Returns `None` if the file is empty or
+    /// invalid.
     fn read(marker: &File) -> Option<Self> {
         let text = io::read_to_string(marker.take(MAX_MARKER_BYTES)).ok()?;
         let mut numbers = text.split('-');
@@ -340,7 +342,7 @@ fn is_locked(marker: &File) -> io::Result<bool> {
     }
 }
 
-/// Returns 0 without `/proc`.
+/// Returns the inode of this process's PID namespace, or 0 if `/proc` is not available.
 fn own_pid_namespace() -> u64 {
     fs::metadata("/proc/self/ns/pid").map_or(0, |namespace| namespace.ino())
 }

@@ -30,7 +30,7 @@ mod glibc {
     pub(super) const M_TRIM_THRESHOLD: c_int = -1;
     pub(super) const M_MMAP_THRESHOLD: c_int = -3;
 
-    // SAFETY: both take no pointers, and lock the heap themselves.
+    // SAFETY: neither glibc function takes a pointer, and each function locks the heap itself.
     unsafe extern "C" {
         pub(super) safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
         pub(super) safe fn malloc_trim(keep_bytes: usize) -> c_int;

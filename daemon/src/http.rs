@@ -16,9 +16,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Time for one request and its response.
+/// Timeout for reading one HTTP request and sending its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that a listener serves at the same time.
+/// Maximum number of connections that a listener serves at the same time.
 pub const MAX_CONNECTIONS: usize = 64;
 /// At the connection limit, the server waits this long for a connection to end, and then closes all
 /// connections. Legitimate clients get their response immediately.

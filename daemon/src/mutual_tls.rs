@@ -58,7 +58,7 @@ pub struct ServerFiles {
     pub key: PathBuf,
 }
 
-/// The user in the certificate of a client. Requests have it as an extension.
+/// The user that a client certificate identifies. Handlers can read it as a request extension.
 #[derive(Clone, Debug, Default)]
 pub struct User {
     name: Option<Arc<str>>,
@@ -99,7 +99,8 @@ impl User {
 /// A connection after its handshake.
 pub type TlsConnection = Connection<TlsStream<TcpStream>, User>;
 
-/// The connections of each address that have shown no certificate, oldest first. A token is cancelled when its connection ends.
+/// For each client IP, the cancellation tokens of the connections that have not presented a
+/// certificate, oldest first. A token is cancelled when its connection ends.
 #[derive(Default)]
 struct Anonymous(BTreeMap<IpAddr, VecDeque<CancellationToken>>);
 

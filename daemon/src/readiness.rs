@@ -10,7 +10,7 @@ pub struct Readiness {
     checks: Vec<(&'static str, watch::Receiver<Result<(), String>>)>,
 }
 
-/// One readiness check, held by the task that knows the answer.
+/// A handle to one readiness check, held by the task that decides whether the check passes.
 #[derive(Debug)]
 pub struct ReadinessCheck(watch::Sender<Result<(), String>>);
 

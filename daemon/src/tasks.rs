@@ -19,7 +19,8 @@ pub struct Tasks {
     stop: CancellationToken,
     running: JoinSet<anyhow::Result<()>>,
     names: BTreeMap<Id, &'static str>,
-    /// Cancels `stop` for holders outside of the group, too.
+    /// Cancels the `stop` token when the task group is dropped, so that token holders outside the
+    /// group also stop.
     _stop_on_drop: DropGuard,
 }
 
