@@ -55,7 +55,7 @@ pub(crate) struct Rotation {
 }
 
 impl Rotation {
-    /// `endpoints` must be at least 1.
+    /// Creates a rotation over the given number of store endpoints, which must be at least 1.
     pub(crate) fn new(endpoints: usize) -> Self {
         Self {
             endpoints,

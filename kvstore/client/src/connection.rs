@@ -45,10 +45,10 @@ pub(crate) struct Connection {
     certificate: Vec<u8>,
 }
 
-/// Owns the current connection.
+/// Owns the client's current connection to the store, and replaces it after a failure.
 pub(crate) struct Connections {
     tls: Option<TlsFiles>,
-    /// Larger responses are refused before they are read.
+    /// Maximum response size in bytes. Larger responses are refused before they are read.
     max_message_bytes: usize,
     state: Mutex<State>,
 }

@@ -48,7 +48,8 @@ pub enum FeedEvent {
         /// The revision of the deletion. If the history was lost, the revision of the list without the key.
         revision: i64,
     },
-    /// The events so far give exactly the keys of the store at `revision`.
+    /// Applying all events so far yields exactly the watched keys that the store held at
+    /// `revision`.
     ///
     /// Sent after the initial list, and after each relist that follows a loss of watch history.
     Synced { revision: i64 },
@@ -91,7 +92,8 @@ impl Feed {
     }
 }
 
-/// A watch without messages for this long is asked for its progress.
+/// After this long without a watch message, the client requests a progress notification from the
+/// store.
 pub(crate) const SILENCE: Duration = Duration::from_secs(15);
 
 /// Starts a feed. The feed requests progress after `silence` without messages, and ends if the

@@ -8,7 +8,8 @@ use etcd_client::proto::{PbKeyValue, PbResponseHeader};
 /// A version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyValue {
-    /// The store allows any bytes. Keys that are not UTF-8 are skipped, counted and logged.
+    /// The key as a string. The store allows any bytes, but the client skips, counts and logs keys
+    /// that are not UTF-8.
     pub key: String,
     pub value: Bytes,
     /// Revision of the put that created the key.
@@ -22,7 +23,8 @@ pub struct KeyValue {
 }
 
 impl KeyValue {
-    /// Returns the key as an error if it is not UTF-8.
+    /// Converts a key-value pair from its protobuf form. Returns the raw key as an error if it is
+    /// not UTF-8.
     pub(crate) fn from_wire(wire: PbKeyValue) -> Result<Self, Vec<u8>> {
         let PbKeyValue {
             key,
@@ -58,7 +60,7 @@ fn compact(bytes: Vec<u8>) -> Vec<u8> {
 /// Keys with a prefix, at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
-    /// Sorted by key.
+    /// The listed key-value pairs, sorted by key.
     pub key_values: Vec<KeyValue>,
     pub revision: i64,
 }

@@ -134,7 +134,8 @@ struct Keeper {
     rng: Rng,
     ttl: Duration,
     changes: watch::Receiver<Desired>,
-    /// Version of the desired keys that the store has; `None` if something is missing.
+    /// Publishes the version of the desired key set that the store matches, or `None` while the
+    /// store does not match it.
     synced_out: watch::Sender<Option<u64>>,
     actual: Actual,
     lease: Option<LeaseKeeper>,

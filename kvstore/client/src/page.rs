@@ -43,7 +43,7 @@ pub(crate) struct Position {
     pub(crate) revision: i64,
 }
 
-/// Part of a list.
+/// One page of a paginated listing of store keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Page {
     /// The response header. Its revision is the store's current revision, not the list revision.

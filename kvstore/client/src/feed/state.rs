@@ -41,7 +41,7 @@ impl Change {
     }
 }
 
-/// Result of the last step.
+/// The result of the latest list or watch request to the store.
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
     /// The requested page.
@@ -82,12 +82,12 @@ enum Phase {
     Watching,
 }
 
-/// A key that was delivered.
+/// What the feed remembers about a key that it has delivered to its receiver.
 #[derive(Clone, Copy, Debug)]
 struct Delivered {
     /// The mod revision of the delivered value, or 0 if the store has been replaced since.
     mod_revision: i64,
-    /// Number of the last list that contained the key.
+    /// The sequence number of the most recent key listing that contained this key.
     list: u64,
 }
 

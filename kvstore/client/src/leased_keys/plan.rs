@@ -10,7 +10,7 @@ use crate::key_value::Write;
 /// The keys in the store, according to a feed.
 #[derive(Debug, Default)]
 pub(super) struct Actual {
-    /// Whether the first list is complete.
+    /// Whether the initial listing of the keys in the store is complete.
     pub(super) is_complete: bool,
     /// Value and lease of each key.
     keys: BTreeMap<String, (Bytes, i64)>,
