@@ -20,7 +20,7 @@ pub(crate) const FIRST_REVISION: i64 = 2;
 /// Tracks the incremental removal of compacted versions from memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sweep {
-    /// The next revision to visit.
+    /// The next revision whose keys are checked for compacted versions to remove.
     next_revision: i64,
     /// The number of changes in `next_revision` that have already been visited.
     visited_changes: usize,
@@ -29,7 +29,8 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    /// Progress of a store without invisible versions, compacted to `compacted`.
+    /// Creates the removal state for a store that is compacted to revision `compacted` and has no
+    /// compacted versions left in memory.
     pub(crate) fn new(compacted: i64) -> Self {
         Self {
             next_revision: compacted.max(FIRST_REVISION),

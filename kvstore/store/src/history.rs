@@ -74,7 +74,7 @@ pub struct Changes(Events);
 enum Events {
     One(Event),
     Many(Arc<Vec<Event>>),
-    /// Removed after a compaction.
+    /// The changes of this revision were removed from memory after a compaction.
     Removed,
 }
 

@@ -46,7 +46,8 @@ pub struct InvalidKeyValue;
 
 /// Marks a sub revision. No encoded message starts with this byte, because there is no field 0.
 const SUB_REVISION: u8 = 0;
-/// Length of the mark and the sub revision.
+/// Length in bytes of the optional prefix of an encoded key version: a marker byte and the index of
+/// the change within its revision.
 const PREFIX_LEN: usize = 5;
 
 impl KeyValue {

@@ -280,7 +280,8 @@ impl KeyRange {
     }
 }
 
-/// The changes of one request, all at the next revision. Its methods cannot fail.
+/// Applies the changes of one request to the store, all at the next revision. Its methods cannot
+/// fail.
 pub(crate) struct Write<'a> {
     pub(crate) store: &'a mut Store,
     revision: i64,

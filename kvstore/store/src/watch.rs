@@ -5,10 +5,12 @@
 
 use crate::{Event, KeyRange, KeyValue, Store};
 
-/// Maximum number of revisions in a step. It keeps a watcher that lags behind from blocking others.
+/// Maximum number of revisions that a watcher scans at a time, so that a lagging watcher cannot
+/// block other watchers.
 const REVISIONS_PER_STEP: usize = 1_000;
 
-/// A step ends after the revision that exceeds this many bytes of keys and values.
+/// A watcher ends its event batch after the revision at which the keys and values exceed this many
+/// bytes.
 ///
 /// The result stays in memory until it is delivered, even if the history has removed these changes.
 const BYTES_PER_STEP: usize = 4 << 20;
@@ -38,7 +40,7 @@ pub struct Watcher {
     range: KeyRange,
     filter: WatchFilter,
     prev_kv: bool,
-    /// The first revision that was not checked yet.
+    /// The first revision that this watcher has not yet scanned for matching events.
     next_revision: i64,
 }
 

@@ -82,9 +82,9 @@ impl<T: Item> Tree<T> {
 
 /// State of a change while it returns from the leaf to the root.
 struct Edit {
-    /// Count of the item before the change.
+    /// What the edited item contributed to the tree's item counts before the change.
     before: Count,
-    /// Count of the item after the change.
+    /// What the edited item contributes to the tree's item counts after the change.
     after: Count,
     /// Index of the item or child that was inserted into the previous node, if any.
     inserted_index: usize,

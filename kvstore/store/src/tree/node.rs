@@ -115,7 +115,7 @@ impl<T: Item> Inner<T> {
             .partition_point(|separator| separator.borrow() <= key)
     }
 
-    /// Count of the children before `index`.
+    /// Returns the number of items in the subtrees of all children before `index`.
     pub(super) fn count_before(&self, index: usize) -> Count {
         self.children[..index].iter().map(|child| child.count).sum()
     }
