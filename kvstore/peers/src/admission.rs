@@ -60,7 +60,8 @@ const MAX_NODE_ADDRESSES: usize = 64;
 
 /// Maximum number of CIDRs of a node.
 const MAX_NODE_CIDRS: usize = 256;
-/// Maximum sum of [`cidr_count`] per peer. A node with both address families has four.
+/// Maximum total number of CIDRs per peer cluster, as counted by [`cidr_count`]. A dual-stack node
+/// counts as four CIDRs.
 pub const MAX_CIDRS: usize = 4 * limit(Kind::Nodes);
 
 /// Maximum size of a copied record. The local store rejects requests above 1.5 MiB, which would
@@ -124,7 +125,8 @@ pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
     (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
 }
 
-/// Validates a peer's epoch confirmations and returns the value to copy.
+/// Validates the record in which a peer cluster confirms which epochs (markers in this cluster's
+/// change stream) its nodes have applied. Returns the value to copy to the local store.
 ///
 /// False confirmations only misdirect the peer's own clients.
 ///
@@ -520,7 +522,7 @@ pub struct Admitted {
     pub node_addresses: BTreeSet<IpAddr>,
     /// The IP of the pod's node, if the record is a pod IP.
     pub host: Option<IpAddr>,
-    /// Whether the result depends on the nodes that the peer has.
+    /// Whether the decision to admit this record depends on the peer cluster's current nodes.
     pub depends_on_nodes: bool,
     /// For a partly refused record: the value without the refused parts, and the first refusal.
     pub reduced: Option<(Bytes, Refusal)>,
@@ -566,7 +568,8 @@ pub enum Refusal {
     NodeInUse {
         address: IpAddr,
         cluster: ClusterName,
-        /// All addresses of the node. The record is admitted when they are free.
+        /// All IP addresses that the refused node claims. Its record is admitted once no other peer
+        /// cluster owns any of them.
         claimed: BTreeSet<IpAddr>,
     },
     /// Packets for a pod with this address would bypass the overlay.

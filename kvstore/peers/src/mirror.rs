@@ -34,7 +34,8 @@ pub const MAX_LISTED_REFUSALS: usize = 20;
 
 /// Maximum number of invalid keys in memory.
 const MAX_INVALID_KEYS: usize = 1_000;
-/// Longer invalid keys are ignored.
+/// Maximum length in bytes of an invalid key that is kept in memory. Longer invalid keys are
+/// ignored.
 const MAX_INVALID_KEY_BYTES: usize = 1_000;
 
 /// All records of one peer, each with the result of its admission.
@@ -55,7 +56,7 @@ pub struct Mirror {
     nodes: BTreeMap<IpAddr, usize>,
     /// The host IPs of the admitted pods, each with its pod count. They may be absent from `nodes`.
     hosts: BTreeMap<IpAddr, usize>,
-    /// Increases whenever a record of a node changes.
+    /// A counter that increases whenever one of the peer cluster's node records changes.
     node_changes: u64,
     invalid_keys: BTreeSet<String>,
     /// Number of records that were ignored because their kind exceeds its limit.
@@ -65,7 +66,8 @@ pub struct Mirror {
     changes: u64,
     /// The peer's endpoint slices, or `None` if the peer publishes service records.
     slices: Option<Slices>,
-    /// The peer's current epoch, or `None` if the peer publishes no epochs, as with Cilium.
+    /// The latest epoch (a marker in the change stream) of the peer cluster. `None` if the peer
+    /// publishes no epochs, as with Cilium.
     epoch: Option<Epoch>,
 }
 
@@ -282,7 +284,8 @@ impl Mirror {
         claimed.flatten().copied().collect()
     }
 
-    /// Increases whenever [`Mirror::claimed_nodes`] may have changed.
+    /// Returns a counter that increases whenever the result of [`Mirror::claimed_nodes`] may have
+    /// changed.
     pub const fn node_changes(&self) -> u64 {
         self.node_changes
     }
@@ -318,7 +321,7 @@ impl Mirror {
         puts.chain(deletions).chain(self.epoch_write()).collect()
     }
 
-    /// Increases whenever [`Mirror::counts`] may have changed.
+    /// Returns a counter that increases whenever the result of [`Mirror::counts`] may have changed.
     pub const fn changes(&self) -> u64 {
         self.changes
     }
@@ -569,7 +572,8 @@ impl Record {
         self.result.as_ref().ok()?.host
     }
 
-    /// The value in the copy; `None` if the record is refused.
+    /// Returns the value to write to the local copy of this peer record, or `None` if the record is
+    /// refused.
     fn copy(&self) -> Option<&Bytes> {
         let admitted = self.result.as_ref().ok()?;
         Some(

@@ -19,7 +19,8 @@ use super::state::PeerState;
 const MAX_KEYS: usize = 4_000;
 /// Longer values are truncated, which makes them invalid. A store's own size limit is lower.
 const MAX_VALUE_BYTES: usize = 2 << 20;
-/// Shortest pause before a new list after an interruption.
+/// Minimum delay before a peer cluster's shared records are listed again after their watch was
+/// interrupted.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
 /// A watch that ends within this time counts as failed and increases the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(10);
@@ -34,7 +35,8 @@ pub type SharedValue = Option<Arc<[u8]>>;
 
 #[derive(Clone, Debug, Default)]
 pub struct SharedRecords {
-    /// `false` after the watch has failed, until the next list is complete.
+    /// Whether this view of the peer cluster's shared records is up to date. It is `false` from a
+    /// watch failure until the records have been listed again.
     pub is_current: bool,
     pub drains: SharedValue,
     pub wanted_labels: SharedValue,
@@ -42,7 +44,8 @@ pub struct SharedRecords {
     pub authentication_rules: SharedValue,
     /// The peer's report on how the drains of this cluster affect its clients.
     pub clients: SharedValue,
-    /// The peer's confirmations of this cluster's epochs.
+    /// The peer cluster's report of which epochs (markers in this cluster's change stream) its
+    /// nodes have applied.
     pub confirmations: SharedValue,
     pub store_endpoints: SharedValue,
     /// The peer's request for a certificate to access this cluster's store.
@@ -51,12 +54,14 @@ pub struct SharedRecords {
     pub signed_certificate: SharedValue,
 }
 
-/// Returns the records, unless they may be outdated.
+/// Returns the records that a peer cluster shares with this cluster, or `None` if they may be
+/// outdated.
 pub fn current(view: &SharedView) -> Option<SharedRecords> {
     view.borrow().clone().filter(|records| records.is_current)
 }
 
-/// Waits until the records are current, or are no longer watched.
+/// Waits until the view of a peer cluster's shared records is up to date, or until those records
+/// are no longer watched.
 pub async fn wait_until_current(view: &mut SharedView) {
     let _ = view
         .wait_for(|records| records.as_ref().is_some_and(|records| records.is_current))

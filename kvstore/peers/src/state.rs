@@ -11,16 +11,17 @@ use super::mirror::Counts;
 #[derive(Clone, Debug)]
 pub struct PeerState {
     pub phase: Phase,
-    /// `None` while the peer's store responds.
+    /// The ongoing outage of the peer cluster's store, or `None` while that store responds.
     pub outage: Option<Outage>,
     /// Latest known revision of the peer's store.
     pub revision: i64,
     /// Revision of the peer's store up to which its records are in the local store.
     pub mirrored_revision: i64,
-    /// Whether this replica has compared all records with the copy, and written the differences.
+    /// Whether this replica has compared all of the peer cluster's records with their local copy,
+    /// and written the differences.
     pub is_written: bool,
     pub last_response: Option<Instant>,
-    /// Duration of the last request.
+    /// The round-trip time of the last request to the peer cluster's store.
     pub round_trip: Option<Duration>,
     pub counts: Counts,
     /// Why the peer's drain record is refused, if it is.
@@ -31,7 +32,7 @@ pub struct PeerState {
     pub shares_too_much: bool,
 }
 
-/// Progress of a watcher.
+/// How far the copying of a peer cluster's records has progressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The peer has not yet confirmed the name and ID that it was connected with.
@@ -51,7 +52,7 @@ pub struct Outage {
 }
 
 impl PeerState {
-    /// The state before the first response.
+    /// Creates the connection state for a peer cluster whose store has not responded yet.
     pub fn new() -> Self {
         Self {
             phase: Phase::Connecting {

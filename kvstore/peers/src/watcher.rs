@@ -57,7 +57,8 @@ pub struct PeerWatcher<D> {
     pub peer_store: KvClient,
     pub destination: D,
     pub rules: watch::Receiver<AdmissionRules>,
-    /// Whether the watcher writes. Each change to `true` starts a full sync.
+    /// Whether the watcher may write the local copy of the peer cluster's records. Each change to
+    /// `true` starts a full sync.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Sender<PeerState>,
     /// Node addresses that the peer publishes. `None` until they are known.
@@ -307,7 +308,8 @@ impl<D: Destination> PeerWatcher<D> {
         sleep(RELIST_INTERVAL).await;
     }
 
-    /// Checks whether the peer still has the same config and all of its canaries.
+    /// Checks whether the peer cluster still has the same config and all of its canaries, the keys
+    /// that mark each record kind as fully published.
     async fn verify_peer_store(&self, config: &ClusterConfig) -> Verification {
         match self.read_config().await {
             Err(ConfigError::Unavailable(_)) => return Verification::Unavailable,
@@ -426,9 +428,11 @@ impl<D: Destination> PeerWatcher<D> {
 
 /// The result of rechecking a peer's store after the connection to it was lost.
 enum Verification {
-    /// The config is unchanged and all canaries exist.
+    /// The peer cluster's config is unchanged, and its canary keys still mark every record kind as
+    /// fully published.
     StillComplete,
-    /// The config has changed or a canary is missing, so the sync has to start over.
+    /// The sync has to start over, because the peer cluster's config has changed or a canary key,
+    /// which marks a record kind as fully published, is missing.
     Changed,
     /// The peer's store did not respond.
     Unavailable,

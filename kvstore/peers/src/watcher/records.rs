@@ -30,7 +30,8 @@ pub(super) struct PeerRecords {
     /// The error that interrupted the watch, or `None` while the watch is working.
     interruption: Option<String>,
     pub(super) needs_full_sync: bool,
-    /// `false` after a failed request, until the next retry.
+    /// Whether writes to the local copy of the peer's records may be attempted. It is `false` from
+    /// a failed request until the next retry.
     pub(super) can_write: bool,
     /// Value of [`Mirror::changes`] when the counts were last reported.
     pub(super) reported_changes: u64,
@@ -140,7 +141,8 @@ impl PeerRecords {
             || self.mirror.needs_relist()
     }
 
-    /// Returns the counts if they changed since the last call.
+    /// Returns the numbers of admitted and refused peer records if they changed since the last
+    /// call.
     pub(super) fn changed_counts(&mut self) -> Option<Counts> {
         let changes = self.mirror.changes();
         (std::mem::replace(&mut self.reported_changes, changes) != changes)
