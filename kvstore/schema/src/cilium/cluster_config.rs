@@ -22,7 +22,8 @@ pub struct ClusterConfig {
 /// Features of a cluster's records that readers have to know.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The cluster writes canaries. Readers then wait for the canary of a kind before they watch its records.
+    /// Whether the cluster writes canaries, the keys that mark a record kind as fully published. If
+    /// so, readers wait for the canary of a kind before they watch its records.
     pub synced_canaries: bool,
     /// The records have [`Layout::Cache`](crate::Layout::Cache), because a mirror wrote them.
     pub cached: bool,

@@ -39,7 +39,8 @@ pub const HEARTBEAT: &str = "cilium/.heartbeat";
 /// Prefix of the configs of all clusters in a store.
 pub const CLUSTER_CONFIG_PREFIX: &str = "cilium/cluster-config/";
 
-/// Prefix of the canaries of all clusters in a store.
+/// Key prefix of the canaries of all clusters in a store. A canary is a key that marks one record
+/// kind as fully published.
 pub const SYNCED_PREFIX: &str = "cilium/synced/";
 const VERSION: &str = "v1/";
 
@@ -64,7 +65,8 @@ pub fn cluster_of_config_key(key: &[u8]) -> Result<ClusterName, KeyError> {
     ClusterName::new(name).map_err(|_| invalid_name(key, "cluster"))
 }
 
-/// Prefix of all canaries of `cluster`.
+/// Returns the prefix of the canary keys of `cluster`, each of which marks one record kind as fully
+/// published.
 pub fn synced_prefix(cluster: &ClusterName) -> KeyPrefix {
     KeyPrefix(format!("{SYNCED_PREFIX}{cluster}/"))
 }
@@ -122,17 +124,21 @@ impl fmt::Display for KeyPrefix {
 /// The kinds of records in Cilium's schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// [`Node`](crate::Node)
+    /// Records that each describe a [`Node`](crate::Node) with its addresses and pod CIDRs.
     Nodes,
-    /// [`Identity`](crate::Identity)
+    /// Records that each hold the labels of a security [`Identity`](crate::Identity).
     Identities,
-    /// [`IpIdentityPair`](crate::IpIdentityPair)
+    /// Records that map an IP address or CIDR to its security identity and node
+    /// ([`IpIdentityPair`](crate::IpIdentityPair)).
     Ips,
-    /// [`ClusterService`](crate::ClusterService)
+    /// Records of global services with their backends in one cluster
+    /// ([`ClusterService`](crate::ClusterService)).
     Services,
-    /// [`ClusterEndpointSlice`](crate::ClusterEndpointSlice)
+    /// Records of the endpoint slices of global services
+    /// ([`ClusterEndpointSlice`](crate::ClusterEndpointSlice)).
     EndpointSlices,
-    /// [`ExportedService`](crate::ExportedService)
+    /// Records of services that are exported through the MCS API
+    /// ([`ExportedService`](crate::ExportedService)).
     ServiceExports,
 }
 
@@ -426,7 +432,8 @@ pub enum KeyError {
     #[error("key {key} has an invalid name for {part}")]
     InvalidName {
         key: Excerpt,
-        /// `cluster`, or the kind of the record.
+        /// Says which name in the key is invalid: `cluster` for the cluster name, otherwise the
+        /// kind of the record.
         part: &'static str,
     },
 }

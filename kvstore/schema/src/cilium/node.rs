@@ -18,7 +18,7 @@ use crate::rejection::{RecordError, Rejection};
 /// A node: its addresses, and the CIDRs of its pods (Cilium `pkg/node/types/node.go`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Unique within the cluster.
+    /// The node name, which is unique within the cluster.
     pub name: ObjectName,
     /// The node IPs. Tunnels use the internal IP.
     pub addresses: Vec<NodeAddress>,

@@ -109,12 +109,12 @@ impl TrustBundle {
         key(Area::Shared, &["trust-bundle"])
     }
 
-    /// Key of the copy of a peer's record.
+    /// Returns the store key of the local copy of a peer cluster's trust bundle.
     pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
         key(Area::Local, &[PEER_BUNDLES, peer.as_str()])
     }
 
-    /// Prefix of the copies of peers' records.
+    /// Returns the key prefix of the local copies of all peer clusters' trust bundles.
     pub fn copies() -> KeyPrefix {
         folder(Area::Local, PEER_BUNDLES)
     }
@@ -153,12 +153,12 @@ impl AuthenticationRules {
         key(Area::Shared, &["authentication-rules"])
     }
 
-    /// Key of the copy of a peer's record.
+    /// Returns the store key of the local copy of a peer cluster's mTLS rules.
     pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
         key(Area::Local, &[PEER_RULES, peer.as_str()])
     }
 
-    /// Prefix of the copies of peers' records.
+    /// Returns the key prefix of the local copies of all peer clusters' mTLS rules.
     pub fn copies() -> KeyPrefix {
         folder(Area::Local, PEER_RULES)
     }
@@ -279,7 +279,8 @@ impl WorkloadRequests {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadCertificates {
-    /// The revision at which the requests were written.
+    /// The store revision at which the agent wrote the certificate requests that this record
+    /// answers.
     pub revision: i64,
     /// For each numeric identity, the certificate in PEM format or the reason why none was issued.
     pub certificates: BTreeMap<u32, Result<String, String>>,

@@ -1,4 +1,5 @@
-//! Epochs tell a node which other nodes know that a pod address has been withdrawn.
+//! Epochs are numbered markers in a cluster's stream of record changes. They tell a node which
+//! other nodes know that a pod address has been withdrawn.
 //!
 //! ```text
 //!  cluster b                                             each cluster, also b itself
@@ -39,7 +40,8 @@ impl Epoch {
     /// and epochs in order, and it sorts after all of those records. Cilium does not read this key.
     pub const KEY: &str = "cilium/state/withdrawals/v1/epoch";
 
-    /// Key of the copy of a peer's epoch.
+    /// Returns the store key of the local copy of a peer cluster's epoch, the latest marker in its
+    /// change stream.
     pub fn copy_key(peer: &ClusterName) -> String {
         format!("{EPOCH_COPIES}{peer}/epoch")
     }
@@ -56,7 +58,8 @@ impl Epoch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEpochs {
-    /// The last epoch of each cluster whose earlier changes are all in the node's maps.
+    /// For each cluster, the last epoch (a marker in its change stream) up to which all changes are
+    /// in the node's BPF maps.
     pub applied: BTreeMap<ClusterName, u64>,
     /// The epoch that the node's own cluster has to reach, so that the node's last released address can be confirmed.
     pub wanted: u64,
@@ -76,11 +79,13 @@ impl NodeEpochs {
     }
 }
 
-/// The epochs of one cluster that the nodes of a reading cluster have applied.
+/// Reports how far the nodes of a reading cluster have applied one cluster's changes, in epochs
+/// (markers in the change stream).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Confirmations {
-    /// All nodes have applied this epoch, except those in `stalled`.
+    /// The epoch (a marker in the change stream) that all nodes have applied, except the nodes in
+    /// `stalled`.
     pub epoch: u64,
     /// The nodes that have stopped applying epochs, such as nodes without a running agent, and the
     /// last epoch that each node applied.

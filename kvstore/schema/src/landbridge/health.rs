@@ -42,8 +42,8 @@ pub struct NodeReport {
     pub endpoints: u32,
     pub drops: Vec<DropCount>,
     pub maps: Vec<MapUsage>,
-    /// Entries that did not fit into a full BPF map since the agent started, by map name. Maps without any
-    /// are left out.
+    /// The number of entries that did not fit into a full BPF map since the agent started, by map
+    /// name. Maps with a count of zero are omitted.
     pub unwritten: BTreeMap<String, u64>,
     /// One sentence for each record or object that the agent cannot use, limited to a few entries.
     pub problems: Vec<String>,
@@ -65,7 +65,8 @@ pub struct NodeReport {
     /// counted, and while no backend on the node is drained.
     #[serde(skip_serializing_if = "is_default")]
     pub drained_connections: Option<DrainedConnections>,
-    /// Connections that the agent has closed since it started, because their backend was gone or its node lost.
+    /// The number of connections that the agent has closed since it started, because their backend
+    /// was gone or the backend's node was lost.
     #[serde(skip_serializing_if = "is_default")]
     pub aborted_connections: u64,
     /// IDs of the faults that the node injects for drills.
@@ -114,7 +115,7 @@ pub struct EdgeReport {
     pub uplinks: BTreeMap<String, UplinkReport>,
     /// Whether an uplink without XDP is a problem.
     pub needs_xdp: bool,
-    /// Packets that XDP has forwarded.
+    /// The number of packets that the XDP program has forwarded.
     pub accelerated: u64,
     /// The forwarding mode for services that have no forwarding mode annotation.
     pub forwarding_mode: ForwardingMode,
@@ -227,7 +228,7 @@ impl RecentCrashes {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FailoverReport {
-    /// Share of each cluster in new connections, in thousandths.
+    /// The fraction of the service's new connections that each cluster receives, in thousandths.
     pub shares: BTreeMap<ClusterName, u32>,
     /// Describes the state of the preferred clusters, such as "1 of 4 backends in a is healthy, below 70 %".
     pub reason: String,
@@ -240,7 +241,7 @@ pub struct FailoverReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ServiceReport {
-    /// Accepted connections, by the cluster of their backend.
+    /// The number of accepted connections, by the cluster of their backend.
     #[serde(skip_serializing_if = "is_default")]
     pub accepted: BTreeMap<ClusterName, u64>,
     #[serde(skip_serializing_if = "is_default")]
@@ -248,7 +249,7 @@ pub struct ServiceReport {
     /// Whether there are more errors than the service allows (`landbridge.io/max-errors`).
     #[serde(skip_serializing_if = "is_default")]
     pub has_too_many_errors: bool,
-    /// Open connections, by the cluster of their backend.
+    /// The number of open connections, by the cluster of their backend.
     #[serde(skip_serializing_if = "is_default")]
     pub open: BTreeMap<ClusterName, u64>,
     /// The backends that are ejected for at least one client, limited to a few entries.
@@ -267,17 +268,18 @@ impl ServiceReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ConnectErrors {
-    /// Connection attempts that a backend refused.
+    /// The number of connection attempts that a backend refused.
     pub refused: u64,
-    /// Connection attempts that received no response.
+    /// The number of connection attempts that received no response.
     pub unanswered: u64,
-    /// Accepted connections whose client has sent data, and has given up without a response.
+    /// The number of accepted connections whose client sent data and then gave up without a
+    /// response.
     pub stalled: u64,
     /// Failures that reached the client: connections that no backend accepted, and requests whose
     /// last attempt ended in a server error.
     pub failed: u64,
-    /// Requests for which a backend returned a server error, or closed the connection without
-    /// responding.
+    /// The number of requests for which a backend returned a server error, or closed the connection
+    /// without responding.
     #[serde(skip_serializing_if = "is_default")]
     pub server_errors: u64,
 }
@@ -380,7 +382,8 @@ impl Validity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PathReport {
-    /// Backends on unreachable nodes get no new connections.
+    /// Whether the probed node counts as reachable. Backends on unreachable nodes get no new
+    /// connections.
     pub reachable: bool,
     /// Round trip of the last answered probe in microseconds, 0 if none was answered yet.
     pub round_trip_micros: u32,
@@ -444,7 +447,7 @@ pub struct DropCount {
     pub name: String,
     /// `ingress` or `egress`, seen from the endpoint.
     pub direction: String,
-    /// Packets since the datapath was set up.
+    /// The number of packets dropped for this reason and direction since the datapath was set up.
     pub packets: u64,
     /// The total size of the dropped packets in bytes.
     pub bytes: u64,
@@ -456,11 +459,12 @@ pub struct DropCount {
 pub struct MapUsage {
     /// The map's name in the agent's `--map-size`.
     pub name: String,
-    /// Entries in use.
+    /// The number of BPF map entries in use.
     pub entries: u32,
-    /// Maximum number of entries.
+    /// The maximum number of entries that the BPF map can hold.
     pub size: u32,
-    /// When full, the map evicts entries in use. Other maps refuse new entries.
+    /// Whether the BPF map evicts entries that are in use when it is full, instead of refusing new
+    /// entries.
     #[serde(rename = "forgets")]
     pub evicts: bool,
 }

@@ -24,9 +24,10 @@ pub const PUBLISHER_LOCK: &str = "landbridge/lock/publisher";
 /// A group of keys with the same writers and readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Area {
-    /// Written by the publisher; read by peers and by this cluster's agents.
+    /// Records that the publishing apiserver writes for peer clusters and for this cluster's
+    /// agents.
     Shared,
-    /// Written by the publisher; read by this cluster's agents.
+    /// Records that the publishing apiserver writes for this cluster's agents only.
     Local,
     /// Reports, each written by the agent of its node; read by this cluster's agents and by apiservers.
     Health,
@@ -34,9 +35,9 @@ pub enum Area {
     Workloads,
     /// The epochs that a node has applied: written by its agent, and read by the publisher.
     Epochs,
-    /// Written and read by apiservers.
+    /// The persistent state of the apiservers, which only they read and write.
     Config,
-    /// Written and read by apiservers.
+    /// Lock keys, which only the apiservers read and write.
     Lock,
 }
 

@@ -75,17 +75,19 @@ impl WantedLabels {
         }
     }
 
-    /// Key of the record that this cluster publishes.
+    /// Returns the store key under which this cluster lists the pod labels that it requests from
+    /// peer clusters.
     pub fn key() -> LandbridgeKey {
         key(Area::Shared, &["wanted-labels"])
     }
 
-    /// Key of the copy of a peer's record.
+    /// Returns the store key of the local copy of the list of pod labels that a peer cluster
+    /// requests.
     pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
         key(Area::Local, &[PEER_WANTED_LABELS, peer.as_str()])
     }
 
-    /// Prefix of the copies of peers' records.
+    /// Returns the key prefix of the local copies of the pod label requests of all peer clusters.
     pub fn copies() -> KeyPrefix {
         folder(Area::Local, PEER_WANTED_LABELS)
     }

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::{LandbridgeRecord, is_default, key};
 use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName};
 
-/// The maximum number of steps in a ramp. Each step costs every node one write per service frontend.
+/// The maximum number of steps in a gradual traffic shift. Each step costs every node one write per
+/// service frontend.
 const MAX_STEPS: i64 = 20;
 const MILLIS_PER_SECOND: i64 = 1000;
 
@@ -30,9 +31,9 @@ pub struct Ramp {
     pub start: i64,
     /// When the ramp ends, in milliseconds since the Unix epoch.
     pub end: i64,
-    /// Share before `start`, at most [`Ramp::ALL`].
+    /// The fraction of traffic before `start`, in thousandths and at most [`Ramp::ALL`].
     pub from: u32,
-    /// Share from `end` on, at most [`Ramp::ALL`].
+    /// The fraction of traffic from `end` on, in thousandths and at most [`Ramp::ALL`].
     pub to: u32,
 }
 
@@ -40,7 +41,7 @@ impl Ramp {
     /// The share that stands for all traffic. Shares are measured in thousandths.
     pub const ALL: u32 = 1000;
 
-    /// A share that does not change.
+    /// Creates a traffic schedule that always yields the same fraction of traffic, in thousandths.
     pub const fn constant(share: u32) -> Self {
         Self {
             start: 0,
@@ -72,7 +73,7 @@ impl Ramp {
         }
     }
 
-    /// Returns the share at a time in milliseconds since 1970.
+    /// Returns the fraction of traffic, in thousandths, at a time given in milliseconds since 1970.
     pub fn at(&self, now: i64) -> u32 {
         let from = self.from.min(Self::ALL);
         let to = self.to.min(Self::ALL);
@@ -88,7 +89,7 @@ impl Ramp {
         u32::try_from(share).unwrap_or(to)
     }
 
-    /// Returns when the share changes next after `now`.
+    /// Returns the first time after `now` at which the gradual traffic shift takes another step.
     pub fn next_change(&self, now: i64) -> Option<i64> {
         if now >= self.end || self.from == self.to {
             return None;
@@ -119,7 +120,7 @@ impl Ramp {
             .clamp(1, MAX_STEPS)
     }
 
-    /// The number of steps that are complete.
+    /// Returns the number of steps of the gradual traffic shift that are complete at `now`.
     fn step(&self, now: i64) -> i64 {
         let elapsed = (i128::from(now) - i128::from(self.start)).clamp(0, self.duration());
         i64::try_from(elapsed * i128::from(self.steps()) / self.duration()).unwrap_or(MAX_STEPS)
@@ -207,7 +208,7 @@ impl TryFrom<String> for DrainedPart {
     }
 }
 
-/// Who has drained a part, why, and what happens to its open connections.
+/// Records who drained a cluster, node or service, why, and what happens to its open connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainNote {
@@ -241,7 +242,7 @@ pub struct Proposal {
 pub struct ClientView {
     /// The [`Drains::generation`] that `last_backends` is about.
     pub generation: i64,
-    /// For each proposal, the services whose last healthy backends it would take.
+    /// For each proposed drain, the services that would lose their last healthy backends.
     pub last_backends: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
     /// The nodes that are furthest behind, with the generation that their BPF maps reflect, or
     /// `None` if a node's agent does not report. Unlisted nodes are at least as up to date. If
@@ -271,17 +272,17 @@ impl LandbridgeRecord for Drains {}
 const PEER_DRAINS: &str = "peer-drains";
 
 impl Drains {
-    /// Key of the record that this cluster publishes.
+    /// Returns the store key under which this cluster publishes its drains.
     pub fn key() -> LandbridgeKey {
         key(Area::Shared, &["drains"])
     }
 
-    /// Key of the copy of a peer's record.
+    /// Returns the store key of the local copy of a peer cluster's drain record.
     pub fn copy_key(peer: &ClusterName) -> LandbridgeKey {
         key(Area::Local, &[PEER_DRAINS, peer.as_str()])
     }
 
-    /// Prefix of the copies of peers' records.
+    /// Returns the key prefix of the local copies of all peer clusters' drain records.
     pub fn copies() -> KeyPrefix {
         super::folder(Area::Local, PEER_DRAINS)
     }
@@ -383,7 +384,8 @@ impl Drains {
     /// Replaces ended ramps with constants that do not depend on the clock. Removes the ramps that
     /// have returned to the full share, and expired proposals.
     pub fn settle(&mut self, now: i64) {
-        // Settles one ramp, and returns whether the ramp is still needed.
+        // Replaces a finished traffic shift with its final value, and returns whether its entry is
+        // still needed.
         let settle = |ramp: &mut Ramp| {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
             *ramp != Ramp::constant(Ramp::ALL)

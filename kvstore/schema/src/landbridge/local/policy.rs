@@ -73,7 +73,8 @@ pub struct PolicyRule {
     /// Deny matching traffic. Deny rules take precedence over allow rules.
     #[serde(default)]
     pub deny: bool,
-    /// `None` matches every peer, an empty list none.
+    /// The sources or destinations that the policy rule matches. `None` matches all of them, and an
+    /// empty list matches none.
     #[serde(default)]
     pub peers: Option<Vec<PolicyPeer>>,
     /// Destination ports. `None` matches every port and protocol, an empty list none.
@@ -228,7 +229,7 @@ impl PolicyRule {
     }
 }
 
-/// The other side of the traffic.
+/// The source of the traffic in an ingress rule, or its destination in an egress rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PolicyPeer {
@@ -270,7 +271,8 @@ pub enum Entity {
 #[serde(rename_all = "camelCase")]
 pub struct PolicyPort {
     pub protocol: Protocol,
-    /// `None` matches every port of the protocol.
+    /// The destination port, or the first port of a range. `None` matches every port of the
+    /// protocol.
     #[serde(default)]
     pub port: Option<NonZeroU16>,
     /// Last port of the range that starts with `port`. `None` matches `port` only.
