@@ -17,7 +17,7 @@ pub trait Family:
 {
     /// Length of an address and of the longest prefix in bits: 32 or 128.
     const MAX_LEN: u8;
-    /// `IPv4` or `IPv6`.
+    /// The name of the address family, either `IPv4` or `IPv6`.
     const NAME: &'static str;
 
     /// Clears all but the first `len` bits. Clears nothing if `len` is above [`Self::MAX_LEN`].

@@ -91,7 +91,7 @@ pub enum Rejection {
     #[error("{field} holds {value} twice")]
     DuplicateAddress {
         field: &'static str,
-        /// The second spelling.
+        /// The second spelling of the IP address that occurs twice in the record.
         value: Excerpt,
     },
     #[error("{field} holds protocol {value}, not one of TCP, UDP, SCTP and ANY")]
@@ -138,13 +138,13 @@ pub enum Rejection {
     /// Two labels have the same key.
     #[error("label {value} has the same key as an earlier label")]
     DuplicateLabel {
-        /// The second label.
+        /// The second of the two labels that have the same key.
         value: Excerpt,
     },
     /// The last label has no `;`, so the value may be truncated. Cilium does not check this.
     #[error("label {value} does not end in ';'")]
     UnterminatedLabels {
-        /// The last label.
+        /// The last label of the identity record, which lacks its terminating `;`.
         value: Excerpt,
     },
 }

@@ -28,28 +28,28 @@ pub struct NumericIdentity(pub u32);
 
 impl NumericIdentity {
     pub const UNKNOWN: Self = Self(0);
-    /// The local node.
+    /// The reserved security identity of the local node.
     pub const HOST: Self = Self(1);
-    /// Everything outside of the mesh.
+    /// The reserved security identity of all addresses outside the mesh.
     pub const WORLD: Self = Self(2);
     /// A pod without network policy.
     pub const UNMANAGED: Self = Self(3);
-    /// The health address of a node.
+    /// The reserved security identity of a node's health probe address.
     pub const HEALTH: Self = Self(4);
-    /// A pod whose labels are not known yet.
+    /// The reserved security identity of a pod whose labels are not known yet.
     pub const INIT: Self = Self(5);
-    /// Another node, in any cluster.
+    /// The reserved security identity of every other node, in any cluster.
     pub const REMOTE_NODE: Self = Self(6);
-    /// The Kubernetes API server.
+    /// The reserved security identity of the Kubernetes API server.
     pub const KUBE_APISERVER: Self = Self(7);
-    /// An ingress proxy.
+    /// The reserved security identity of an ingress proxy.
     pub const INGRESS: Self = Self(8);
-    /// IPv4 addresses outside of the mesh.
+    /// The reserved security identity of IPv4 addresses outside the mesh.
     pub const WORLD_IPV4: Self = Self(9);
-    /// IPv6 addresses outside of the mesh.
+    /// The reserved security identity of IPv6 addresses outside the mesh.
     pub const WORLD_IPV6: Self = Self(10);
 
-    /// The first number that a cluster outside of a mesh allocates.
+    /// The first identity number that a cluster allocates if it is not part of a mesh.
     const FIRST_ALLOCATED: u32 = 256;
 
     /// Whether the number is 0 to 255, which mean the same in every cluster. Peers must not publish them.

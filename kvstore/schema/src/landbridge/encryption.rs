@@ -152,7 +152,7 @@ impl NodeKeys {
     }
 }
 
-/// The keys that an administrator wants replaced.
+/// The WireGuard public keys that an administrator has told nodes to replace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RetiredKeys {

@@ -75,7 +75,8 @@ pub struct Grantee {
     /// When an unconfirmed grantee is removed, in seconds since 1970. `None` once it is confirmed.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
-    /// Whether the grantee may also read the flows of all nodes from the flow relay.
+    /// Whether the cluster that was granted store access may also read the flows of all nodes from
+    /// the flow relay.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_flows: bool,
 }

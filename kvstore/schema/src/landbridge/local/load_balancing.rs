@@ -61,7 +61,7 @@ pub struct RequestBalancing {
     pub try_timeout_millis: u32,
     /// An idempotent request is repeated after a response with one of these statuses (`landbridge.io/retry-codes`).
     pub retry_codes: BTreeSet<u16>,
-    /// Limit for the open requests of one pod (`landbridge.io/max-requests`).
+    /// The maximum number of in-flight requests from one pod (`landbridge.io/max-requests`).
     pub max_requests: u32,
 }
 

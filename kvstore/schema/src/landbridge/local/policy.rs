@@ -254,15 +254,15 @@ pub enum PolicyPeer {
 #[serde(rename_all = "kebab-case")]
 pub enum Entity {
     All,
-    /// Everything outside of the mesh.
+    /// Matches all addresses outside the mesh.
     World,
-    /// Pods and nodes of this cluster.
+    /// Matches the pods and nodes of this cluster.
     Cluster,
-    /// Pods and nodes of all clusters.
+    /// Matches the pods and nodes of all clusters in the mesh.
     ClusterMesh,
     /// The node that the pod runs on.
     Host,
-    /// All other nodes.
+    /// Matches all nodes except the node that the pod runs on.
     RemoteNode,
 }
 
@@ -291,7 +291,7 @@ pub struct PortName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct IcmpType {
-    /// Whether it is a type of ICMPv6.
+    /// Whether the message type belongs to ICMPv6 rather than to ICMP for IPv4.
     pub v6: bool,
     #[serde(rename = "type")]
     pub number: u8,

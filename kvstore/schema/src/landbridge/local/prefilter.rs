@@ -1,4 +1,4 @@
-//! Sources that nodes drop at their uplinks.
+//! The source CIDRs whose packets nodes drop at their uplink interfaces.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::landbridge::is_default;
 use crate::{LandbridgeRecord, NamespacedName, ObjectName};
 
-/// Limit for a compiled regular expression, and for its cache.
+/// The memory limit in bytes for a compiled regular expression in a route, and for the expression's
+/// cache.
 const MAX_PATTERN_BYTES: usize = 64 << 10;
 
 /// A route that at least one parent has accepted.

@@ -74,7 +74,7 @@ pub struct LocalPort {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Affinity {
-    /// No preference.
+    /// The global service does not prefer the backends of any cluster.
     #[default]
     None,
     /// Prefers the backends in this cluster, as long as at least one is healthy.
@@ -90,7 +90,7 @@ pub struct LocalBackend {
     /// The node that the backend runs on, if known.
     #[serde(default)]
     pub node: Option<ObjectName>,
-    /// Ports by the name of the service's port.
+    /// The ports of the backend, keyed by the name of the corresponding service port.
     pub ports: BTreeMap<String, LocalBackendPort>,
     /// Whether the backend accepts new connections.
     pub ready: bool,
