@@ -47,7 +47,7 @@ pub struct User {
     pub password_hash: Bytes,
     /// The user can only authenticate with a certificate.
     pub no_password: bool,
-    /// Names of the roles.
+    /// The names of the roles that are granted to the user.
     pub roles: BTreeSet<String>,
 }
 
@@ -69,9 +69,9 @@ pub struct Permission {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PermissionKind {
-    /// Get and watch keys.
+    /// Allows reading and watching the keys in the range.
     Read,
-    /// Put and delete keys.
+    /// Allows writing and deleting the keys in the range.
     Write,
     ReadWrite,
     /// A number that etcd's API does not define. It is stored, and allows nothing.

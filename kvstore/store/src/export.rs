@@ -40,13 +40,13 @@ pub enum StorePart {
     Version(Event),
 }
 
-/// Why a store cannot be built from the given parts.
+/// Why a store cannot be rebuilt from the parts of a snapshot (header, leases and key versions).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
     /// The header is missing, invalid, repeated, or not the first part.
     #[error("a store has exactly one header, as its first part")]
     MisplacedHeader,
-    /// A part is not in order, or comes twice.
+    /// A lease or key version in the snapshot is out of order or occurs twice.
     #[error("the parts of the store are not in order")]
     OutOfOrder,
     #[error("a key has lease {lease:x}, which does not exist")]
@@ -107,7 +107,8 @@ impl StoreBuilder {
         Self::default()
     }
 
-    /// Adds the next part.
+    /// Adds the next part of a snapshot (the header, a lease or a key version) to the store that is
+    /// being rebuilt.
     ///
     /// # Errors
     /// [`BuildError`] if the part does not follow the previous ones. The builder cannot be used afterwards.

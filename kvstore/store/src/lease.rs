@@ -131,7 +131,7 @@ impl Leases {
             .map(Item::key)
     }
 
-    /// The first key of a lease that is not below `from`.
+    /// Returns the first key attached to the lease that sorts at or after `from`.
     pub(crate) fn key_from(&self, id: LeaseId, from: &[u8]) -> Option<&[u8]> {
         let bounds: Bounds<'_, [u8]> = (Bound::Included(from), Bound::Unbounded);
         self.0.get(&id)?.keys.range(bounds).next().map(Item::key)

@@ -16,7 +16,7 @@ pub struct RangeRequest {
     pub limit: i64,
     /// The sort order of the result. `None` sorts by key in ascending order.
     pub sort: Option<(SortTarget, SortOrder)>,
-    /// Omit the values.
+    /// Whether the response contains only the keys, without their values.
     pub keys_only: bool,
     pub count_only: bool,
     /// Return only keys with at least this mod revision. In all four revision bounds, 0 means no
@@ -52,7 +52,7 @@ pub struct RangeResponse {
     pub kvs: Vec<KeyValue>,
     /// Number of keys in the range at that revision, regardless of the limit and revision bounds.
     pub count: i64,
-    /// Whether the limit excluded keys.
+    /// Whether more keys matched than the limit of the request allowed the response to contain.
     pub more: bool,
 }
 

@@ -38,7 +38,7 @@ const NODE_LEN: usize = 64;
 /// An item of a tree.
 pub(crate) trait Item: Clone {
     type Key: Ord + ?Sized;
-    /// A key between two children.
+    /// The type of the keys that separate adjacent children of an inner tree node.
     type Separator: Borrow<Self::Key> + Clone;
 
     /// Returns the item's key, which must not change while the item is in a tree.

@@ -220,7 +220,8 @@ impl Store {
 }
 
 impl TxnRequest {
-    /// Whether neither branch changes anything.
+    /// Whether neither the success branch nor the failure branch of the transaction changes the
+    /// store.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
             Op::Range(_) => true,
