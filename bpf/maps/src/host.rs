@@ -12,16 +12,18 @@ pub const NODE_ADDRESSES_LEN: u32 = 1 << 14;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Exemption {
-    /// The server that the node may call; `::` for any.
+    /// The address of the server that the node may connect to, or `::` for any server.
     pub address: Address,
     /// Network byte order.
     pub port: [u8; 2],
-    /// 1 for connections between nodes, in both directions. They have no address.
+    /// 1 if the exemption covers connections between nodes, in both directions. Such an exemption
+    /// has no address.
     pub between_nodes: u16,
 }
 
 impl Exemption {
-    /// Connections of the node to a server.
+    /// Returns the host firewall exemption for connections from the node to one server address and
+    /// port.
     #[inline]
     pub const fn to(address: Address, port: u16) -> Self {
         Self {
@@ -31,7 +33,7 @@ impl Exemption {
         }
     }
 
-    /// Connections of the node to a port of any server.
+    /// Returns the host firewall exemption for connections from the node to a port on any server.
     #[inline]
     pub const fn to_any(port: u16) -> Self {
         Self::to(Address::from_words([0; 4]), port)

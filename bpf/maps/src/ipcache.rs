@@ -12,13 +12,13 @@ pub mod identity {
     /// In the ipcache, this identity marks the addresses of a service CIDR. Only the services in
     /// `SERVICES` use such addresses.
     pub const UNKNOWN: u32 = 0;
-    /// This node.
+    /// The security identity of the local node.
     pub const HOST: u32 = 1;
-    /// Everything outside of the mesh.
+    /// The security identity of all addresses outside of the mesh.
     pub const WORLD: u32 = 2;
     /// The address of a node that answers health probes.
     pub const HEALTH: u32 = 4;
-    /// Any other node, of all clusters.
+    /// The security identity of every other node, in any cluster.
     pub const REMOTE_NODE: u32 = 6;
     /// The VNI of packets that are forwarded for direct server return, rather than a real identity.
     /// These packets carry the client and service addresses.
@@ -32,8 +32,8 @@ pub mod identity {
     pub const FIRST_LOCAL: u32 = 1 << 24;
     /// The first number in `IP_BLOCKS`, see [`BlockEntry`](crate::BlockEntry).
     pub const FIRST_BLOCK: u32 = 2 << 24;
-    /// With the ID of a cluster added, it stands in rules for its pods whose identity is not
-    /// [known](crate::PolicyKey::known).
+    /// In a policy rule, this value plus a cluster ID matches the pods of that cluster whose
+    /// identity is not [known](crate::PolicyKey::known).
     pub const FIRST_UNKNOWN_POD: u32 = 3 << 24;
     /// The first number of a `toFQDNs` selector, see [`NameEntry`](crate::NameEntry). The lower bits are a hash of the selector.
     pub const FIRST_NAME: u32 = 1 << 31;
@@ -91,7 +91,7 @@ pub struct IpcacheSlot {
 }
 
 impl IpcacheLine {
-    /// The bytes as words of eight, two for each slot.
+    /// Returns the ipcache bucket as 64-bit words, two for each address slot.
     #[inline]
     #[must_use]
     #[expect(

@@ -13,7 +13,8 @@ pub struct FlowKey {
     pub destination_port: [u8; 2],
     /// Index of the interface that the packets arrived through, 0 for packets of the node itself.
     ///
-    /// With it, a pod that forges the source address of another pod does not match that pod's flow.
+    /// Because the interface is part of the key, a pod that spoofs the address of another pod does
+    /// not match that pod's flow.
     pub interface: u32,
     /// IP protocol number.
     pub protocol: u8,
@@ -22,7 +23,7 @@ pub struct FlowKey {
     /// IP version, 4 or 6. An IPv6 packet with a mapped IPv4 address is not part of the IPv4 flow, and is
     /// dropped.
     pub version: u8,
-    /// 0; for later use.
+    /// Reserved for later use, always 0.
     pub reserved: u8,
 }
 
@@ -38,7 +39,8 @@ impl FlowKey {
     }
 }
 
-/// Compares words without a branch for each, which takes the fewest BPF instructions.
+/// Compares flow keys word by word without a branch per word, which takes the fewest BPF
+/// instructions.
 impl PartialEq for FlowKey {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
@@ -55,13 +57,13 @@ impl PartialEq for FlowKey {
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// `from_pod`.
+    /// The `from_pod` program, which handles packets from local pods.
     FromPod = 1,
-    /// `from_overlay`.
+    /// The `from_overlay` program, which handles packets from the tunnel.
     FromOverlay = 2,
-    /// `from_uplink`.
+    /// The `from_uplink` program, which handles packets from the underlay network.
     FromUplink = 3,
-    /// `to_uplink`.
+    /// The `to_uplink` program, which handles packets to the underlay network.
     ToUplink = 4,
 }
 
@@ -77,8 +79,8 @@ pub const KNOWN_FLOWS_LEN: u32 = 1 << 13;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachedFlow {
     pub key: FlowKey,
-    /// The number in the `GENERATION` map at the time of the decision. The entry is valid only while it stays
-    /// the same.
+    /// The value of the `GENERATION` counter when the decision was cached. The agent increments the
+    /// counter when it changes the maps, which invalidates the cached decision.
     pub generation: u32,
     /// When the next packet needs a full lookup again, which keeps the connection alive. In jiffies.
     pub expires_at: u64,
@@ -100,12 +102,12 @@ pub struct CachedFlow {
 #[repr(u16)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardTo {
-    /// To a pod of this node.
+    /// The packets are forwarded to a pod on this node.
     Pod = 1,
     Tunnel = 2,
-    /// To the underlay without a tunnel.
+    /// The packets are forwarded to the underlay network without a tunnel.
     Uplink = 3,
-    /// To the network stack of this node.
+    /// The packets are passed to the network stack of this node.
     Stack = 4,
     /// Neither from nor to a pod: the packet passes unchanged and is not counted.
     PassThrough = 5,

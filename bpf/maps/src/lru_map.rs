@@ -10,15 +10,15 @@
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LruMap {
-    /// `AFFINITY`.
+    /// The `AFFINITY` map, which stores session affinity.
     Affinity = 0,
-    /// `CONNECTIONS`.
+    /// The `CONNECTIONS` map, which stores tracked connections.
     Connections = 1,
-    /// `FRAGMENTS`.
+    /// The `FRAGMENTS` map, which stores the ports of fragmented datagrams.
     Fragments = 2,
-    /// `MASQUERADE`.
+    /// The `MASQUERADE` map, which stores source address translations.
     Masquerade = 3,
-    /// `SERVICE_FLOWS`.
+    /// The `SERVICE_FLOWS` map, which stores the backend of each service connection.
     ServiceFlows = 4,
     /// `SOCKET_SERVICE`.
     Sockets = 5,
@@ -27,7 +27,7 @@ pub enum LruMap {
 }
 
 impl LruMap {
-    /// All of these maps, ordered by number.
+    /// All maps that evict entries, ordered by their index in the `UNWRITTEN` map.
     pub const ALL: [Self; 7] = [
         Self::Affinity,
         Self::Connections,

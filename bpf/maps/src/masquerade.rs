@@ -23,13 +23,13 @@ pub struct MasqueradeKey {
     /// The address that is rewritten: the pod's in outgoing packets, the node's in replies.
     pub local: Address,
     pub remote: Address,
-    /// Network byte order; the identifier of an ICMP echo.
+    /// The local port in network byte order, or the identifier of an ICMP echo.
     pub local_port: [u8; 2],
-    /// Network byte order; 0 for an ICMP echo.
+    /// The remote port in network byte order, or 0 for an ICMP echo.
     pub remote_port: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: [u8; 3],
 }
 
@@ -39,7 +39,7 @@ pub struct MasqueradeKey {
 pub struct MasqueradeEntry {
     /// The node's address for outgoing packets, the pod's for replies.
     pub address: Address,
-    /// Network byte order; the identifier of an ICMP echo.
+    /// The translated port in network byte order, or the translated identifier of an ICMP echo.
     pub port: [u8; 2],
     /// [`Endpoint::tag`](crate::Endpoint::tag) of the pod, 0 for an external client. It leads to the entry in
     /// the connection table, and the translation is valid as long as that entry is.

@@ -26,7 +26,7 @@ impl Direction {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrafficCount {
     pub packets: u64,
-    /// Includes Ethernet headers.
+    /// Number of bytes, including Ethernet headers.
     pub bytes: u64,
 }
 

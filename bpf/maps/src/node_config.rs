@@ -12,7 +12,8 @@ pub struct Uplink {
     /// New source of IPv4 packets that leave pods through this uplink; `::` to keep the source. Needs
     /// [`NodeConfig::MASQUERADE`].
     pub masquerade: Address,
-    /// Like `masquerade`, for IPv6.
+    /// The source address for masqueraded IPv6 packets on this uplink, or `::` to keep the pod's
+    /// address.
     pub masquerade6: Address,
     /// Index of the interface; 0 for no uplink.
     pub interface: u32,
@@ -50,11 +51,13 @@ impl Uplink {
 pub struct NodeConfig {
     /// Gateway of the pods, the first address of the node's IPv4 pod CIDR; `::` without one.
     pub router: Address,
-    /// Answers health probes of other nodes, the second address of the IPv4 pod CIDR; `::` without one.
+    /// The address that answers health probes from other nodes. It is the second address of the
+    /// IPv4 pod CIDR, or `::` if the node has no such CIDR.
     pub health: Address,
-    /// Like `router`, from the IPv6 pod CIDR.
+    /// The IPv6 gateway of the pods, taken from the IPv6 pod CIDR in the same way as `router`.
     pub router6: Address,
-    /// Like `health`, from the IPv6 pod CIDR.
+    /// The IPv6 address that answers health probes, taken from the IPv6 pod CIDR in the same way as
+    /// `health`.
     pub health6: Address,
     /// The interfaces to other nodes and to the world, without gaps. The first one gets packets for which no
     /// route leads through an uplink.
@@ -81,8 +84,9 @@ pub struct NodeConfig {
     pub reserved: u32,
     /// The kernel's `HZ`. If it is 0, the programs do not shorten the SYN retransmission timeout.
     pub ticks_per_second: u32,
-    /// Cookie of the node's own network namespace (`SO_NETNS_COOKIE`). Its sockets cannot bind ports of
-    /// services. With 0, they can, and host ports do not work at loopback addresses.
+    /// The cookie of the host network namespace (`SO_NETNS_COOKIE`), whose sockets may not bind
+    /// service ports. A value of 0 lifts that restriction, and host ports then do not work on
+    /// loopback addresses.
     pub netns_cookie: u64,
 }
 
@@ -100,8 +104,8 @@ impl NodeConfig {
     pub const BESIDE_KUBE_PROXY: u32 = 8;
     /// The node may have pods of another CNI. The network stack forwards between them and the tunnel.
     pub const MIGRATION: u32 = 16;
-    /// Another CNI has the addresses and routes of pods. The network stack forwards all their packets to and from the uplinks,
-    /// which have no programs. Needs [`NodeConfig::DIRECT`].
+    /// Another CNI manages pod addresses and routes. The network stack forwards all pod traffic to
+    /// and from the uplinks, where no BPF programs are attached. Requires [`NodeConfig::DIRECT`].
     pub const CHAINED: u32 = 32;
     /// The XDP programs are loaded. They run on each uplink that supports native XDP.
     pub const XDP: u32 = 64;

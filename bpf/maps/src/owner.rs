@@ -14,6 +14,6 @@ pub struct Owner {
     /// When the translation was created, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
     /// 0 in a slot that was never used.
     pub created_at: u32,
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: u32,
 }

@@ -25,9 +25,9 @@ pub enum PeerKind {
     Identity = 0,
     /// A cluster ID, for all pods of the cluster.
     Cluster = 1,
-    /// All pods of all clusters; `peer` is 0.
+    /// The rule matches all pods of all clusters, and `peer` is 0.
     Mesh = 2,
-    /// All peers; `peer` is 0.
+    /// The rule matches any peer, and `peer` is 0.
     Any = 3,
 }
 
@@ -49,7 +49,7 @@ pub struct PolicyKey {
     ///
     /// The lengths from 1 to 15 must be in [`Endpoint::port_prefixes`](crate::Endpoint::port_prefixes), too.
     pub port_prefix_len: u8,
-    /// 0; for later use.
+    /// Reserved for later use, always 0.
     pub reserved: [u8; 3],
 }
 
@@ -102,7 +102,7 @@ impl BlockKey {
         }
     }
 
-    /// The key that finds the smallest CIDR around an address.
+    /// Returns the lookup key for the most specific CIDR of a rule set that contains an address.
     #[inline]
     #[must_use]
     pub const fn around(set: PolicySet, address: Address) -> Self {

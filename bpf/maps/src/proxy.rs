@@ -16,7 +16,8 @@ pub const PROXY_BUDGETS_LEN: u32 = 1 << 12;
 /// the node answers ARP and NDP only while its proxy runs. A cluster has at most 64 Gateways, with two addresses each.
 pub const GATEWAY_ADDRESSES_LEN: u32 = 256;
 
-/// Where the proxy is. The only value of the `PROXY` map, a `BPF_MAP_TYPE_ARRAY`.
+/// The interface and liveness of the node's proxy. This is the only value of the `PROXY` map, a
+/// `BPF_MAP_TYPE_ARRAY`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proxy {
@@ -30,9 +31,10 @@ pub struct Proxy {
 impl Proxy {
     /// MAC address of the proxy's end of the pair.
     pub const MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 1];
-    /// MAC address of the node's end.
+    /// MAC address of the node's end of the veth pair to the proxy.
     pub const HOST_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 2];
-    /// The proxy sends to this address instead, if it works for the server of a connection.
+    /// The destination MAC address that the proxy uses when it acts on behalf of the server of a
+    /// connection.
     pub const INGRESS_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 3];
     /// The proxy sends a held packet back to this address, so that it reaches the proxy's socket.
     pub const RELEASE_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 4];
@@ -42,7 +44,7 @@ impl Proxy {
     pub const HELD_ETHER_TYPE: u16 = 0x88b5;
     /// The bit in the mark of packets and sockets, if the proxy enforces the egress rules of the client.
     pub const EGRESS: u32 = 1 << 25;
-    /// The bit if the proxy enforces the ingress rules of the server.
+    /// The mark bit that is set if the proxy enforces the ingress rules of the server.
     pub const INGRESS: u32 = 1 << 26;
     /// The bit beside [`Proxy::EGRESS`] if the destination is a service that is balanced per request. In place of an identity,
     /// the mark has the [tag](crate::Endpoint::tag) of the client.
@@ -105,7 +107,8 @@ pub struct ProxyBudget {
 }
 
 impl ProxyBudget {
-    /// About 3,800 a second. All pods share the queue of the proxy's socket, which has room for several times as many.
+    /// The limit on datagrams from one pod to the proxy, equal to about 3,800 per second. All pods
+    /// share the receive queue of the proxy's socket, which has room for several times this limit.
     pub const DATAGRAMS: u32 = 512;
     /// The limit in the `HELD_BUDGETS` map, which counts the packets that are held for the proxy. It
     /// allows a client about 7,600 new connections a second.
@@ -152,7 +155,8 @@ pub struct NameEntry {
 
 impl NameEntry {
     pub const SELECTORS: usize = 7;
-    /// An address stays for a minute after its TTL and after its last packet. Java keeps each answer for 30 s.
+    /// An address learned from DNS stays allowed for a minute after its TTL and after its last
+    /// packet. Java caches each DNS answer for 30 s.
     pub const GRACE: u32 = 448;
 }
 

@@ -23,7 +23,8 @@ macro_rules! reasons {
             /// All reasons, including [`Reason::FORWARDED`].
             pub const ALL: [Self; [$($number),+].len()] = [$(Self::$name),+];
 
-            /// The text; `Unknown` for a number that is not in [`Reason::ALL`].
+            /// Returns the description of the drop reason, or `Unknown` for a number that is not in
+            /// [`Reason::ALL`].
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)+
@@ -35,7 +36,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// Not a drop.
+    /// The packet was forwarded, not dropped.
     FORWARDED = 0, "Success";
     /// The source address does not belong to the sender.
     INVALID_SOURCE = 132, "Invalid source ip";
@@ -53,7 +54,7 @@ reasons! {
     ///
     /// It happens if a client elsewhere calls a `NodePort` and then the pod's own address, from the same port.
     CONNECTION_CONFLICT = 138, "CT: Can't create entry from packet";
-    /// Neither IPv4 nor IPv6 nor ARP.
+    /// The packet is not IPv4, IPv6 or ARP.
     UNSUPPORTED_PROTOCOL = 139, "Unsupported L3 protocol";
     /// The next program is missing in the `STEPS` map.
     MISSED_TAIL_CALL = 140, "Missed tail call";
@@ -86,7 +87,8 @@ reasons! {
     INVALID_IDENTITY = 171, "Invalid identity";
     /// The tunnel does not start at the node of the sender.
     UNKNOWN_SENDER = 172, "Unknown sender";
-    /// A later fragment, but the first one, which has the ports, was not seen.
+    /// The packet is a later fragment of a datagram whose first fragment, which carries the ports,
+    /// was not seen.
     FRAGMENT_NOT_FOUND = 175, "First logical datagram fragment not found";
     /// A pod sends an `ICMPv6` message that only routers may send.
     FORBIDDEN_ICMP6 = 176, "Forbidden ICMPv6 message";
@@ -100,17 +102,19 @@ reasons! {
     UNENCRYPTED = 195, "Traffic is unencrypted";
     /// The time to live or hop limit has run out.
     TTL_EXCEEDED = 196, "TTL exceeded";
-    /// A pod sends more DNS queries or SYNs than its share of the proxy.
+    /// A pod has exceeded its rate limit for DNS queries or SYNs to the proxy.
     RATE_LIMITED = 198, "Rate limit of the proxy exceeded";
-    /// The pod has the address of an earlier pod, and the other node has not confirmed that it knows.
+    /// The pod reuses the address of an earlier pod, and the remote node has not yet confirmed that
+    /// it knows about the change.
     REUSED_ADDRESS = 250, "Peer has outdated records of a reused address";
-    /// A prefilter has the source address.
+    /// The source address is in a CIDR that the prefilter blocks.
     PREFILTERED = 251, "Source is in a prefilter";
-    /// Rules for layer 7 apply to the packet, and nothing can evaluate them.
+    /// L7 rules apply to the packet, but the proxy that evaluates them is not running.
     NO_PROXY = 252, "Proxy of the node does not run";
     /// All backends of the service have as many connections as `landbridge.io/max-connections` allows.
     CONNECTION_LIMIT = 253, "Connection limit of all backends reached";
-    /// A refusal or a late answer of a backend. The client does not get it, because its connection goes to another backend.
+    /// A backend's refusal or late reply is withheld from the client, because the connection is
+    /// retried on another backend.
     TRIED_ELSEWHERE = 254, "Connection goes to another backend";
     /// Not a problem of the network: `clusterctl drill` loses the packet on purpose.
     INJECTED_BY_DRILL = 255, "Injected by a drill";

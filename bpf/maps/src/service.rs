@@ -114,18 +114,20 @@ pub struct ServiceSettings {
     /// How many times the initial SYN retransmission timeout of one second is halved for pods, at
     /// most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
     pub timeout_shift: u8,
-    /// Whether the [limits](crate::BackendKey::limit) of its backends apply. So a service cannot limit the backends of another.
+    /// Whether the connection [limits](crate::BackendKey::limit) of the backends apply to this
+    /// service. This flag keeps one service from limiting the backends of another service.
     pub has_limit: bool,
     /// Connections of pods go to the node's proxy while it runs. It selects a backend for each request.
     pub is_per_request: bool,
 }
 
 impl ServiceSettings {
-    /// An eighth of a second.
+    /// The largest number of times that the SYN timeout can be halved, which gives an eighth of a
+    /// second.
     pub const MAX_TIMEOUT_SHIFT: u8 = 3;
 }
 
-/// A client of a restricted service.
+/// A client of a service that accepts only certain source ranges.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source {
@@ -259,7 +261,8 @@ impl Backend {
     /// Largest number of standby backends of a frontend.
     pub const MAX_STANDBY: usize = 8;
 
-    /// A standby backend.
+    /// Creates a standby backend, which receives only connection retries and the connections of
+    /// ejected backends.
     #[must_use]
     pub const fn standby(address: Address, port: [u8; 2], cluster: u16) -> Self {
         Self {
@@ -338,7 +341,7 @@ pub struct AffinityEntry {
     pub position: u32,
     /// Port of the backend in network byte order.
     pub port: [u8; 2],
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: [u8; 2],
 }
 
@@ -369,7 +372,7 @@ pub const CONNECTED_LEN: u32 = 1 << 16;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedSocket {
-    /// 0 if the entry is free.
+    /// The socket cookie, or 0 if this map entry is free.
     pub socket_cookie: u64,
     pub translation: SocketTranslation,
     /// Number of sockets that found the entry in use. While it is 0, no lookup in `SOCKET_SERVICE` is needed.
@@ -402,7 +405,7 @@ pub struct UdpPeerKey {
     pub port: [u8; 2],
     /// 0 in the key of a backend.
     pub session: u16,
-    /// 0.
+    /// Reserved, always 0.
     pub reserved: [u8; 4],
 }
 

@@ -59,7 +59,8 @@ impl ServiceFlow {
     /// has sent here for direct server return.
     pub const REDIRECTED: u32 = u32::MAX;
 
-    /// A flag in the position: the replies do not pass this node. So a connection keeps its way if the service changes.
+    /// A flag in the `position` field for direct server return, where replies bypass this node. It
+    /// is stored per connection, so that the connection keeps its path if the service changes.
     pub const DSR: u32 = 1 << 30;
 
     /// A flag in the position: the backend is a [standby](crate::Backend::is_standby) backend, which replaces an ejected backend.
