@@ -1,4 +1,5 @@
-//! The programs: one module for each place where the kernel calls them, and for their further steps.
+//! The BPF programs, with one module for each kernel hook and for the tail calls that continue its
+//! work.
 
 pub mod binds;
 pub mod dsr;

@@ -1,5 +1,5 @@
-//! Reserves `NodePorts` at bind. A process of the node that listens on one would get no traffic, because the
-//! service's backends do.
+//! Prevents processes on the node from binding `NodePorts`. Such a process would receive no
+//! traffic, because the traffic goes to the service's backends.
 
 use aya_ebpf::{
     helpers::{bpf_get_netns_cookie, bpf_set_retval},

@@ -38,7 +38,8 @@ use crate::state::tables::{Maps, endpoint, ipcache_entry, sender_entry, to_resul
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
 
-/// Translates a packet that another node has forwarded unchanged, for the backend that it has selected.
+/// Translates the destination of a direct server return packet, which another node has forwarded
+/// unchanged, to the backend that the forwarding node selected.
 #[classifier]
 pub fn dsr_arrival(ctx: TcContext) -> i32 {
     let outcome = arrive(&ctx);

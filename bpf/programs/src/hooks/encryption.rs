@@ -1,4 +1,5 @@
-//! Programs that keep plain packets away from nodes whose traffic is encrypted. They are attached only while there are any.
+//! Programs that block unencrypted traffic with nodes that use encryption. The programs are
+//! attached only while such nodes exist.
 //!
 //! ```text
 //! lb_vxlan ─► route ─┬─► lb_wg ═► uplink ═══► uplink ═► lb_wg ─► from_wireguard ─► lb_vxlan ─► require_decrypted
@@ -26,7 +27,8 @@ use crate::state::tables::{encrypted, endpoint, ipcache_entry};
 /// Mark of packets from WireGuard. It stays when the kernel removes the tunnel header.
 const DECRYPTED: u32 = 0x4c42_0005;
 
-/// Hook: packets from WireGuard, which has checked their source. They have no Ethernet header.
+/// Handles packets from WireGuard, which has already verified their source. These packets have no
+/// Ethernet header.
 #[classifier]
 pub fn from_wireguard(ctx: TcContext) -> i32 {
     let mut to = Address::default();
@@ -79,8 +81,8 @@ pub fn refuse_plain(ctx: TcContext) -> i32 {
     }
 }
 
-/// Hook: packets from the underlay, before `from_uplink`. Pods of encrypted nodes send only through the tunnel, and so do these
-/// nodes to pods.
+/// Checks packets from the underlay before `from_uplink` runs. Traffic from the pods of an
+/// encrypted node, and from such a node to pods, must arrive through the tunnel.
 #[classifier]
 pub fn require_tunnel(ctx: TcContext) -> i32 {
     let mut from = Address::default();
@@ -99,7 +101,8 @@ pub fn require_tunnel(ctx: TcContext) -> i32 {
     }
 }
 
-/// Hook: packets into the tunnel or into WireGuard. WireGuard follows a node to any address and port, even to one that leads back.
+/// Stops routing loops for packets that enter the tunnel or WireGuard. WireGuard lets a node roam
+/// to any address and port, even to an endpoint that routes packets back.
 #[classifier]
 pub fn stop_loop(ctx: TcContext) -> i32 {
     if mark(&ctx) != WIREGUARD_MARK {

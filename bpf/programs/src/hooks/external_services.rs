@@ -103,7 +103,7 @@ pub fn external_reply(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Returns the identity of a sender that is not behind a tunnel.
+/// Returns the security identity of a client whose packet did not arrive through a tunnel.
 #[inline(always)]
 fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     let sender = sender_entry(source);
@@ -116,8 +116,8 @@ fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     }
 
     match sender.identity {
-        // An address of another node that it does not use outside of tunnels, so its identity cannot be
-        // checked.
+        // The source is an address that another node uses only inside tunnels, so the sender's
+        // identity cannot be verified.
         identity::REMOTE_NODE => Ok(identity::WORLD),
         _ => Err(Reason::INVALID_SOURCE),
     }
@@ -132,7 +132,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     }
 
-    // Packets from a tunnel have a checked identity.
+    // If the packet came from a tunnel, the sender's identity has already been verified.
     let TailCallArgs {
         peer: known_peer, ..
     } = TailCallArgs::read(ctx);

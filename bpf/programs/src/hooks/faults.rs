@@ -69,21 +69,21 @@ impl Faults for KernelFaults {
     }
 }
 
-/// Hook: packets from other nodes.
+/// Applies injected faults to packets from other nodes.
 #[classifier]
 pub fn fault_in(ctx: TcContext) -> i32 {
     let outcome = receive(&ctx);
     finish(&ctx, outcome)
 }
 
-/// Hook: packets to other nodes.
+/// Applies injected faults to packets to other nodes.
 #[classifier]
 pub fn fault_out(ctx: TcContext) -> i32 {
     let outcome = send(&ctx);
     finish(&ctx, outcome)
 }
 
-/// Hook: packets that the agent has held for their delay.
+/// Forwards packets that the agent returns after holding them for an injected delay.
 #[classifier]
 pub fn fault_release(ctx: TcContext) -> i32 {
     let outcome = release(&ctx);
@@ -233,7 +233,7 @@ const LOOPBACK: u32 = 1;
 /// Redirects to the receiving side of an interface.
 const BPF_F_INGRESS: u64 = 1;
 
-/// Sends a packet to the agent, which returns it after a time.
+/// Delays a packet by sending it to the agent, which returns the packet when the delay has elapsed.
 #[inline(always)]
 fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outcome {
     let held = if interface(ctx) != overlay_interface() {

@@ -1,7 +1,8 @@
 //! ARP and NDP for the load balancer addresses of Gateways, at the uplink.
 //!
-//! The kernel answers for these addresses without any process. While no proxy runs, the kernel must not get the questions, so
-//! that another node finds the address free and takes it over.
+//! The kernel answers ARP and NDP requests for these addresses by itself. While the proxy is down,
+//! the requests must not reach the kernel, so that another node finds the address unused and takes
+//! it over.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_NO_PREALLOC},

@@ -51,13 +51,13 @@ static EXEMPTIONS: HashMap<
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
 
-/// Hook: packets to the network stack.
+/// Applies the host firewall to packets that enter the node's network stack.
 #[classifier]
 pub fn to_host(ctx: TcContext) -> i32 {
     enforce(&ctx, IN)
 }
 
-/// Hook: packets from the network stack.
+/// Applies the host firewall to packets that leave the node's network stack.
 #[classifier]
 pub fn from_host(ctx: TcContext) -> i32 {
     enforce(&ctx, OUT)
@@ -172,7 +172,8 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         return 0;
     }
 
-    // The program before this one has checked that the source of a tunnel or a pod is genuine.
+    // For packets from a tunnel or a pod, the preceding program has already verified the source
+    // address.
     let peer = if interface(ctx) == overlay_interface() {
         tunnel_identity(ctx).unwrap_or(identity::WORLD)
     } else {
@@ -331,8 +332,9 @@ pub extern "C" fn has_socket_global(
     1
 }
 
-/// Returns the node whose tunnel a packet of a pod takes, although it is for the [underlay address](takes_tunnel) of that node:
-/// it has a host policy, or its traffic is encrypted.
+/// Returns the destination node if a pod's packet must be tunnelled even though it is sent to that
+/// node's [underlay address](takes_tunnel). This applies to nodes with a host policy or with
+/// encryption.
 #[inline(always)]
 pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -> NodeNumber {
     NodeNumber(protected_node_global(flow, sender, status.0.into()) as u32)

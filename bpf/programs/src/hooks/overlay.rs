@@ -28,7 +28,8 @@ use crate::state::masquerade::may_be_external;
 use crate::state::metrics::count;
 use crate::state::tables::{check_sender, endpoint, ipcache_entry, unmanaged_pod};
 
-/// Hook: packets from other nodes. Known flows take the fast path.
+/// Handles packets that arrive from other nodes through the tunnel. Flows in the flow cache take
+/// the fast path.
 #[classifier]
 pub fn from_overlay(ctx: TcContext) -> i32 {
     fast_path(
@@ -189,7 +190,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
     }
 
     datagrams::observe_reply(ctx, &flow, Client::Node, ConntrackStatus::default());
-    // Host ports are at the underlay addresses.
+    // Host ports are served on the node's underlay addresses.
     if may_be_external(&flow) || !is_of_this_node(&flow.destination) {
         TailCallArgs {
             peer: claimed_identity,
@@ -238,7 +239,7 @@ fn egress(ctx: &TcContext) -> Outcome {
     };
 
     if mark(ctx) == TUNNEL_KEY_SET {
-        // The mark is for this program only.
+        // Clear the packet mark, which is meant only for this program.
         ctx.set_mark(0);
         return Ok(PASS);
     }
@@ -250,8 +251,8 @@ fn egress(ctx: &TcContext) -> Outcome {
     }
 
     let sender = if let Some(sender) = endpoint(&flow.source) {
-        // A packet of a pod that went through the stack, because its destination was unknown before. From any
-        // other interface than the pod's, the source is spoofed.
+        // This pod packet went through the network stack because its destination was unknown at the
+        // time. If it did not arrive on the pod's interface, its source is spoofed.
         if sender.interface != arrival_interface(ctx) {
             return dropped(Reason::INVALID_SOURCE);
         }
@@ -265,10 +266,12 @@ fn egress(ctx: &TcContext) -> Outcome {
     {
         return dropped(Reason::INVALID_SOURCE);
     } else if arrival_interface(ctx) != 0 {
-        // From an external client: masqueraded by the stack, or spoofed.
+        // The packet comes from an external client. Its source was either masqueraded by the
+        // network stack or spoofed.
         identity::WORLD
     } else {
-        // From the node itself, which may be the backend of a client behind a tunnel.
+        // The packet comes from the node itself, which may be replying as a service backend to a
+        // client across the tunnel.
         reverse_dnat_external(ctx, &mut flow).or_drop(OUT)?;
         datagrams::observe_request(&flow, Client::Node, ConntrackStatus::default());
         identity::REMOTE_NODE

@@ -1,4 +1,5 @@
-//! The program that [paces](landbridge_bpf_verdict::pacing) a pod. Only pods with a rate have it, before `from_pod`.
+//! The program that [paces](landbridge_bpf_verdict::pacing) the packets of a pod. It is attached
+//! before `from_pod`, and only for pods with a bandwidth limit.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
@@ -15,8 +16,8 @@ use crate::packet::frame::{OrDrop, PASS, finish, interface};
 use crate::state::connections::compare_exchange;
 use crate::state::tables::{endpoint, ipcache_entry};
 
-/// The time of a packet is its departure on the monotonic clock (`BPF_SKB_CLOCK_MONOTONIC`). Only then does it stay when the
-/// packet is forwarded.
+/// Marks a packet timestamp as a departure time on the monotonic clock (`BPF_SKB_CLOCK_MONOTONIC`).
+/// The kernel keeps only such timestamps when it forwards a packet.
 const MONOTONIC: u8 = 1;
 /// Other CPUs may send packets of the same pod at the same time.
 const ATTEMPTS: u32 = 8;

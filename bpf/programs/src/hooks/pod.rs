@@ -39,7 +39,7 @@ use crate::state::tables::{
     endpoint, has_tunnel, ipcache_entry, is_error_of_tunnelled, opaque_zero, sender_entry,
 };
 
-/// Hook: packets from a pod. Known flows take the fast path.
+/// Handles packets that a pod sends. Flows in the flow cache take the fast path.
 #[classifier]
 pub fn from_pod(ctx: TcContext) -> i32 {
     fast_path(&ctx, Hook::FromPod, Step::PodSlow, Direction::Egress)
@@ -59,7 +59,7 @@ pub fn pod_to_backend(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Neighbour discovery and ARP of a pod.
+/// Handles the neighbour discovery and ARP packets of a pod.
 #[classifier]
 pub fn pod_ndp(ctx: TcContext) -> i32 {
     let outcome = handle_ndp(&ctx);
@@ -97,7 +97,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         Translated::NOT
     };
 
-    // An odd generation is never cached: the packet that arrives next still has the service's address.
+    // An odd generation number keeps a translated flow out of the flow cache. The flow must not be
+    // cached, because its next packet arrives with the service address again.
     let generation = generation() | u32::from(is_translated);
     let sender = match endpoint(&flow.source) {
         Some(sender) if sender.interface == interface(ctx) => sender,
@@ -391,7 +392,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
     };
 
     let peer = if let Some(sender) = endpoint(&flow.source) {
-        // Another pod of this node: the packet must come from its interface.
+        // The source address belongs to another pod on this node, so the packet must come from that
+        // pod's interface.
         if sender.interface != arrival_interface(ctx) {
             return dropped(Reason::INVALID_SOURCE);
         }

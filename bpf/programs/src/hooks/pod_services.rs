@@ -35,7 +35,7 @@ pub fn pod_dnat(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Delivers a reply to a pod: its source becomes the service again.
+/// Restores the service address as the source of a reply, and delivers the reply to the client pod.
 #[classifier]
 pub fn pod_reply(ctx: TcContext) -> i32 {
     let is_for_proxy = TailCallArgs::read(&ctx)
@@ -82,8 +82,8 @@ fn dnat(ctx: &TcContext) -> Outcome {
     let mut receiver = ServiceFlow::default();
     let has_receiver = match find_backend(ctx, &mut flow, sender, &mut receiver) {
         Err(reason @ (Reason::NO_SERVICE_BACKEND | Reason::CONNECTION_LIMIT)) => Err(reason),
-        // In a service CIDR, but no service has this address and port. Replies go to a host that has such an address
-        // nevertheless.
+        // The destination is in a service CIDR, but no service uses this address and port. Replies
+        // are still forwarded, because a host may use such an address.
         Ok(false) if is_unused(&flow.destination) && !is_reply(&flow, sender) => {
             Err(Reason::NO_SERVICE_BACKEND)
         }

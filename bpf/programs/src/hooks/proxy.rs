@@ -64,7 +64,8 @@ use crate::state::tables::{Maps, endpoint, identity_of};
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
 
-/// Mark of a packet that has been through the proxy. A pod cannot set it: its interface clears marks.
+/// The mark of a packet that has been through the proxy. A pod cannot forge this mark, because the
+/// pod's interface clears packet marks.
 const FROM_PROXY: u32 = 0x4c42_0005;
 /// See [`route_from_pod`].
 pub const NEEDS_PROXY: u64 = 1 << 8;
@@ -73,7 +74,8 @@ pub const NEEDS_PROXY: u64 = 1 << 8;
 const NOT_BALANCED: u64 = 1 << 8;
 /// The packet goes to the packet socket of the proxy.
 const HELD: u64 = 1 << 9;
-/// A flag beside the direction: the proxy has sent a held packet back.
+/// A flag that is combined with the packet direction. It means that the proxy has sent back a
+/// packet that it was holding.
 const RELEASED: u32 = 1 << 8;
 
 /// The socket that accepts all TCP connections of the proxy. It is not pinned: each program has its own map.
@@ -113,7 +115,7 @@ pub fn from_proxy(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Returns the mark of a packet that the proxy gets instead of a pod.
+/// Returns the mark for a packet that is addressed to a pod but redirected to the proxy.
 #[inline(always)]
 pub fn mark_towards_pod(peer: u32, status: ConntrackStatus) -> u32 {
     if status.contains(ConntrackStatus::REPLY) {

@@ -333,8 +333,8 @@ fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) ->
     PROCEED
 }
 
-/// Shows the service to the application. Messages are reported only if the listener wants all packets,
-/// because there are many.
+/// Shows the service address to the application. Received messages are frequent, so they produce
+/// events only if the event listener has asked for all packets.
 #[inline(always)]
 fn show_service(
     ctx: &SockAddrContext,

@@ -81,7 +81,7 @@ impl Ends {
 #[sock_ops]
 pub fn tcp_events(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
-        // Listeners ask for their timeout, too.
+        // The kernel also requests the initial timeout on behalf of listening sockets.
         BPF_SOCK_OPS_TIMEOUT_INIT if field!(ctx.ops, is_fullsock) != 0 => on_connect(&ctx),
         BPF_SOCK_OPS_STATE_CB => on_state(&ctx),
         _ => {}
@@ -130,7 +130,7 @@ fn on_connect(ctx: &SockOpsContext) {
         service: service.service,
         started_at: now(),
     };
-    // Without the flag, the end of the connection is not counted.
+    // If the state callback cannot be enabled, the end of the connection is not counted.
     let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
 
     let shift = service

@@ -255,7 +255,8 @@ fn to_node(ctx: &TcContext) -> Outcome {
 
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {
-            // As for pods: backends behind a tunnel reply through the tunnel.
+            // A backend that is reached through a tunnel must also reply through the tunnel, as it
+            // must for pod clients.
             if is_behind_tunnel(&flow, sender.node) {
                 return spoofed;
             }

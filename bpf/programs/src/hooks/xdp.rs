@@ -50,7 +50,8 @@ use crate::state::masquerade::{
 use crate::state::metrics::count;
 use crate::state::tables::{Maps, encrypted, has_tunnel, ipcache_entry, sender_entry};
 
-/// What the program knows about its packet. It is in a map, because the stack has no room.
+/// The per-packet state of the XDP program. It is kept in a map, because the BPF stack has no room
+/// for it.
 #[repr(C)]
 pub struct Passage {
     flow: Flow,
@@ -243,7 +244,7 @@ pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
     0
 }
 
-/// Tracks and changes the packet. Returns the action.
+/// Tracks the connection of a packet, rewrites the packet, and returns the XDP action.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {

@@ -85,7 +85,8 @@ fn event_cost(kind: u8, now: u64) -> Option<u32> {
     }
 }
 
-/// Reserves a record, if there is a listener and the CPU's budget is not used up.
+/// Reserves space for an event in the ring buffer, if a listener exists and this CPU is within its
+/// event rate limit.
 #[inline(always)]
 fn reserve<T>(kind: u8, time: u64) -> Option<RingBufEntry<T>> {
     let cost = event_cost(kind, time)?;

@@ -114,7 +114,8 @@ pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding:
     };
 
     if finding == SENT_SYN {
-        // This node sees neither a SYN-ACK nor a RST, so the connection has failed until the client continues.
+        // With direct server return, this node sees neither a SYN-ACK nor a RST, so the connection
+        // counts as failed until the client continues.
         counts.add(Unanswered, 1);
         counts.add(Failed, 1);
     } else if finding == Finding::Answered as u32 {
