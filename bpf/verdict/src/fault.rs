@@ -24,7 +24,7 @@ pub enum Effect {
     Lost,
     /// The sender gets an answer as from a port without a listener.
     Refused,
-    /// The agent holds it.
+    /// The packet is sent to the agent, which holds it for the injected delay.
     Delayed {
         millis: u32,
         /// Index of the interface to the agent.
@@ -52,7 +52,7 @@ pub fn effect(
         Direction::Egress => flow.destination_port,
         Direction::Ingress => flow.source_port,
     };
-    // One statement for each key, so that they share their place on the stack.
+    // Each map key is built in its own statement, so that the keys can reuse the same stack space.
     let mut of_peer = faults.of_target(&FaultTarget::node(node.underlay));
     of_peer |= faults.of_target(&FaultTarget::cluster(node.cluster));
     of_peer |= faults.of_target(&FaultTarget::backend(

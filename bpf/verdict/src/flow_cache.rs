@@ -36,10 +36,10 @@ pub const LIFETIME: u64 = 100;
 const IPV4_LEN: usize = 20;
 const UDP_LEN: u16 = 8;
 
-/// What the fast path needs besides the key.
+/// The header information that the fast path needs in addition to the flow key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Headers {
-    /// 4 or 6.
+    /// The IP version, 4 or 6.
     pub version: u8,
     /// Length of all headers in bytes, Ethernet included.
     pub len: u16,
@@ -162,7 +162,7 @@ pub const fn slot_index(key: &FlowKey) -> u32 {
     let ports = u16::from_be_bytes(key.source_port) ^ u16::from_be_bytes(key.destination_port);
     let both = (source ^ destination) as u64 | (source.wrapping_add(destination) as u64) << 32;
     let mixed = both ^ ((ports & !ADJACENT_PORTS) as u64).wrapping_mul(MULTIPLIERS[1]);
-    // The highest bits depend on all others.
+    // Use the highest bits of the product, because they depend on all input bits.
     let hash = (mixed.wrapping_mul(MULTIPLIERS[0]) >> 32) as u32;
     // A packet may pass two hooks, which have an entry each.
     let hook = (key.hook as u32) << (ADJACENT_PORTS.count_ones() + 1);

@@ -214,7 +214,7 @@ impl State {
         })
     }
 
-    /// Whether the client gets the answer that has led to this state.
+    /// Whether the backend reply that led to this handshake state is delivered to the client.
     #[inline(always)]
     #[must_use]
     pub const fn passes(self, answer: Event) -> bool {
@@ -237,7 +237,7 @@ pub enum Event {
     Repeated,
     /// A policy of this node has dropped the SYN.
     Denied,
-    /// The first choice is ejected or at its limit.
+    /// The backend that was selected first is ejected or at its connection limit.
     Skipped,
     /// The SYN goes to another backend.
     Moved,
@@ -378,7 +378,7 @@ pub struct Rank(pub u32);
 
 impl Rank {
     pub const UNUSABLE: Self = Self(0);
-    /// Not tried yet, and below its limit of connections.
+    /// The backend has not been tried yet, and is below its connection limit.
     pub const USABLE: Self = Self(16);
     const NOT_EJECTED: u32 = 8;
     const PREFERRED: u32 = 4;

@@ -54,10 +54,11 @@ pub fn is_exempt(
                     || contains(&Exemption::to_any(port))))
 }
 
-/// Whether a packet of a pod to the underlay address of a node takes the tunnel. Otherwise it is masqueraded, and the node
-/// takes it for one of the pod's node.
+/// Whether a pod's packet to the underlay address of a node is tunnelled. Otherwise the packet is
+/// masqueraded, and appears to come from the pod's node.
 ///
-/// A TCP connection keeps its way when the first policy comes or the last one goes, because its source must not change.
+/// A TCP connection keeps its path when the first host policy is added or the last is removed,
+/// because its source address must not change.
 #[inline(always)]
 pub fn takes_tunnel<T: MasqueradeMappings>(
     tables: &T,

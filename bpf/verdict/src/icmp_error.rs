@@ -50,7 +50,8 @@ impl IcmpError {
     }
 }
 
-/// Words of the quoted IPv4 packet: the header without options, and 8 bytes.
+/// Number of 32-bit words that an ICMP error quotes from an IPv4 packet: the header without
+/// options, and 8 more bytes.
 pub const QUOTED4: usize = 7;
 /// Words of the quoted IPv6 packet: the header and 16 bytes, so that the ports of a fragment are included.
 /// The sender needs them to find the socket whose packets are too big.
@@ -58,7 +59,7 @@ pub const QUOTED6: usize = 14;
 pub const ERROR4: usize = 7 + QUOTED4;
 pub const ERROR6: usize = 12 + QUOTED6;
 
-/// Words of an IPv6 header.
+/// Number of 32-bit words in an IPv6 header.
 pub(crate) const HEADER6: usize = 10;
 /// Time to live of the messages.
 const HOPS: u8 = 64;

@@ -22,7 +22,7 @@ use landbridge_bpf_maps::{Address, IpcacheEntry, IpcacheLine, NodeNumber};
 
 use crate::hash::MULTIPLIERS;
 
-/// The number of 8-byte words in a line.
+/// The number of 8-byte words in an ipcache bucket, which is one CPU cache line.
 const LINE: usize = 8;
 /// Words of a slot. The first word has the last bytes of the address, the sequence counter and `overflow`;
 /// the second one is the entry. For IPv6 the first bytes of the address follow.
@@ -37,7 +37,7 @@ const SEQUENCE: u64 = 0xffff << 32;
 const ONE_OVERFLOW: u64 = 1 << 48;
 const OVERFLOW: u64 = 0xffff << 48;
 
-/// Result of a lookup in a line.
+/// The result of looking up an address in one ipcache bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup {
     Found(IpcacheEntry),
@@ -129,7 +129,8 @@ const fn folded(word: u64) -> u64 {
     (word | word >> 32) & u32::MAX as u64
 }
 
-/// A line and the hash map behind it, for their one writer.
+/// Gives the single writer of the ipcache access to one bucket and to the `IPCACHE_REST` overflow
+/// map.
 pub trait Storage {
     type Error;
     fn line(&self) -> IpcacheLine;

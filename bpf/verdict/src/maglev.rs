@@ -15,9 +15,10 @@ use crate::hash::Hash;
 
 /// Table lengths. Primes, so that every permutation reaches every slot.
 const LENGTHS: [u32; 9] = [251, 509, 1021, 2039, 4093, 8191, 16_381, 32_749, 65_521];
-/// Average number of slots per backend, or more: shares are then right within a percent.
+/// The minimum average number of Maglev table slots per backend. It keeps each backend's share of
+/// traffic accurate to within a percent.
 const SLOTS_PER_BACKEND: u64 = 100;
-/// Slots of the backend with the smallest share, or more.
+/// The minimum number of Maglev table slots for the backend with the smallest weight.
 const SLOTS_OF_SMALLEST: u64 = 10;
 /// A slot without a backend.
 const FREE: u16 = u16::MAX;
