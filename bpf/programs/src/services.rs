@@ -173,7 +173,7 @@ pub extern "C" fn is_in_row_global(
     u64::from(is_in_row(&Maps, service, wanted, first))
 }
 
-/// Whether a service has the backend of a socket.
+/// Whether the backend that a socket uses still belongs to the service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_backend_of(
@@ -260,7 +260,8 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     };
     let node = ServiceKey::node_address(key.address);
     *key = key.as_node_port();
-    // The port first: most ports belong to no service, and the lookup of the address is slower.
+    // Look up the port first, because most ports belong to no service and the address lookup is
+    // slower.
     let Some(service) = SERVICES.get_ptr(*key) else {
         return 0;
     };

@@ -50,11 +50,11 @@ fn cache_slot(key: &FlowKey) -> Option<*mut CachedFlow> {
     KNOWN_FLOWS.get_ptr_mut(cpu * KNOWN_FLOWS_LEN + slot_index(key))
 }
 
-/// Returns the generation of the maps. Read the generation before any other map, so that a
-/// concurrent change is noticed.
+/// Returns the generation, a counter that the agent increments when it changes the maps. Read it
+/// before any other map, so that a concurrent change is noticed.
 #[inline(always)]
 pub fn generation() -> u32 {
-    // An odd generation is never valid.
+    // Fall back to an odd generation number, which disables the flow cache.
     GENERATION.get(0).map_or(1, |generation| *generation as u32)
 }
 
@@ -217,7 +217,8 @@ pub fn cache_flow(
         u32,
     ),
 ) {
-    // Saves a function call for most first packets, which are the slowest.
+    // Checking here saves a function call for the first packet of most flows, which is the slowest
+    // packet to process.
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
         return;
     }
@@ -273,7 +274,7 @@ pub extern "C" fn cache_flow_global(
         return 0;
     }
 
-    // Without a slot, the next packet takes the slow path.
+    // If the flow cannot be cached, its next packet takes the slow path.
     let Some(cached) = cache_slot(&key) else {
         return 0;
     };

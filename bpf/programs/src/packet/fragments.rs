@@ -150,7 +150,7 @@ pub extern "C" fn is_held_global(
         compare_exchange(state, BUSY, held_state(flow));
     }
 
-    // The first fragment may have passed another CPU meanwhile.
+    // Another CPU may have processed the first fragment in the meantime.
     if !must_wait(&Maps, flow) {
         send_copy(&ctx, hook);
     }
@@ -160,7 +160,8 @@ pub extern "C" fn is_held_global(
 /// Returns the length of a frame that fits into a slot.
 #[inline(always)]
 fn frame_len(len: u32) -> Option<u32> {
-    // The verifier of Linux 6.1 learns no lower bound from a comparison with 0, but from an addition.
+    // The verifier of Linux 6.1 does not infer a lower bound from a comparison with 0, but it does
+    // infer one from an addition.
     let last = black_box(u64::from(len).wrapping_sub(1));
     (last < MAX_HELD_LEN as u64).then(|| (last + 1) as u32)
 }

@@ -117,7 +117,8 @@ impl Linear {
         }
     }
 
-    /// Changes a word. Returns false if the linear part ends before.
+    /// Changes a 32-bit word of the packet. Returns false if the word lies beyond the linear part
+    /// of the packet buffer.
     ///
     /// A program with such a write gets a private copy of each shared packet.
     #[inline(always)]
@@ -174,7 +175,7 @@ impl PacketMut for Linear {
     }
 }
 
-/// A frame in XDP, for reads at offsets that are no constants.
+/// Reads an XDP frame at offsets that are not compile-time constants.
 pub struct XdpFrame<'a>(pub &'a XdpContext);
 
 impl Packet for XdpFrame<'_> {
@@ -316,7 +317,8 @@ pub extern "C" fn redirect_to_endpoint(skb: *mut __sk_buff, interface: u32, flag
     if flags & Endpoint::RATE_LIMITED == 0 {
         return redirect_to_pod(interface) as u64;
     }
-    // It is at the node's side, behind `to_pod`.
+    // The queueing discipline is on the node's end of the veth pair, so the packet passes `to_pod`
+    // first.
     TcContext::new(skb).set_mark(DELIVERED);
     // SAFETY: the helper takes only integer arguments.
     unsafe { bpf_redirect(interface, 0) as u64 }
@@ -458,6 +460,7 @@ pub fn belongs_to_vlan(ctx: &TcContext) -> bool {
     // SAFETY: the kernel passes a valid context.
     let tag_count = unsafe { (*ctx.skb.skb).vlan_present };
 
-    // The count is 0 or 1. A product needs one branch, so the verifier does not follow the rest of the program twice.
+    // The number of VLAN tags is 0 or 1. Testing the product takes only one branch, so the verifier
+    // does not check the rest of the program twice.
     vlan_id.wrapping_mul(tag_count) != 0
 }

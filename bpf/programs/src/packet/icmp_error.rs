@@ -106,7 +106,7 @@ pub fn reply_with_error(
 #[derive(Clone, Copy)]
 pub enum ErrorSource {
     Gateway = 0,
-    /// The destination of the dropped packet.
+    /// The ICMP error is sent from the destination address of the dropped packet.
     Called = u32::MAX,
 }
 
@@ -185,7 +185,8 @@ pub extern "C" fn write_error_global(
 #[inline(always)]
 pub fn replace_packet<const N: usize>(ctx: &TcContext, words: &[u32; N]) -> bool {
     let len = (ETHERNET_LEN + 4 * N) as u32;
-    // Read first, because a helper that writes may move the packet.
+    // Read the MAC addresses first, because a helper that writes to the packet may move it in
+    // memory.
     let Ok([a, b, c, d, e, f, g, h, i, j, k, l]) = ctx.load::<[u8; 12]>(0) else {
         return false;
     };

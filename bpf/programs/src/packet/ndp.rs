@@ -24,7 +24,7 @@ pub fn handle_ndp(ctx: &TcContext) -> Outcome {
     }
 }
 
-/// Results that are no drop reasons.
+/// Result codes for neighbour discovery that are outside the range of drop reasons.
 const PASSED: u64 = 256;
 const ANSWERED: u64 = 257;
 const IGNORED: u64 = 258;

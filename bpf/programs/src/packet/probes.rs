@@ -38,7 +38,7 @@ pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) 
     };
     let ctx = TcContext::new(skb);
     let transport = usize::from(flow.transport);
-    // The addresses change places, so only the type changes the checksum.
+    // Swapping the addresses does not affect the checksum, so only the new ICMP type changes it.
     let write = || {
         ctx.store(6, &REPLY_SOURCE, 0)?;
         let (request, reply) = if flow.version == 4 {

@@ -24,14 +24,14 @@ const BPF_F_MARK_MANGLED_0: u64 = 32;
 /// Updates the sum of the whole packet, which the kernel keeps for some received packets (`CHECKSUM_COMPLETE`).
 const BPF_F_RECOMPUTE_CSUM: u64 = 1;
 
-/// One end of a packet.
+/// Selects the source or the destination of a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum End {
     Source,
     Destination,
 }
 
-/// Replaces one end of a packet and of `flow`.
+/// Replaces the source or destination address and port, both in the packet and in `flow`.
 ///
 /// # Errors
 /// [`Reason::WRITE_FAILED`]: the packet may be half written and must be dropped.

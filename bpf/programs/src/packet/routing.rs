@@ -138,7 +138,7 @@ pub extern "C" fn route_back(
     u64::from(outcome == 0 && route.ifindex == interface)
 }
 
-/// The question for the route of a packet that has arrived at an interface.
+/// Builds the FIB lookup parameters for a packet that has arrived at an interface.
 #[inline(always)]
 fn route_query(
     interface: u32,

@@ -59,7 +59,7 @@ pub struct Refusal {
     pub reason: Reason,
     /// The MTU to report with [`Reason::FRAGMENTATION_NEEDED`], otherwise 0.
     pub mtu: u16,
-    /// False for an external client.
+    /// True if the ICMP error goes to a pod, and false if it goes to an external client.
     pub is_for_pod: bool,
 }
 

@@ -1,8 +1,9 @@
 //! Avoids ejected backends for traffic without a tracked [handshake](super::tries): UDP, TCP with
 //! direct server return, and the sockets of the node. This traffic gets no connection retries.
 //!
-//! A new flow takes one connection from the allowance of its backend, and gets a substitute if there is none left. An existing UDP
-//! flow moves when its backend is ejected.
+//! A new flow decrements its backend's allowance, which is the number of new connections that the
+//! backend may still get. If the allowance is used up, the flow goes to another backend. An
+//! existing UDP flow moves when its backend is ejected.
 
 use landbridge_bpf_maps::{
     Backend, BackendKey, Direction, Handshake, ServiceEntry, ServiceFlow, ServiceKey,
@@ -181,7 +182,7 @@ pub extern "C" fn avoid_ejected(
         return NEW;
     }
 
-    // The substitute may need an alias for the client's port.
+    // The connection to the substitute backend may need a different source port (a port alias).
     match redirect_global(flow, tag, &raw const scratch.tried[0], receiver) {
         NEW | EXISTING => {
             receiver.position = position as u32;

@@ -742,7 +742,8 @@ struct ServiceBackends<'a> {
 impl Candidates for ServiceBackends<'_> {
     #[inline(always)]
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
-        // Two calls, because the stack has no room for both functions at once.
+        // The selection is split into two calls, because the BPF stack has no room for both
+        // functions at once.
         let position = consistent_position_global(self.service, self.key, self.flow_key, attempt);
         let packed_candidate =
             candidate_global(self.service, self.key, self.flow_key, attempt, position);
@@ -843,7 +844,7 @@ pub extern "C" fn has_backend_global(
     u64::from(service_nat::has_backend(&ServiceMaps, service, entry))
 }
 
-/// Makes room for the entries of a new connection. Returns 0 if there is none.
+/// Makes room for the NAT entries of a new service connection. Returns 0 if no room can be made.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn own_service_flow_global(

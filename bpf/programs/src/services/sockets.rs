@@ -31,7 +31,8 @@ static SOCKET_SERVICE: LruHashMap<u64, SocketTranslation, { 1 << 17 }> = LruHash
 #[btf_map]
 static UDP_PEERS: LruHashMap<UdpPeerKey, SocketTranslation, { 1 << 16 }> = LruHashMap::new();
 
-/// Stores the translation of a connect. If the maps are full, getpeername shows the backend.
+/// Stores the service and backend of a `connect` call. If the maps are full, `getpeername` returns
+/// the backend address instead of the service address.
 #[inline(always)]
 pub fn store_connect(socket: u64, translation: &SocketTranslation) {
     if !store_in_slot(socket, translation) {
@@ -188,10 +189,12 @@ pub fn udp_peer(key: &UdpPeerKey) -> Option<&'static SocketTranslation> {
     UDP_PEERS.get_ptr(key).map(|entry| unsafe { &*entry })
 }
 
-/// Stores an entry, and returns whether it is new. If the map is full, replies show the backend's address.
+/// Stores the service and backend of a UDP socket, and returns whether the entry is new. If the map
+/// is full, the application sees replies from the backend address.
 #[inline(always)]
 pub fn store_udp_peer(key: &UdpPeerKey, translation: &SocketTranslation) -> bool {
-    // Most messages repeat an entry. A lookup takes no lock, and an update does.
+    // Most messages would store an identical entry, so look it up first. Unlike an update, a lookup
+    // takes no lock.
     let is_new = udp_peer(key).is_none_or(|known| known != reloaded(translation));
     if is_new {
         is_written(LruMap::UdpPeers, UDP_PEERS.insert(key, translation, 0));

@@ -62,7 +62,8 @@ pub fn is_redirected(ctx: &impl ReadSyn, flow: &Flow) -> bool {
 /// backend is ejected or at its connection limit, so that the SYN needs another backend.
 #[inline(always)]
 pub fn begin(ctx: &impl ReadSyn, flow: &Flow, scope: u8, backend: &ServiceFlow) -> bool {
-    // No answer would come back from a backend with direct server return.
+    // Handshakes with direct server return are not tracked, because the backend's reply does not
+    // pass this node.
     is_whole_syn(flow)
         && !backend.has_dsr()
         && prepare_for_packet_global(flow, scope.into(), backend) != 0
@@ -495,7 +496,8 @@ pub extern "C" fn rank_global(
     }
 
     let lowered_rank = after_tries_global(handshake, backend, rank.0);
-    // A session has the same substitute before and after the ejection of its backend.
+    // With session affinity, a client gets the same substitute backend before and after its own
+    // backend is ejected.
     if service.affinity_seconds > 0 && lowered_rank != 0 {
         rank.0.into()
     } else {
