@@ -106,7 +106,7 @@ pub fn existing_mapping<T: MasqueradeMappings>(
     endpoint_tag: u16,
     node: &Address,
 ) -> Option<MasqueradeEntry> {
-    // One variable for both keys, because the stack is small.
+    // Reuse one variable for the outgoing key and the reply key, because the BPF stack is small.
     let mut key = key_of(flow);
     let entry = tables.mapping(&key)?;
     key.local = entry.address;
@@ -235,7 +235,7 @@ pub fn store_mapping<T: MasqueradeMappings + ?Sized>(
     tables.replace_mapping(&key_of(flow), source)
 }
 
-/// Deletes the entries of a connection, unless they belong to another one by now.
+/// Deletes the masquerading entries of a connection, unless another connection has taken them over.
 #[inline(always)]
 pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &ConnectionKey) {
     let mut key = MasqueradeKey {

@@ -35,9 +35,10 @@ const HOP_LIMIT: u8 = 255;
 /// What to do with a message of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NdpAction {
-    /// Let the kernel have it.
+    /// Pass the message to the node's kernel.
     Pass,
-    /// Drop it without counting it: pods send it by themselves, and nothing replies.
+    /// Drop the message without counting a drop, because pods send such messages automatically and
+    /// nothing replies.
     Ignore,
     /// Answer this address with the gateway's link-layer address.
     Advertise(Address),
@@ -144,7 +145,7 @@ pub fn advertisement(
     mac: [u8; 6],
 ) -> [u32; ADVERTISEMENT_WORDS] {
     const KIND: [u8; 2] = [ADVERTISEMENT, 0];
-    /// Router, solicited, override.
+    /// The Router, Solicited and Override flags of a neighbour advertisement.
     const FLAGS: u8 = 0xe0;
     /// Target link-layer address, and its length in units of 8 bytes.
     const OPTION: [u8; 2] = [2, 1];

@@ -31,7 +31,8 @@ const PROBES_FOR_ENDED: u32 = 8;
 const PROBES: u32 = 32;
 /// A connection with at most this lifetime left has been closed for a second, so its last packets have passed.
 const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);
-/// A translation is created just before its connection, so it may have none for a moment.
+/// The grace period of a new NAT entry. The entry is created just before its tracked connection, so
+/// the connection may briefly be missing.
 const GRACE: u32 = 2;
 
 /// Returns the slot for a new translation, below `slots`; `None` if all probed ones are in use.
@@ -48,7 +49,8 @@ pub fn slot_to_reuse(
     let mut slot = turn.checked_rem(slots)?;
     let mut number = u64::from(random);
     let mut probes = 0;
-    // The lifetime is above the slot, so that the minimum also tells the slot.
+    // The remaining lifetime is packed into the bits above the array index, so that the minimum
+    // also identifies the entry that expires first.
     let mut earliest = u64::MAX;
     while probes < PROBES {
         earliest = smaller(earliest, u64::from(remaining(slot)) << 31 | u64::from(slot));

@@ -76,7 +76,7 @@ pub trait Packet {
     }
 }
 
-/// How far a frame goes.
+/// Whether a frame is routed or stays on the local link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// A packet that is routed.
@@ -202,7 +202,7 @@ pub(crate) const fn first(word: u32) -> [u8; 2] {
     [a, b]
 }
 
-/// The last two bytes.
+/// Returns the last two bytes of a word, in packet order.
 #[inline(always)]
 pub(crate) const fn second(word: u32) -> [u8; 2] {
     let [_, _, a, b] = word.to_ne_bytes();

@@ -79,7 +79,7 @@ pub enum Decision {
     NoMatch,
 }
 
-/// What a policy set is asked.
+/// The peer, protocol and port to look up in a set of policy rules.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyQuery {
@@ -212,7 +212,8 @@ pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool
 
 /// Whether a connection cannot have mTLS: the peer is no pod, or it is a client that does not use the ports of a proxy.
 ///
-/// The port only lets most plain connections end early. The proxy demands a certificate of all others.
+/// The port check only rejects most plaintext connections early. The proxy requires a certificate
+/// on all remaining connections.
 #[inline(always)]
 #[must_use]
 pub const fn is_plain(direction: Direction, peer: u32, client_port: u16) -> bool {

@@ -49,7 +49,7 @@ impl SequenceNumbers {
     }
 }
 
-/// What a segment of the client shows.
+/// What a TCP segment from an external client reveals about the backend's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finding {
     Nothing,

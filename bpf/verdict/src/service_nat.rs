@@ -150,7 +150,8 @@ impl Candidates for Redirected<'_> {
     }
 }
 
-/// How many ports or backends are tried if other connections of the client are in the way.
+/// The number of source ports or backends to try when a new connection collides with other
+/// connections of the same client.
 const ATTEMPTS: u32 = 4;
 /// The first alias port and the number of alias ports. The range is below the ephemeral ports of
 /// Linux and Windows.
@@ -754,7 +755,8 @@ pub fn has_reply_entry<T: ServiceFlows + ?Sized>(
     }
 }
 
-/// Stores both entries of a connection; false if the map is full.
+/// Stores the request and reply NAT entries of a service connection. Returns false if the map is
+/// full.
 #[inline(always)]
 pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     tables: &T,
@@ -829,7 +831,7 @@ const fn reply_key_of(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> Service
     }
 }
 
-/// The entry for replies: the service's address.
+/// Returns the NAT entry that restores the service address in replies.
 #[inline(always)]
 const fn reply_entry(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ServiceFlow {
     let has_alias = u16::from_ne_bytes(entry.client_port) != 0;

@@ -29,7 +29,7 @@ pub struct Tables {
     pub service_flows: RefCell<BTreeMap<ServiceFlowKey, ServiceFlow>>,
     /// The tags of the pods of this node.
     pub endpoint_tags: BTreeMap<Address, u16>,
-    /// New connections do not fit.
+    /// Simulates full maps, which have no room for new connections.
     pub full: Cell<bool>,
 }
 

@@ -13,7 +13,8 @@ use crate::packet::{
 
 const IPV4_LEN: usize = 20;
 const UDP_LEN: usize = 8;
-/// The headers of VXLAN (RFC 7348) and of Geneve without options (RFC 8926).
+/// The length in bytes of a VXLAN header (RFC 7348), and of a Geneve header without options (RFC
+/// 8926).
 const TUNNEL_LEN: usize = 8;
 /// Time to live of the outer packet.
 pub const TUNNEL_TTL: u8 = 64;
@@ -249,7 +250,7 @@ fn set_type<P: PacketMut>(packet: &mut P, [a, b]: [u8; 2]) -> Option<()> {
     packet.set_words(ETHERNET_LEN - 4, [u32::from_ne_bytes([0, 0, a, b])])
 }
 
-/// What the outer headers need of the inner packet.
+/// The values from the inner packet that are needed to build the outer tunnel headers.
 struct Inner {
     /// The ECN bits for the outer header (RFC 3168, section 9.1.1).
     ecn: u8,
@@ -269,7 +270,7 @@ impl Inner {
         let ether_type = second(link);
 
         let (ecn, header, pseudo_header_sum) = if ether_type == TYPE_IPV4 {
-            // A correct header adds up to 0.
+            // The ones' complement sum of an IPv4 header with a correct checksum is 0.
             let [high, low] = u16::from_be_bytes(second(start))
                 .wrapping_sub(IPV4_LEN as u16)
                 .to_be_bytes();

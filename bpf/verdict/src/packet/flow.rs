@@ -25,7 +25,7 @@ pub struct Flow {
     pub policy_protocol: u8,
     /// Time to live, or hop limit.
     pub ttl: u8,
-    /// 4 or 6.
+    /// The IP version, 4 or 6.
     pub version: u8,
     /// Later fragments have ports of 0 until [`fill_in_ports`](crate::fragment::fill_in_ports).
     pub fragment: Fragment,
@@ -76,7 +76,7 @@ impl Translated {
 pub struct IcmpKind(pub u8);
 
 impl IcmpKind {
-    /// No ICMP message, or a reply.
+    /// The packet is an ICMP reply, or is not an ICMP message.
     pub const OTHER: Self = Self(0);
     /// An echo or timestamp request: it has the identifier of its replies.
     pub const REQUEST: Self = Self(1);

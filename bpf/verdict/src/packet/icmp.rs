@@ -14,7 +14,8 @@ pub(crate) const fn icmp_protocol(version: u8) -> u8 {
     }
 }
 
-/// Echo, timestamp, and their replies.
+/// Whether an ICMP message carries an identifier, as echo and timestamp requests and their replies
+/// do.
 #[inline(always)]
 const fn has_identifier(protocol: u8, kind: u8) -> bool {
     match protocol {
@@ -23,7 +24,7 @@ const fn has_identifier(protocol: u8, kind: u8) -> bool {
     }
 }
 
-/// Echo and timestamp.
+/// Whether an ICMP message is an echo request or a timestamp request.
 #[inline(always)]
 pub(super) const fn is_request(protocol: u8, kind: u8) -> bool {
     match protocol {
@@ -33,7 +34,8 @@ pub(super) const fn is_request(protocol: u8, kind: u8) -> bool {
     }
 }
 
-/// Destination unreachable, packet too big, time exceeded, parameter problem.
+/// Whether an ICMP message is an error: destination unreachable, packet too big, time exceeded or
+/// parameter problem.
 #[inline(always)]
 pub(super) const fn is_error(protocol: u8, kind: u8) -> bool {
     match protocol {
@@ -43,7 +45,8 @@ pub(super) const fn is_error(protocol: u8, kind: u8) -> bool {
     }
 }
 
-/// Multicast listener discovery, router and neighbour discovery, redirects (RFC 2710, 3810, 4861).
+/// Whether an ICMP message is for the local link only: multicast listener discovery, router or
+/// neighbour discovery, or a redirect (RFC 2710, 3810, 4861).
 #[inline(always)]
 const fn is_link_message(protocol: u8, kind: u8) -> bool {
     protocol == protocol::ICMP6 && matches!(kind, 130..=137 | 143)
@@ -97,7 +100,7 @@ fn try_read_quoted<P: Packet + ?Sized>(
     } else {
         ipv6::read_quoted(packet, offset, flow)?
     };
-    // Both RFCs guarantee 8 bytes of the quoted transport header.
+    // RFC 792 and RFC 4443 guarantee that an ICMP error quotes 8 bytes of the transport header.
     let [begin, rest] = packet.words(transport).ok_or(Reason::INVALID_PACKET)?;
     if has_ports(flow.protocol) {
         flow.destination_port = first(begin);

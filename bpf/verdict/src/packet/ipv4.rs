@@ -4,7 +4,7 @@ use landbridge_bpf_maps::{Address, Reason};
 
 use super::{ETHERNET_LEN, Flow, Fragment, Packet, first, protocol, second};
 
-/// Words of a header without options.
+/// Number of 32-bit words in an IPv4 header without options.
 pub(super) const WORDS: usize = 5;
 
 /// Parses an IPv4 header. For `zero` see [`Packet::zero`].

@@ -5,7 +5,7 @@ use landbridge_bpf_maps::{Address, Reason};
 use super::{ETHERNET_LEN, Flow, Fragment, IPV6_LEN, Packet, first, second};
 
 const WORDS: usize = IPV6_LEN / 4;
-/// Real packets have fewer extension headers.
+/// The limit on the number of IPv6 extension headers. Real packets have fewer.
 const MAX_EXTENSIONS: u32 = 6;
 
 const HOP_BY_HOP: u8 = 0;
@@ -90,7 +90,7 @@ fn extensions<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> u8 {
             // A source route: the packet is for another host.
             return Reason::INVALID_EXTENSION_HEADER.0;
         }
-        // No overflow: the number of headers is limited.
+        // The offset cannot overflow, because the number of extension headers is limited.
         flow.transport = flow.transport.wrapping_add(8 + 8 * units);
         flow.protocol = next;
     }
