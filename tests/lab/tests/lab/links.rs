@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Direction, Host, Impairment, Share};
+use landbridge_lab::{Direction, Host, Impairment, Share, wait_until};
 
 use crate::support::{addresses, reaches, two_clusters};
 
@@ -87,10 +87,13 @@ fn a_cut_can_affect_one_direction_only() {
             counters.of(other).cut == 0 && counters.of(other).delivered > 0,
             "{counters:?}"
         );
-        assert!(
-            reaches(&b, pairs[0].0) && reaches(&a, pairs[1].1),
-            "after clearing {link:?}"
-        );
+
+        // A neighbour entry can expire during the cut, and discovery retries only once a second.
+        wait_until(&format!("replies after clearing {link:?}"), || {
+            pairs
+                .iter()
+                .all(|(address_a, address_b)| reaches(&b, *address_a) && reaches(&a, *address_b))
+        });
     }
 }
 
