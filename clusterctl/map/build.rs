@@ -39,7 +39,8 @@ fn main() -> Result<(), String> {
 /// Builds the web page and returns its files. The build runs in cargo's output folder, because a
 /// build script must not change the sources.
 fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
-    let (source, page) = (out.join("source"), out.join("page"));
+    let source = out.join("source");
+    let page = out.join("page");
     // The npm packages in the output folder are reused, unless the lock file has changed.
     let lock = fs::read("package-lock.json").map_err(|error| error.to_string())?;
     let has_packages = source.join("node_modules").exists()
