@@ -105,8 +105,12 @@ pub fn check<P: Packet + ?Sized>(
     }
 }
 
-/// Returns the address that an ARP request or a neighbour solicitation asks for, and `None` for all other frames, such as
-/// replies and gratuitous ARP. [`parse`](crate::parse) must have returned [`Scope::Link`](crate::Scope::Link) for the frame.
+/// Returns the address that an ARP request or a neighbour solicitation asks for, and `None` for all
+/// other frames. [`parse`](crate::parse) must have returned [`Scope::Link`](crate::Scope::Link) for
+/// the frame.
+///
+/// A gratuitous ARP request counts as a request, because Linux answers it from a proxy neighbour
+/// entry (see `findings/proxy-neighbour-entry-answers-gratuitous-arp.sh`).
 #[inline(always)]
 pub fn solicited_address<P: Packet + ?Sized>(packet: &P) -> Option<Address> {
     let [kind] = packet.words(ETHERNET_LEN - 4)?;
@@ -122,10 +126,8 @@ pub fn solicited_address<P: Packet + ?Sized>(packet: &P) -> Option<Address> {
 
     let [operation] = packet.words(ETHERNET_LEN + ARP_OPERATION)?;
     let [_, operation, ..] = operation.to_ne_bytes();
-    let [sender] = packet.words(ETHERNET_LEN + ARP_SENDER)?;
     let [target] = packet.words(ETHERNET_LEN + ARP_TARGET)?;
-    let is_question = operation == ARP_REQUEST && sender != target;
-    is_question.then(|| Address::from_ipv4(target.to_ne_bytes()))
+    (operation == ARP_REQUEST).then(|| Address::from_ipv4(target.to_ne_bytes()))
 }
 
 #[inline(always)]
@@ -219,7 +221,8 @@ mod tests {
         for (name, frame, expected) in [
             ("ARP request", arp(1, 1, 7), Some(asked)),
             ("ARP reply", arp(2, 1, 7), None),
-            ("gratuitous ARP", arp(1, 7, 7), None),
+            ("gratuitous ARP request", arp(1, 7, 7), Some(asked)),
+            ("gratuitous ARP reply", arp(2, 7, 7), None),
             ("truncated ARP", arp(1, 1, 7)[..40].to_vec(), None),
             ("solicitation", ndp(SOLICITATION), Some(OTHER)),
             ("advertisement", ndp(ADVERTISEMENT), None),

@@ -432,6 +432,14 @@ impl Deployment {
         Ok(())
     }
 
+    /// Returns the logs of all agents, one after the other.
+    pub fn agent_logs(&self) -> String {
+        self.agents
+            .iter()
+            .map(|agent| agent.process.log())
+            .collect()
+    }
+
     /// The last lines of each program's log, to show with an error.
     pub fn log_tails(&self) -> String {
         let agents = self

@@ -69,6 +69,17 @@ impl Scene {
         }
     }
 
+    /// Counts how often any node has taken the IP address of `to`.
+    fn count_takeovers(&self, to: SocketAddr) -> usize {
+        let address = to.ip().to_string();
+        self.mesh
+            .a
+            .agent_logs()
+            .lines()
+            .filter(|line| line.contains("load balancer address taken") && line.contains(&address))
+            .count()
+    }
+
     fn forget_neighbours(&self) {
         let flushed = self.host(OUTSIDE).run("ip", ["neighbour", "flush", "all"]);
         assert!(flushed.unwrap().status.success());
@@ -199,6 +210,7 @@ fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
             scene.assert_only_answer_is_from(owner, to);
             assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
 
+            let earlier_takeovers = scene.count_takeovers(to);
             send_signal(proxy, fault);
             let standby = wait_until("another node to serve the address", || {
                 scene
@@ -211,6 +223,11 @@ fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
                 scene
                     .expect("status a", &takeover)
                     .contains("Gateway shop/door")
+            );
+            assert_eq!(
+                scene.count_takeovers(to),
+                earlier_takeovers + 1,
+                "the standby should keep {to} once it has taken it"
             );
 
             if fault == Signal::KILL {
