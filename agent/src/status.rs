@@ -3,6 +3,7 @@
 pub(crate) mod crashes;
 pub(crate) mod map_pressure;
 pub(crate) mod metrics;
+mod proxy_quotas;
 pub(crate) mod report;
 
 use std::net::SocketAddr;
@@ -52,6 +53,7 @@ pub(crate) async fn start(
     let crashes = helper_crashes(node.settings);
     node.report
         .add(move |report| report.crashes = crashes.recent(SystemTime::now()));
+    proxy_quotas::start(node);
 
     let map_usage = datapath
         .maps

@@ -50,6 +50,8 @@ pub enum Request {
     /// Sends the proxy all [allowances](crate::results::Allowance), which limit the requests to
     /// ejected backends. There is no reply.
     Allowances = b'A',
+    /// Asks for the list of recently [exhausted quotas](crate::quotas::ExhaustedQuota).
+    ExhaustedQuotas = b'Q',
 }
 
 /// The content of [`Folder::rules`].
@@ -232,6 +234,7 @@ impl Request {
             Self::Names,
             Self::Results,
             Self::Allowances,
+            Self::ExhaustedQuotas,
         ]
         .into_iter()
         .find(|request| *request as u8 == byte)

@@ -5,6 +5,7 @@
 //! | agent to proxy | rules, routes, services and certificates, as files | [`control`] |
 //! | agent to proxy | the network namespace and the listening sockets | [`control`], [`listeners`] |
 //! | proxy to agent | requests and DNS queries, for flows and metrics | [`events`], [`dns`] |
+//! | proxy to agent | the quotas that tenants have exhausted | [`quotas`] |
 //! | both | the results of requests, and the ejections that follow from them | [`results`] |
 //!
 //! During an upgrade, the two programs have different versions. So a new field needs a default, and
@@ -14,6 +15,7 @@ pub mod control;
 pub mod dns;
 pub mod events;
 pub mod listeners;
+pub mod quotas;
 pub mod results;
 
 mod connection;

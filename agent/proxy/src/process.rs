@@ -614,6 +614,7 @@ impl Proxy {
             }),
             Some(Request::Names) => serde_json::to_vec(&self.dns.names()),
             Some(Request::Results) => serde_json::to_vec(&self.context.directory.take_results()),
+            Some(Request::ExhaustedQuotas) => serde_json::to_vec(&self.workers.exhausted_quotas()),
             Some(Request::Allowances) => {
                 let body = read_body::<Vec<Allowance>>(&mut stream);
                 if let Ok(Ok(allowances)) = timeout(TIMEOUT, body).await {

@@ -7,18 +7,22 @@
 //! proportion to the free descriptors, which always leaves some for a newcomer. Switches share their buffers in the same way
 //! (Choudhury and Hahne, "Dynamic Queue Length Thresholds").
 
+mod refusals;
+
 use std::collections::HashMap;
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{io, iter};
 
 use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::ObjectName;
 use landbridge_proxy_contract::Intercepted;
+use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
+use self::refusals::Refusals;
 use crate::sockets::client_network;
 
 /// The size of a server's quota, in client quotas.
@@ -69,18 +73,24 @@ pub(crate) enum ClientKind {
 }
 
 /// The amount of each resource that one client, server or namespace may still use.
-struct Quota([Arc<Semaphore>; Resource::ALL.len()]);
+struct Quota {
+    owner: Owner,
+    semaphores: [Arc<Semaphore>; Resource::ALL.len()],
+}
 
 #[derive(Default)]
 pub(crate) struct Quotas {
     owners: HashMap<Owner, Arc<Quota>>,
+    refusals: Arc<Refusals>,
     last_warning: Option<Instant>,
 }
 
 /// The quotas that a connection uses.
 pub(crate) struct Share {
     quotas: Vec<Arc<Quota>>,
-    _connection: Permit,
+    namespace: Option<ObjectName>,
+    refusals: Arc<Refusals>,
+    connection: Permit,
 }
 
 /// A reserved amount of a resource. Dropping the permit returns the amount to its quotas.
@@ -161,15 +171,18 @@ impl Quota {
     fn new(owner: &Owner) -> Arc<Self> {
         let semaphores =
             Resource::ALL.map(|resource| Arc::new(Semaphore::new(owner.limit(resource))));
-        Arc::new(Self(semaphores))
+        Arc::new(Self {
+            owner: owner.clone(),
+            semaphores,
+        })
     }
 
     fn semaphore(&self, resource: Resource) -> Arc<Semaphore> {
-        Arc::clone(&self.0[resource as usize])
+        Arc::clone(&self.semaphores[resource as usize])
     }
 
     fn free_connections(&self) -> usize {
-        self.0[Resource::Connections as usize].available_permits()
+        self.semaphores[Resource::Connections as usize].available_permits()
     }
 }
 
@@ -197,29 +210,49 @@ impl Quotas {
 
             if open_connections >= limit.min(owner.fair_connections(free_descriptors)) {
                 self.warn_about(&owner, ends);
+                self.refusals
+                    .record(&owner, namespace, Resource::Connections);
                 return None;
             }
             quotas.push(Arc::clone(quota));
         }
 
-        let connection = try_take(&quotas, Resource::Connections)?;
-        Some(Share {
+        let mut share = Share {
             quotas,
-            _connection: connection,
-        })
+            namespace: namespace.cloned(),
+            refusals: Arc::clone(&self.refusals),
+            connection: Permit::default(),
+        };
+        share.connection = share.try_take(Resource::Connections)?;
+        Some(share)
     }
 
     /// Whether the server on this node can get no further connection, whichever client opens it.
+    /// If so, the connection is recorded as refused.
     pub(crate) fn is_server_full(
         &self,
         ends: &Intercepted,
         namespace: Option<&ObjectName>,
     ) -> bool {
-        Owner::all_of(ends, ClientKind::Single, namespace)
-            .iter()
-            .filter(|owner| matches!(owner, Owner::Server(_) | Owner::ServerNamespace(_)))
-            .filter_map(|owner| self.owners.get(owner))
-            .any(|quota| quota.free_connections() == 0)
+        if !ends.is_ingress {
+            return false;
+        }
+
+        let full_quota = iter::once(Owner::Server(ends.server.ip()))
+            .chain(namespace.cloned().map(Owner::ServerNamespace))
+            .filter_map(|owner| self.owners.get(&owner))
+            .find(|quota| quota.free_connections() == 0);
+
+        if let Some(quota) = full_quota {
+            self.refusals
+                .record(&quota.owner, namespace, Resource::Connections);
+        }
+        full_quota.is_some()
+    }
+
+    /// Returns the quotas that have refused a connection or a request shortly before `now`.
+    pub(crate) fn exhausted(&self, now: Instant) -> Vec<ExhaustedQuota> {
+        self.refusals.recent(now)
     }
 
     pub(crate) fn forget_idle(&mut self) {
@@ -242,7 +275,18 @@ impl Quotas {
 impl Share {
     /// Takes one unit of a resource, if all quotas of the connection have a unit left.
     pub(crate) fn try_take(&self, resource: Resource) -> Option<Permit> {
-        try_take(&self.quotas, resource)
+        let mut permit = Permit::default();
+
+        for (part, quota) in permit.0.iter_mut().zip(&self.quotas) {
+            let Ok(unit) = quota.semaphore(resource).try_acquire_owned() else {
+                self.refusals
+                    .record(&quota.owner, self.namespace.as_ref(), resource);
+                return None;
+            };
+            *part = Some(unit);
+        }
+
+        Some(permit)
     }
 
     /// Waits until `amount` units of a resource are free, and takes them. The amount must be within
@@ -257,16 +301,6 @@ impl Share {
 
         Ok(permit)
     }
-}
-
-fn try_take(quotas: &[Arc<Quota>], resource: Resource) -> Option<Permit> {
-    let mut permit = Permit::default();
-
-    for (part, quota) in permit.0.iter_mut().zip(quotas) {
-        *part = Some(quota.semaphore(resource).try_acquire_owned().ok()?);
-    }
-
-    Some(permit)
 }
 
 #[cfg(test)]
@@ -299,11 +333,11 @@ mod tests {
             )
         };
 
-        let mut open: Vec<_> = std::iter::from_fn(|| connect(1, 100)).collect();
+        let mut open: Vec<_> = iter::from_fn(|| connect(1, 100)).collect();
         assert_eq!(open.len(), 4096);
         assert!(connect(1, 101).is_none() && connect(2, 100).is_some());
         for client in 2..10 {
-            open.extend(std::iter::from_fn(|| connect(client, 100)));
+            open.extend(iter::from_fn(|| connect(client, 100)));
         }
         assert_eq!(open.len(), 4 * 4096);
         assert!(connect(9, 101).is_some());
@@ -330,7 +364,7 @@ mod tests {
                     usize::MAX,
                 )
             };
-            let open: Vec<_> = std::iter::from_fn(connect).collect();
+            let open: Vec<_> = iter::from_fn(connect).collect();
             assert_eq!(open.len(), 4 * 4096);
         }
     }
@@ -362,6 +396,58 @@ mod tests {
                     connect("shop", 100).and_then(take_quota).is_some(),
                     "{resource:?}"
                 );
+            }
+        }
+    }
+
+    #[test]
+    fn exhausted_quotas_of_tenants_are_reported_for_a_while() {
+        let namespace = ObjectName::new("greedy").unwrap();
+
+        // Each client takes its whole quota, so the last client is the first to be refused.
+        for (is_ingress, clients, servers, expected) in [
+            (false, vec![1, 1], 1, Some("10.0.0.1 in namespace greedy")),
+            (false, (1..=9).collect(), 1, Some("namespace greedy")),
+            (
+                true,
+                (1..=5).collect(),
+                1,
+                Some("10.0.1.0 in namespace greedy"),
+            ),
+            (true, (1..=9).collect(), 9, Some("namespace greedy")),
+            // A client that only exhausts its own quota is no fault of the server's namespace.
+            (true, vec![1, 1], 1, None),
+        ] {
+            for (resource, name) in [
+                (Resource::Connections, "connections"),
+                (Resource::Requests, "requests"),
+            ] {
+                let mut quotas = Quotas::default();
+                let mut permits = Vec::new();
+
+                for &client in &clients {
+                    assert_eq!(quotas.exhausted(Instant::now()), []);
+
+                    let ends = ends(client, client % servers, is_ingress);
+                    let Some(mut share) =
+                        quotas.share(&ends, ClientKind::Single, Some(&namespace), usize::MAX)
+                    else {
+                        break;
+                    };
+                    share.connection = Permit::default();
+                    permits.extend(
+                        iter::from_fn(|| share.try_take(resource)).take(resource.client_limit()),
+                    );
+                }
+
+                let exhausted = quotas.exhausted(Instant::now());
+                assert_eq!(exhausted.len(), usize::from(expected.is_some()));
+                if let Some(owner) = expected {
+                    let text = exhausted[0].to_string();
+                    assert!(text.contains(&format!("{name} of {owner},")), "{text}");
+                    assert_eq!(exhausted[0].is_ingress, is_ingress);
+                }
+                assert_eq!(quotas.exhausted(Instant::now() + refusals::RETENTION), []);
             }
         }
     }

@@ -6,9 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::events::Details;
+use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::net::TcpStream;
 use tokio::runtime::{self, Handle};
 use tokio_util::sync::CancellationToken;
@@ -102,6 +104,11 @@ impl Workers {
         let routes = self.context.directory.routes();
         self.quotas
             .is_server_full(ends, routes.namespace_of(ends.pod()))
+    }
+
+    /// Returns the quotas that have recently refused a connection or a request.
+    pub(crate) fn exhausted_quotas(&self) -> Vec<ExhaustedQuota> {
+        self.quotas.exhausted(Instant::now())
     }
 
     /// Hands a connection to the next worker thread. `server` is the server connection that was

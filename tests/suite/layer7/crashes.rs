@@ -26,7 +26,7 @@ fn send_signal(pid: u32, signal: Signal) {
 }
 
 impl Scene {
-    fn pid_of(&self, node: &str, program: &str) -> u32 {
+    pub(super) fn pid_of(&self, node: &str, program: &str) -> u32 {
         let host = self.host(node);
         wait_until(&format!("{program} on {node}"), || {
             host.find_process(program)
@@ -86,7 +86,7 @@ impl Scene {
     }
 
     #[track_caller]
-    fn wait_until_status_lacks(&self, text: &str) {
+    pub(super) fn wait_until_status_lacks(&self, text: &str) {
         wait_until(&format!("status without {text:?}"), || {
             let (code, output) = self.clusterctl("status a");
             let has_responded = matches!(code, Some(0 | 3));

@@ -3,11 +3,13 @@
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
+use landbridge_demo::layer7::{Client, policy};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Flags, Host, wait_until};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
-use super::Scene;
+use super::{Scene, http};
 
 /// Sends a request from a process of the pod, to which the socket programs apply. Returns the response.
 fn request(pod: &Host, to: SocketAddr) -> String {
@@ -132,4 +134,46 @@ fn the_rules_of_a_sidecar_see_the_address_of_the_service() {
         scene.wait_for_answer(pod, frontend, "sidecar");
         scene.wait_for_answer(pod, SocketAddr::new(frontend.ip(), 2), "database");
     }
+}
+
+#[test]
+fn status_names_the_pod_or_namespace_that_exhausts_a_proxy_quota() {
+    let Some(scene) = Scene::start("quota", Flags::default(), "") else {
+        return;
+    };
+    let server = scene.at("web-a2");
+    for app in ["client", "web"] {
+        let policy = policy(app, "egress", &http(&json!([{"path": "/public"}])));
+        scene.mesh.a.apply(app, &policy).unwrap();
+        scene.wait_for(&format!("{app}-a1"), server, "GET /admin", 403);
+    }
+
+    // With few file descriptors, the quotas are small enough to be reached quickly.
+    let proxy = scene.pid_of("a1", "landbridge-proxy");
+    let limit = Rlimit {
+        current: Some(300),
+        maximum: Some(300),
+    };
+    prlimit(Pid::from_raw(proxy.cast_signed()), Resource::Nofile, limit).unwrap();
+
+    let first_pod = format!("{} in namespace shop", scene.pod("client-a1").address());
+    let mut open_connections = Vec::new();
+    for (pod, owner) in [
+        ("client-a1", first_pod.as_str()),
+        ("web-a1", "namespace shop"),
+    ] {
+        while let Ok(mut client) = Client::connect(&scene.host(pod), server)
+            && client.ask("GET /public").is_ok()
+        {
+            open_connections.push(client);
+        }
+        scene.expect(
+            "status a",
+            &format!("refuses outgoing connections of {owner},"),
+        );
+    }
+
+    drop(open_connections);
+    scene.wait_for("client-a1", server, "GET /public", 200);
+    scene.wait_until_status_lacks("quota");
 }

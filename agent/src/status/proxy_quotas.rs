@@ -1,0 +1,48 @@
+//! Reports the pods and namespaces that have exhausted a quota of the node's proxy.
+
+use std::time::Duration;
+
+use landbridge_proxy_contract::control::{Folder, Request, TIMEOUT};
+use landbridge_proxy_contract::quotas::ExhaustedQuota;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::node::NodeContext;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of namespaces that a node report names.
+const MAX_REPORTED_NAMESPACES: usize = 10;
+
+pub(super) fn start(node: &mut NodeContext<'_>) {
+    let exhausted = watch::Sender::new(Vec::<ExhaustedQuota>::new());
+    node.report.follow(exhausted.subscribe(), |report, quotas| {
+        report
+            .problems
+            .extend(quotas.iter().map(ToString::to_string));
+    });
+
+    let proxy = node.settings.proxy_folder();
+    node.tasks.add("proxy quotas", async move {
+        loop {
+            exhausted.send_replace(exhausted_quotas(&proxy).await);
+            sleep(POLL_INTERVAL).await;
+        }
+    });
+}
+
+/// Asks the proxy for its exhausted quotas. Returns one quota for each namespace, so that a tenant
+/// with many pods cannot crowd other tenants out of the node report.
+async fn exhausted_quotas(proxy: &Folder) -> Vec<ExhaustedQuota> {
+    let reply = proxy.ask::<Vec<ExhaustedQuota>>(Request::ExhaustedQuotas);
+
+    // A proxy that is needed and does not run is reported separately.
+    let Ok(Ok(mut quotas)) = timeout(TIMEOUT, reply).await else {
+        return Vec::new();
+    };
+
+    // The quota of a namespace sorts before the quotas of its pods.
+    quotas.sort();
+    quotas.dedup_by(|next, previous| next.namespace == previous.namespace);
+    quotas.truncate(MAX_REPORTED_NAMESPACES);
+    quotas
+}
