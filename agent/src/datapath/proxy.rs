@@ -2,20 +2,18 @@
 //! and starts the proxy if it is not running.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{env, io};
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{BalancedServices, MapContents, Mesh, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
-use landbridge_daemon::CrashLog;
+use landbridge_daemon::{CrashLog, Helper};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
@@ -65,8 +63,8 @@ pub(crate) struct ProxyKeeper {
     services: Option<BalancedServices>,
     /// The content of the routing file, or `None` until the file is written.
     routing: Option<Arc<Routing>>,
-    /// The proxies that this agent has started, and that have not ended.
-    children: Vec<Child>,
+    /// The proxy processes that this agent has started.
+    helper: Helper,
     /// The PID of the most recently started proxy, until any proxy has sent a heartbeat.
     starting_child: Option<u32>,
     /// When the active proxy's heartbeat was found overdue. This is cleared after the grace period.
@@ -159,6 +157,7 @@ impl ProxyKeeper {
         let listener = landbridge_daemon::take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
 
+        let helper = Helper::new("landbridge-proxy", folder.0.clone());
         let mut keeper = Self {
             folder,
             maps,
@@ -171,7 +170,7 @@ impl ProxyKeeper {
             relabelled_pods: BTreeMap::new(),
             services: None,
             routing: None,
-            children: Vec::new(),
+            helper,
             starting_child: None,
             // The previous agent may have stopped during a grace period.
             late_since: Some(Instant::now()),
@@ -337,8 +336,7 @@ impl ProxyKeeper {
         }
 
         self.next_check = now + CHECK_INTERVAL;
-        self.children
-            .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        self.helper.reap();
         let is_late = self
             .maps
             .proxy()
@@ -374,13 +372,10 @@ impl ProxyKeeper {
         CrashLog::new(&self.folder.0).record_hang();
         self.late_since = Some(now);
 
-        let starting_pid = self.starting_child.take();
-        for child in &mut self.children {
-            if starting_pid == Some(child.id())
-                && let Err(error) = child.kill()
-            {
-                warn!(pid = child.id(), %error, "cannot kill a proxy that does not start");
-            }
+        if let Some(pid) = self.starting_child.take()
+            && let Err(error) = self.helper.kill(pid)
+        {
+            warn!(pid, %error, "cannot kill a proxy that does not start");
         }
     }
 
@@ -409,22 +404,9 @@ impl ProxyKeeper {
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
-        let program = env::current_exe()?.with_file_name("landbridge-proxy");
-        let mut command = Command::new(&program);
-        // A separate process group keeps signals for the agent from reaching the proxy.
-        command
-            .arg("--dir")
-            .arg(&self.folder.0)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .process_group(0);
-
-        let child = command
-            .spawn()
-            .with_context(|| program.display().to_string())?;
-        info!(pid = child.id(), "started the proxy");
-        self.starting_child = Some(child.id());
-        self.children.push(child);
+        let pid = self.helper.start()?;
+        info!(pid, "started the proxy");
+        self.starting_child = Some(pid);
 
         // DNS queries wait for the first proxy to start, but not for a proxy that keeps failing.
         if self.last_start.is_none() {

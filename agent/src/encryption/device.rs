@@ -1,17 +1,15 @@
 //! The WireGuard interface, implemented by the kernel or in user space by `landbridge-wireguard`.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{env, io};
 
 use anyhow::{Context as _, bail, ensure};
 use landbridge_agent_mesh::{DevicePeer, PeerChange};
 use landbridge_bpf_maps::{WIREGUARD_MARK, WIREGUARD_PORT};
-use landbridge_daemon::CrashLog;
+use landbridge_daemon::{CrashLog, Helper};
 use landbridge_kvstore_schema::WireGuardKind;
 use landbridge_wireguard::PrivateKey;
 use landbridge_wireguard::control::{Reply, Request};
@@ -170,15 +168,13 @@ fn port_advice() -> String {
 pub(super) struct DeviceOpener {
     settings: DeviceSettings,
     /// The `landbridge-wireguard` processes that this agent has started.
-    children: Vec<Child>,
+    helper: Helper,
 }
 
 impl DeviceOpener {
-    pub(super) const fn new(settings: DeviceSettings) -> Self {
-        Self {
-            settings,
-            children: Vec::new(),
-        }
+    pub(super) fn new(settings: DeviceSettings) -> Self {
+        let helper = Helper::new("landbridge-wireguard", settings.folder.clone());
+        Self { settings, helper }
     }
 
     /// Returns a device that is up and uses `key`. An existing device keeps its peers and sessions.
@@ -237,8 +233,7 @@ impl DeviceOpener {
     }
 
     pub(super) fn collect_ended_processes(&mut self) {
-        self.children
-            .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        self.helper.reap();
     }
 
     fn can_keep(&mut self, link: &Interface) -> anyhow::Result<bool> {
@@ -296,7 +291,7 @@ impl DeviceOpener {
                 .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
             Err(error) if is_timeout(&error) => {
                 // A child that hangs before it gets a device is unknown to the crash log.
-                self.children.iter_mut().try_for_each(Child::kill)?;
+                self.helper.kill_all()?;
                 Err(error).context(NO_REPLY)
             }
             Err(_) => Ok(None),
@@ -308,27 +303,15 @@ impl DeviceOpener {
             return Ok(());
         }
 
-        let program = env::current_exe()?.with_file_name("landbridge-wireguard");
-        let mut command = Command::new(&program);
-        // A separate process group keeps signals for the agent's group away from the child.
-        command
-            .arg("--dir")
-            .arg(&self.settings.folder)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .process_group(0);
-        let child = command
-            .spawn()
-            .with_context(|| format!("cannot start {}", program.display()))?;
-        info!(pid = child.id(), "started WireGuard in user space");
-        self.children.push(child);
+        let pid = self.helper.start()?;
+        info!(pid, "started WireGuard in user space");
 
         let deadline = Instant::now() + START_TIMEOUT;
         while self.process()?.is_none() {
             ensure!(
                 Instant::now() < deadline,
                 "{} does not start, or has another version than the agent",
-                program.display()
+                self.helper.program_path()?.display()
             );
             sleep(Duration::from_millis(10)).await;
         }
