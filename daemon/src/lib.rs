@@ -10,6 +10,8 @@
 mod connection;
 mod crash_log;
 mod error_chain;
+#[cfg(target_os = "linux")]
+pub mod fd_passing;
 pub mod heap;
 mod helper;
 pub mod http;

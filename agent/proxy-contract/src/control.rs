@@ -4,8 +4,7 @@
 //! proxy may run different versions.
 
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice, IoSliceMut, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -14,10 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::ProxyRules;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use landbridge_daemon::fd_passing::{self, MAX_FDS};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -26,9 +22,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 pub const INTERFACE: &str = "eth0";
 /// How long a process waits for the other end of a control socket.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of file descriptors that Linux passes in one message (`SCM_MAX_FD`).
-const MAX_FDS: usize = 253;
-const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
 const MAX_BODY_BYTES: u64 = 256 << 20;
 
 /// The directory with the files and Unix sockets through which the agent and the proxy communicate.
@@ -251,28 +244,16 @@ impl Handover {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(&[Request::Handover as u8])?;
 
-        let mut text = [0; 1024];
-        let mut space = [MaybeUninit::uninit(); FDS_SPACE];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let len = recvmsg(
-            &stream,
-            &mut [IoSliceMut::new(&mut text)],
-            &mut control,
-            RecvFlags::CMSG_CLOEXEC,
-        )?
-        .bytes;
+        let mut buffer = [0; 1024];
+        let message = fd_passing::receive(&stream, &mut buffer)?;
 
-        let rights = control.drain().filter_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(fds) => Some(fds),
-            _ => None,
-        });
-        let mut fds = rights.flatten();
+        let mut fds = message.fds.into_iter();
         let mut next_fd = || fds.next().ok_or(io::ErrorKind::UnexpectedEof);
         let namespace = next_fd()?;
         let maps = [next_fd()?, next_fd()?];
 
         Ok(Self {
-            sender: serde_json::from_slice(&text[..len])?,
+            sender: serde_json::from_slice(message.payload)?,
             namespace,
             maps,
             listeners: fds.collect(),
@@ -292,15 +273,6 @@ impl Handover {
         // The limit leaves room for the sockets of both IP families of each UDP port.
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();
 
-        let mut space = [MaybeUninit::uninit(); FDS_SPACE];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&fds));
-        sendmsg(
-            stream,
-            &[IoSlice::new(&serde_json::to_vec(&self.sender)?)],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
-        Ok(())
+        fd_passing::send(stream, &serde_json::to_vec(&self.sender)?, &fds)
     }
 }

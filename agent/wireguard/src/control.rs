@@ -2,8 +2,7 @@
 //!
 //! A single leading byte carries the file descriptors. The two sides may run different versions.
 
-use std::io::{self, BufReader, IoSlice, IoSliceMut, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, BufReader, Write as _};
 use std::net::Shutdown;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -11,10 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landbridge_agent_mesh::{DevicePeer, PeerChange};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use landbridge_daemon::fd_passing;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, Interest};
 
@@ -23,7 +19,6 @@ use crate::PrivateKey;
 /// Timeout for the control socket. It lets the agent replace a hung process before other nodes give
 /// up on this node's connections, which they do after 5 s.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
-const FDS_SPACE: usize = rustix::cmsg_space!(ScmRights(2));
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -70,15 +65,7 @@ impl Request {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
 
-        let mut space = [MaybeUninit::uninit(); FDS_SPACE];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(fds));
-        sendmsg(
-            &stream,
-            &[IoSlice::new(&[0])],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
+        fd_passing::send(&stream, &[0], fds)?;
         stream.write_all(&serde_json::to_vec(self)?)?;
         stream.shutdown(Shutdown::Write)?;
 
@@ -93,19 +80,9 @@ impl Request {
         stream: &mut tokio::net::UnixStream,
     ) -> io::Result<(Self, Vec<OwnedFd>)> {
         let receive_fds = || {
-            let mut space = [MaybeUninit::uninit(); FDS_SPACE];
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            recvmsg(
-                &*stream,
-                &mut [IoSliceMut::new(&mut [0])],
-                &mut control,
-                RecvFlags::CMSG_CLOEXEC,
-            )?;
-            let rights = control.drain().filter_map(|message| match message {
-                RecvAncillaryMessage::ScmRights(fds) => Some(fds),
-                _ => None,
-            });
-            Ok(rights.flatten().collect())
+            let mut leading_byte = [0];
+            let message = fd_passing::receive(&*stream, &mut leading_byte)?;
+            Ok(message.fds)
         };
         let fds = stream.async_io(Interest::READABLE, receive_fds).await?;
 

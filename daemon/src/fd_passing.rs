@@ -1,0 +1,99 @@
+//! Passes file descriptors to another process over a Unix socket (`SCM_RIGHTS`, see unix(7)).
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+
+/// The maximum number of file descriptors that Linux passes in one message (`SCM_MAX_FD`).
+pub const MAX_FDS: usize = 253;
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
+
+/// A received message.
+#[derive(Debug)]
+pub struct Message<'a> {
+    /// The message's bytes. They are empty if the sender has closed the connection.
+    pub payload: &'a [u8],
+    /// The file descriptors in the sender's order, with close-on-exec set.
+    pub fds: Vec<OwnedFd>,
+}
+
+/// Sends a payload and file descriptors in a single system call. The payload must not be empty,
+/// and must fit into the socket's send buffer.
+///
+/// # Errors
+/// If the receiver has closed the connection, or there are more than [`MAX_FDS`] descriptors.
+pub fn send(socket: impl AsFd, payload: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !control.push(SendAncillaryMessage::ScmRights(fds)) {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+
+    sendmsg(
+        socket,
+        &[IoSlice::new(payload)],
+        &mut control,
+        SendFlags::NOSIGNAL,
+    )?;
+    Ok(())
+}
+
+/// Receives a message in a single system call. Bytes that do not fit into `buffer` remain in the
+/// stream.
+///
+/// # Errors
+/// If the connection fails, or the read times out or would block.
+pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Message<'_>> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = recvmsg(
+        socket,
+        &mut [IoSliceMut::new(buffer)],
+        &mut control,
+        RecvFlags::CMSG_CLOEXEC,
+    )?;
+
+    let mut fds = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(passed_fds) = message {
+            fds.extend(passed_fds);
+        }
+    }
+
+    Ok(Message {
+        payload: &buffer[..received.bytes],
+        fds,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::io::{self, Write as _};
+    use std::os::fd::AsFd as _;
+    use std::os::unix::net::UnixStream;
+
+    use super::{receive, send};
+
+    #[test]
+    fn a_descriptor_arrives_with_its_payload() {
+        let (sender, receiver) = UnixStream::pair().unwrap();
+        let (pipe_reader, mut pipe_writer) = io::pipe().unwrap();
+        pipe_writer.write_all(b"content").unwrap();
+        drop(pipe_writer);
+
+        send(&sender, b"payload", &[pipe_reader.as_fd()]).unwrap();
+        let mut buffer = [0; 16];
+        let mut message = receive(&receiver, &mut buffer).unwrap();
+
+        assert_eq!(message.payload, b"payload");
+        assert_eq!(message.fds.len(), 1);
+        let passed_pipe = File::from(message.fds.remove(0));
+        assert_eq!(io::read_to_string(passed_pipe).unwrap(), "content");
+    }
+}
