@@ -4,4 +4,5 @@ pub(crate) mod admin;
 pub(crate) mod contexts;
 pub(crate) mod kubernetes;
 pub(crate) mod mesh;
+pub(crate) mod short_lived_pods;
 pub(crate) mod traffic;

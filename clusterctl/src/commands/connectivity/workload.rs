@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{Namespace, Pod, PodStatus, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodStatus, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{AttachParams, DeleteParams, ListParams, PostParams};
 use kube::{Api, Client, Resource, ResourceExt as _};
@@ -21,6 +21,9 @@ use crate::client::contexts::Access;
 use crate::client::kubernetes::is_pod_ready;
 use crate::client::kubernetes::{self, api_error};
 use crate::client::mesh::Member;
+use crate::client::short_lived_pods::{
+    ConnectivityPod, wait_for_service_account, wait_until_deleted,
+};
 
 const NAME_LABEL: &str = "app.kubernetes.io/name";
 /// The value of [`NAME_LABEL`] for the namespaces of all tests.
@@ -29,8 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for running all probes of one pod.
 const PROBE_TIMEOUT: Duration = Duration::from_mins(10);
 const DELETE_TIMEOUT: Duration = Duration::from_mins(1);
-/// Kubernetes stops the test pods after this time, in case the command is killed before cleanup.
-const POD_LIFETIME: Duration = Duration::from_mins(30);
 
 /// A node that runs a test pod.
 struct TestNode {
@@ -109,7 +110,7 @@ impl Workload {
             .spec
             .unwrap_or_default();
 
-        self.wait_for_service_account(deadline).await?;
+        wait_for_service_account(&self.client, &self.namespace, deadline.into_std()).await?;
         for (number, node) in nodes.iter().enumerate() {
             self.create::<Pod>(self.pod(&format!("echo-{number}"), "echo", node))
                 .await?;
@@ -151,24 +152,6 @@ impl Workload {
             .create(&PostParams::default(), &serde_json::from_value(namespace)?)
             .await
             .map_err(api_error)?;
-        Ok(())
-    }
-
-    /// Waits for the namespace's default service account, without which Kubernetes rejects pods.
-    async fn wait_for_service_account(&self, deadline: Instant) -> anyhow::Result<()> {
-        let accounts = self.api::<ServiceAccount>();
-        while accounts
-            .get_opt("default")
-            .await
-            .map_err(api_error)?
-            .is_none()
-        {
-            ensure!(
-                Instant::now() < deadline,
-                "the namespace gets no service account: check that kube-controller-manager runs"
-            );
-            sleep(POLL_INTERVAL).await;
-        }
         Ok(())
     }
 
@@ -226,26 +209,18 @@ impl Workload {
     }
 
     fn pod(&self, name: &str, role: &str, node: &TestNode) -> Value {
-        let resources = json!({"cpu": "10m", "memory": "32Mi"});
-        json!({"metadata": {"name": name, "labels": {"role": role}}, "spec": {
-            "nodeName": node.name,
-            "tolerations": [{"operator": "Exists"}],
-            "restartPolicy": "Never",
-            "activeDeadlineSeconds": POD_LIFETIME.as_secs(),
-            "terminationGracePeriodSeconds": 1,
-            "automountServiceAccountToken": false,
-            "securityContext": {"runAsNonRoot": true, "runAsUser": 65_534, "seccompProfile": {"type": "RuntimeDefault"}},
-            "containers": [{
-                "name": "test",
-                "image": node.image,
-                "imagePullPolicy": "IfNotPresent",
-                "command": ["clusterctl", "connectivity", "serve", self.cluster],
-                "resources": {"requests": resources},
-                "readinessProbe": {"tcpSocket": {"port": OPEN_PORT}, "periodSeconds": 1},
-                "terminationMessagePolicy": "FallbackToLogsOnError",
-                "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
-            }],
-        }})
+        let args = ["serve".to_owned(), self.cluster.clone()];
+        let pod = ConnectivityPod {
+            metadata: json!({"name": name, "labels": {"role": role}}),
+            node: &node.name,
+            container_name: "test",
+            image: &node.image,
+            image_pull_secrets: None,
+            args: &args,
+            readiness_port: Some(OPEN_PORT),
+            resources: Some(json!({"requests": {"cpu": "10m", "memory": "32Mi"}})),
+        };
+        pod.manifest()
     }
 
     /// Waits until all test pods are ready. Gives up at `deadline`, or earlier for a failed pod.
@@ -335,17 +310,7 @@ impl Workload {
                     .map_err(api_error)?;
             }
 
-            while !self
-                .api::<Pod>()
-                .list_metadata(&ListParams::default())
-                .await
-                .map_err(api_error)?
-                .items
-                .is_empty()
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-            anyhow::Ok(())
+            wait_until_deleted(&self.api::<Pod>(), &ListParams::default()).await
         };
 
         let deleted = timeout(DELETE_TIMEOUT, delete)

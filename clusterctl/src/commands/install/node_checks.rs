@@ -6,11 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{
-    Container, Node, Pod, PodSpec, ServiceAccount, Taint, Toleration,
-};
+use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec, Taint, Toleration};
 use kube::api::{DeleteParams, DynamicObject, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt};
 use landbridge_output::print_line;
@@ -20,6 +18,7 @@ use super::facts::Facts;
 use super::objects::{Change, apply, delete, is_kind};
 use super::rollout::{NAME_LABEL, POLL_INTERVAL, is_lost, is_ready};
 use crate::client::kubernetes::api_error;
+use crate::client::short_lived_pods::wait_for_service_account;
 
 const NAME: &str = "landbridge-check";
 /// The volumes of the agent that the checks read.
@@ -116,19 +115,7 @@ async fn run(
     nodes: Vec<String>,
     deadline: Instant,
 ) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
-    let accounts = Api::<ServiceAccount>::namespaced(client.clone(), namespace);
-    while accounts
-        .get_opt("default")
-        .await
-        .map_err(api_error)?
-        .is_none()
-    {
-        ensure!(
-            Instant::now() < deadline,
-            "namespace {namespace} gets no service account: check that kube-controller-manager runs"
-        );
-        sleep(POLL_INTERVAL).await;
-    }
+    wait_for_service_account(client, namespace, deadline).await?;
 
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
     let metadata = ObjectMeta {

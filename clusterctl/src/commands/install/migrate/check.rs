@@ -15,19 +15,18 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 
 use super::super::rollout::{POLL_INTERVAL, is_ready, linux_nodes};
 use super::Cluster;
 use super::pods::{self, Network};
 use crate::client::kubernetes::api_error;
 use crate::client::kubernetes::is_pod_ready;
+use crate::client::short_lived_pods::{ConnectivityPod, wait_until_deleted};
 use crate::commands::connectivity::probe::OPEN_PORT;
 
 /// The label on all objects of the check. Its value is the object's role, such as `server`.
 pub(super) const LABEL: &str = "landbridge.io/migration-check";
-/// Limits how long the check pods keep running if the command is killed.
-const POD_LIFETIME_SECONDS: u32 = 1800;
 /// How many pods may start in the wrong network before the check fails. The agent and the container
 /// runtime react to the node label within a second or two.
 const MAX_WRONG_PODS: usize = 15;
@@ -173,31 +172,26 @@ impl Check<'_> {
             .as_ref()
             .and_then(|spec| spec.template.spec.as_ref())
             .context("the agents have no pod")?;
-        let probe = (role == "server")
-            .then(|| json!({"tcpSocket": {"port": OPEN_PORT}, "periodSeconds": 1}));
-        let pod = json!({"metadata": metadata(role), "spec": {
-            "nodeName": node,
-            "tolerations": [{"operator": "Exists"}],
-            "restartPolicy": "Never",
-            "activeDeadlineSeconds": POD_LIFETIME_SECONDS,
-            "terminationGracePeriodSeconds": 1,
-            "automountServiceAccountToken": false,
-            "imagePullSecrets": agent.image_pull_secrets,
-            "securityContext": {"runAsNonRoot": true, "runAsUser": 65_534, "seccompProfile": {"type": "RuntimeDefault"}},
-            "containers": [{
-                "name": role,
-                "image": agent.containers.first().and_then(|agent| agent.image.as_ref()),
-                "imagePullPolicy": "IfNotPresent",
-                "command": ["clusterctl", "connectivity"],
-                "args": args,
-                "readinessProbe": probe,
-                "terminationMessagePolicy": "FallbackToLogsOnError",
-                "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
-            }],
-        }});
+        let image = agent
+            .containers
+            .first()
+            .and_then(|container| container.image.as_deref())
+            .context("the agents have no image")?;
+
+        let manifest = ConnectivityPod {
+            metadata: metadata(role),
+            node,
+            container_name: role,
+            image,
+            image_pull_secrets: agent.image_pull_secrets.as_deref(),
+            args,
+            readiness_port: (role == "server").then_some(OPEN_PORT),
+            resources: None,
+        }
+        .manifest();
         let mut pod = self
             .pods
-            .create(&PostParams::default(), &serde_json::from_value(pod)?)
+            .create(&PostParams::default(), &serde_json::from_value(manifest)?)
             .await
             .map_err(api_error)?;
 
@@ -241,18 +235,12 @@ impl Check<'_> {
             .delete_collection(&params, &selector)
             .await
             .map_err(api_error)?;
-        while Instant::now() < self.deadline
-            && !self
-                .pods
-                .list_metadata(&selector)
-                .await
-                .map_err(api_error)?
-                .items
-                .is_empty()
-        {
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+
+        // Pods that are still terminating at the deadline do not fail the check.
+        let deletion = wait_until_deleted(&self.pods, &selector);
+        timeout_at(self.deadline.into(), deletion)
+            .await
+            .unwrap_or(Ok(()))
     }
 }
 
