@@ -20,7 +20,6 @@ mod buffer_limit;
 mod compaction;
 mod connection;
 pub mod engine;
-mod error_chain;
 mod etcd_version;
 mod fair_semaphore;
 pub mod grpc;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use landbridge_daemon::chain;
 use landbridge_kvstore_store::auth::{AuthChange, AuthCommand};
 use landbridge_kvstore_store::{
     Compare, CompareOperator, CompareTarget, DeleteRequest, KeyRange, LeaseId, Op, PutRequest,
@@ -28,7 +29,6 @@ use super::log::Replay;
 use super::state_machine::State;
 use super::types::{Entry, LogId, Payload, Proposal, Vote};
 use super::{Alarm, AlarmKind, Command, snapshot};
-use crate::error_chain::chain;
 use crate::wal::disk::memory::MemoryDisk;
 use crate::wal::disk::{Access, Disk, read_all};
 

@@ -16,10 +16,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
+use landbridge_daemon::chain;
+
 use crate::engine::batch::weight;
 use crate::engine::codec::{DecodeError, Record, decode_frame};
 use crate::engine::types::{Entry, LogId, Payload, Proposal, Vote};
-use crate::error_chain::chain;
 use crate::wal::{FrameLocation, WalError};
 
 /// The number of bytes of durable, committed log entries that are cached in memory for members that

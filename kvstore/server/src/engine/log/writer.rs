@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use landbridge_daemon::chain;
 use tokio::sync::mpsc;
 use tracing::{error, warn};
 
@@ -17,7 +18,6 @@ use super::{Callback, Done, LogContext, SharedLog, Write};
 use crate::engine::codec::{Durable, Record, encode_entry, encode_prologue, encode_record};
 use crate::engine::identity::Identity;
 use crate::engine::types::LogId;
-use crate::error_chain::chain;
 #[cfg(test)]
 use crate::platform::SimulatedHost;
 use crate::wal::disk::is_full;

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
 use futures_util::stream::{Stream, StreamExt, unfold};
+use landbridge_daemon::chain;
 use landbridge_kvstore_store::{HashKv, LeaseId};
 use openraft::errors::{Fatal, RaftError};
 use tonic::{Request, Response, Status, Streaming};
@@ -20,7 +21,6 @@ use crate::engine::snapshot::{self, SnapshotFile};
 use crate::engine::state_machine::State;
 use crate::engine::types::{Proposal, Snapshot, TypeConfig};
 use crate::engine::{Engine, Inner, ProposeError, ReadError, SnapshotError};
-use crate::error_chain::chain;
 use crate::platform::Platform;
 use crate::wal::disk::{Access, DiskFile};
 

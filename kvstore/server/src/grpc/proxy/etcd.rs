@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures_util::{Stream, StreamExt, stream};
+use landbridge_daemon::chain;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataValue;
@@ -16,7 +17,6 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use super::{Responses, pb};
-use crate::error_chain::chain;
 use crate::tls_settings::TlsFiles;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
