@@ -1,7 +1,5 @@
-//! Manages the Linux host apart from BPF: interfaces, routes, kernel parameters, namespaces and
-//! files.
+//! Manages the Linux host apart from BPF: interfaces, routes, kernel parameters and namespaces.
 
-pub(crate) mod files;
 pub(crate) mod firewall;
 pub(crate) mod local_ports;
 pub(crate) mod netlink;

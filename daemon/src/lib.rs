@@ -12,6 +12,7 @@ mod crash_log;
 mod error_chain;
 #[cfg(target_os = "linux")]
 pub mod fd_passing;
+pub mod files;
 pub mod heap;
 mod helper;
 pub mod http;

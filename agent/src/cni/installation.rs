@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use landbridge_daemon::files::replace;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::datapath::view::NodeView;
-use crate::host::files::replace;
 use crate::node::NodeContext;
 use crate::store::feeds::PREFIXES;
 

@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use landbridge_agent_mesh::{BalancedServices, MapContents, Mesh, ProxyRules, Routing};
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
-use landbridge_daemon::{CrashLog, Helper};
+use landbridge_daemon::{CrashLog, Helper, files};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use crate::host::netlink::Netlink;
 use crate::host::proxy_namespace::{self, PROXY_INTERFACE};
-use crate::host::{files, sysctl};
+use crate::host::sysctl;
 
 /// How often the proxy is checked while pods need it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -15,13 +15,13 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use landbridge_daemon::files::{replace, sync_directory};
 use landbridge_kvstore_schema::{InvalidPrefix, IpPrefix};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::datapath::endpoints::address_history::AddressHistory;
 use crate::datapath::endpoints::record::EndpointRecord;
-use crate::host::files::{replace, sync_directory};
 use crate::host::pod_cidr::{PodCidr, TooSmall};
 
 const NODE: &str = "node.json";

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{EncryptionPlan, NodeRef};
-use landbridge_daemon::chain;
+use landbridge_daemon::{chain, files};
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{LandbridgeRecord as _, NodeKeys, ObjectName};
 use landbridge_wireguard::PrivateKey;
@@ -17,8 +17,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, warn};
-
-use crate::host::files;
 
 const KEYS: &str = "wireguard-keys.json";
 const ENDPOINTS: &str = "wireguard-endpoints.json";

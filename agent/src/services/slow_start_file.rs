@@ -10,11 +10,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use landbridge_agent_mesh::SlowStarts;
+use landbridge_daemon::files::replace;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::warn;
-
-use crate::host::files::replace;
 
 const NAME: &str = "slow-start.json";
 

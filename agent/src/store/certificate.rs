@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, anyhow, bail};
 use landbridge_api::certificates::v1::SignAgentCertificateRequest;
 use landbridge_api::certificates::v1::certificates_client::CertificatesClient;
+use landbridge_daemon::files::replace;
 use landbridge_kvstore_client::{KvClient, TlsFiles};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::time::{sleep, timeout};
@@ -29,7 +30,6 @@ pub(crate) use self::renewal::CertificateRenewal;
 
 use self::client_certificate::ClientCertificate;
 use super::apiservers::certificate_urls;
-use crate::host::files::replace;
 
 /// How often the certificate is renewed. Certificates are valid for 30 days.
 const RENEWAL_INTERVAL: Duration = Duration::from_hours(24);

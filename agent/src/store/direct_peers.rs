@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use landbridge_agent_mesh::LocalNode;
+use landbridge_daemon::files::replace;
 use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles, Write};
 use landbridge_kvstore_peers::admission::{AdmissionRules, admit_drains};
 use landbridge_kvstore_peers::mirror::Mirror;
@@ -36,7 +37,6 @@ use tracing::warn;
 
 use self::copies::{Copies, Update};
 use super::feeds::{Change, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
-use crate::host::files::replace;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the tasks that watch the stores of connected clusters are checked and get updated

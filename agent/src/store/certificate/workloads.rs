@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow};
 use landbridge_agent_mesh::WantedCertificates;
+use landbridge_daemon::files;
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
     LandbridgeRecord as _, NamespacedName, ObjectName, Validity, WorkloadCertificates,
@@ -27,7 +28,6 @@ use tracing::{info, warn};
 
 use super::client_certificate::{ClientCertificate, seconds};
 use super::request_for;
-use crate::host::files;
 use crate::node::NodeContext;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

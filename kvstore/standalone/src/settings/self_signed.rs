@@ -1,13 +1,13 @@
 //! Self-signed certificates for `--auto-tls` and `--peer-auto-tls`. They encrypt connections, but do not
 //! authenticate the server.
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use landbridge_daemon::files;
 use landbridge_kvstore_server::{ListenAddress, ListenUrl};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 
@@ -62,23 +62,13 @@ pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<Certifi
 
 /// Writes a file atomically, readable only by this user.
 fn write(path: &Path, text: &str) -> Result<()> {
-    let temporary_path = path.with_extension("new");
-    let write_and_rename = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary_path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary_path, path)
-    };
-    write_and_rename().with_context(|| format!("cannot write {}", path.display()))
+    files::replace(path, text.as_bytes(), 0o600)
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -1,4 +1,5 @@
-//! Replaces files atomically: after a crash or a power failure, they have either the old or the new content.
+//! Replaces files atomically: after a crash or a power failure, they have either the old or the
+//! new content.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,9 +8,12 @@ use std::path::Path;
 
 /// Writes a file under a temporary name in the same directory, syncs it, and renames it.
 ///
+/// The temporary name is fixed, so that crashes do not accumulate files. Therefore, only one writer
+/// may replace a given path at a time.
+///
 /// # Errors
 /// If one of these steps fails. Then the old file stays.
-pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unfinished = path.with_file_name(format!(".{name}.new"));
     let mut file = File::options()
@@ -33,6 +37,6 @@ pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
 ///
 /// # Errors
 /// If the directory cannot be opened or synced.
-pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
+pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
