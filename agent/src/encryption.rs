@@ -438,7 +438,8 @@ impl Encryptor {
         device
             .change(&self.peers.step(
                 Instant::now(),
-                (&self.this, self.keys.public()),
+                &self.this,
+                self.keys.public(),
                 plan,
                 &actual,
             ))
@@ -468,7 +469,7 @@ impl Encryptor {
             self.checks = KeyChecks::default();
             self.routes.forget();
             self.peers
-                .step(Instant::now(), (&self.this, self.keys.public()), plan, &[]);
+                .step(Instant::now(), &self.this, self.keys.public(), plan, &[]);
             clean_up(&self.netlink).await?;
             self.is_clean = true;
         }

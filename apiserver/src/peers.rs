@@ -297,7 +297,8 @@ impl PeerWatchers {
 
         for (name, peer) in &peers.records {
             let rules = match AdmissionRules::new(
-                (name, peer),
+                name,
+                peer,
                 self.context.origin.cluster_id.max_clusters(),
                 &self.clusters,
                 &self.node_owners,

@@ -29,14 +29,14 @@ pub enum Verdict {
 }
 
 impl Intercepted {
-    /// Reads the direction and the peer from the mark of a packet. `ends` are the client and the
-    /// server. Returns `None` if the datapath has not set the mark.
-    pub fn new(ends: [SocketAddr; 2], is_tcp: bool, mark: u32) -> Option<Self> {
-        let [client, server] = ends.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
+    /// Reads the direction and the peer from the mark of a packet. Returns `None` if the datapath
+    /// has not set the mark.
+    pub fn new(client: SocketAddr, server: SocketAddr, is_tcp: bool, mark: u32) -> Option<Self> {
+        let canonical = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let (direction, peer) = Proxy::read_mark(mark)?;
         Some(Self {
-            client,
-            server,
+            client: canonical(client),
+            server: canonical(server),
             is_tcp,
             is_ingress: direction == Direction::Ingress,
             peer,

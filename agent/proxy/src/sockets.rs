@@ -137,12 +137,13 @@ impl ConnectionId {
 /// the connection is already closed.
 pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
     let mark = SockRef::from(stream).mark().ok()?;
-    let addresses = [stream.peer_addr().ok()?, stream.local_addr().ok()?];
+    let client = stream.peer_addr().ok()?;
+    let server = stream.local_addr().ok()?;
 
-    let Some(mut ends) = Intercepted::new(addresses, true, mark & !Proxy::BALANCED) else {
+    let Some(mut ends) = Intercepted::new(client, server, true, mark & !Proxy::BALANCED) else {
         let from_world = Proxy::mark(Direction::Ingress, identity::WORLD);
         return Some((
-            Intercepted::new(addresses, true, from_world)?,
+            Intercepted::new(client, server, true, from_world)?,
             Arrival::Gateway,
         ));
     };
@@ -330,7 +331,7 @@ impl DatagramListener {
             ..
         } = receive(&self.socket, buffer).await?;
         let packet = server
-            .and_then(|server| Intercepted::new([client, (server, self.port).into()], false, mark));
+            .and_then(|server| Intercepted::new(client, (server, self.port).into(), false, mark));
         Ok((len, packet.ok_or(io::ErrorKind::InvalidData)?))
     }
 

@@ -229,7 +229,8 @@ async fn create_veth(
     netlink.remove_link(host_interface).await?;
     netlink
         .add_veth(
-            (host_interface, interface),
+            host_interface,
+            interface,
             allocation.host_mac,
             namespace.fd(),
             allocation.mtu,

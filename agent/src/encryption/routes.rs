@@ -156,7 +156,7 @@ async fn write(
             .any(|prefix| prefix.network().is_ipv4() == is_ipv4);
         outcome = outcome.and(
             netlink
-                .set_port_rule((port, is_ipv4), (rule.priority, rule.table), is_wanted)
+                .set_port_rule(port, is_ipv4, rule.priority, rule.table, is_wanted)
                 .await,
         );
     }

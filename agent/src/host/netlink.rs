@@ -238,7 +238,8 @@ impl Netlink {
     /// Creates a veth pair: `name` with `mac` here, and `peer` in another namespace. Both are down.
     pub(crate) async fn add_veth(
         &self,
-        (name, peer): (&str, &str),
+        name: &str,
+        peer: &str,
         mac: Mac,
         peer_namespace: BorrowedFd<'_>,
         mtu: u32,

@@ -74,7 +74,8 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
         let namespace = File::open("/proc/thread-self/ns/net")?;
 
         node.add_veth(
-            (PROXY_INTERFACE, INTERFACE),
+            PROXY_INTERFACE,
+            INTERFACE,
             Proxy::HOST_MAC,
             namespace.as_fd(),
             mtu,
@@ -137,7 +138,8 @@ impl GatewayInterface<'_> {
         node.remove_link(self.host_interface).await?;
         block_in_place(|| self.remove_from(namespace))?;
         node.add_veth(
-            (self.host_interface, &name),
+            self.host_interface,
+            &name,
             self.host_mac,
             namespace.as_fd(),
             mtu,

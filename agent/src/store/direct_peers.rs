@@ -254,7 +254,8 @@ impl DirectPeers {
 
             for (name, record) in &self.records {
                 let rules = AdmissionRules::new(
-                    (name, &record.peer),
+                    name,
+                    &record.peer,
                     self.local.id.max_clusters(),
                     &clusters,
                     &self.node_owners,

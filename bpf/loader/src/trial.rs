@@ -186,7 +186,8 @@ impl Trial {
         config: NodeConfig,
         sizes: &MapSizes,
         directory: &Path,
-        (map, entries): (LruMap, u32),
+        map: LruMap,
+        entries: u32,
     ) -> Result<Self, DatapathError> {
         let (name, spec) = map_specs::of_lru_map(map, sizes);
         let path = directory.join(name);

@@ -390,7 +390,8 @@ impl AdmissionRules {
     /// # Errors
     /// Fails if the peer's cluster ID is too large for this mesh.
     pub fn new(
-        (name, peer): (&ClusterName, &Peer),
+        name: &ClusterName,
+        peer: &Peer,
         max_clusters: MaxClusters,
         clusters: &Arc<AddressesByCluster>,
         node_owners: &Arc<NodeOwners>,

@@ -131,7 +131,8 @@ impl Peers {
     pub fn step(
         &mut self,
         now: Instant,
-        (this_node, own_keys): (&NodeRef, NodeKeys),
+        this_node: &NodeRef,
+        own_keys: NodeKeys,
         plan: &EncryptionPlan,
         actual: &[DevicePeer],
     ) -> Vec<PeerChange> {

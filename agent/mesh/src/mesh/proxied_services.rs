@@ -103,7 +103,9 @@ impl Mesh {
         let services =
             services.filter_map(|(name, service)| Some((name, *ids.get(name)?, service)));
         let frontends: BTreeMap<_, _> = services
-            .flat_map(|service| balanced_frontends(service, &consumed_ports, actual, &is_in_mesh))
+            .flat_map(|(name, id, service)| {
+                balanced_frontends(name, id, service, &consumed_ports, actual, &is_in_mesh)
+            })
             .collect();
 
         let gateways = self.gateway_endpoints();
@@ -136,8 +138,9 @@ impl Mesh {
                 .get(&target.port.service)
                 .copied()
                 .zip(self.records.services.get(&target.port.service));
-            let route_backends = service
-                .and_then(|service| parts.route_backends(&target, service, actual, &is_in_mesh));
+            let route_backends = service.and_then(|(id, service)| {
+                parts.route_backends(&target, id, service, actual, &is_in_mesh)
+            });
             (target, route_backends.unwrap_or_default())
         });
 

@@ -195,7 +195,9 @@ impl BalancedFrontend {
 ///
 /// The `consumed` ports are balanced for some pods, which have routes of their own.
 pub(crate) fn balanced_frontends<'a>(
-    (name, id, service): (&'a NamespacedName, u32, &'a LocalService),
+    name: &'a NamespacedName,
+    id: u32,
+    service: &'a LocalService,
     consumed: &'a BTreeSet<&BackendPort>,
     maps: &'a MapContents,
     is_in_mesh: &'a impl Fn(IpAddr) -> bool,
@@ -234,7 +236,8 @@ impl Services<'_> {
     pub(crate) fn route_backends(
         &self,
         target: &RouteTarget,
-        (id, service): (u32, &LocalService),
+        id: u32,
+        service: &LocalService,
         maps: &MapContents,
         is_in_mesh: impl Fn(IpAddr) -> bool,
     ) -> Option<BalancedFrontend> {

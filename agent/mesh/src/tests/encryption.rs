@@ -71,14 +71,13 @@ impl Node {
 
     fn step(&mut self, millis: u64) -> Vec<PeerChange> {
         self.now += Duration::from_millis(millis);
-        let own = (
-            &name("a1"),
-            NodeKeys {
-                current: key(1),
-                next: None,
-            },
-        );
-        let changes = self.peers.step(self.now, own, &self.plan, &self.device);
+        let own_keys = NodeKeys {
+            current: key(1),
+            next: None,
+        };
+        let changes = self
+            .peers
+            .step(self.now, &name("a1"), own_keys, &self.plan, &self.device);
         for change in &changes {
             match *change {
                 PeerChange::Set {

@@ -46,7 +46,7 @@ impl Segment {
         let client = SocketAddr::new(source, tcp.source_port());
         let server = SocketAddr::new(destination, tcp.destination_port());
         Some(Self {
-            ends: Intercepted::new([client, server], true, mark)?,
+            ends: Intercepted::new(client, server, true, mark)?,
             mark,
             header: tcp.to_header(),
         })

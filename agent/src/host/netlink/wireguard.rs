@@ -69,8 +69,10 @@ impl Netlink {
     /// removes these rules for all ports instead.
     pub(crate) async fn set_port_rule(
         &self,
-        (port, is_ipv4): (u16, bool),
-        (priority, table): (u32, u32),
+        port: u16,
+        is_ipv4: bool,
+        priority: u32,
+        table: u32,
         is_wanted: bool,
     ) -> Result<(), NetlinkError> {
         let mut rule = RuleMessage::default();
