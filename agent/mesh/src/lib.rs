@@ -75,7 +75,8 @@ pub use policy::{
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
 pub use routing::{
-    RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing, changed_path,
+    ListenerPort, RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing,
+    changed_path,
 };
 pub use services::drains::DrainedBackend;
 pub use services::dsr::DsrSettings;

@@ -39,11 +39,18 @@ pub(crate) struct RouteNeeds {
     pub(crate) consumers: BTreeMap<ObjectName, BTreeSet<BackendPort>>,
 }
 
+/// The port of a Gateway listener. HTTP, HTTPS and TLS listeners have TCP ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ListenerPort {
+    Tcp(u16),
+    Udp(u16),
+}
+
 /// Lookup tables that are built from [`Routing`] to find the route for a request.
 #[derive(Debug, Default)]
 pub struct RouteTables {
-    /// The listeners of each Gateway, by port number and by whether the port is a UDP port.
-    gateways: BTreeMap<NamespacedName, BTreeMap<(u16, bool), ByHost<RoutedListener>>>,
+    /// The listeners of each Gateway, by port.
+    gateways: BTreeMap<NamespacedName, BTreeMap<ListenerPort, ByHost<RoutedListener>>>,
     /// The routes of each service port, by client namespace. The key `None` covers all other clients.
     services: BTreeMap<BackendPort, BTreeMap<Option<ObjectName>, RouteTable>>,
 }
@@ -224,9 +231,12 @@ impl RouteTables {
                 let routes = listener_routes
                     .remove(&(name, &listener.name))
                     .unwrap_or_default();
-                let port_listeners = ports
-                    .entry((listener.port, listener.protocol == ListenerProtocol::Udp))
-                    .or_default();
+                let port = if listener.protocol == ListenerProtocol::Udp {
+                    ListenerPort::Udp(listener.port)
+                } else {
+                    ListenerPort::Tcp(listener.port)
+                };
+                let port_listeners = ports.entry(port).or_default();
                 port_listeners.0.insert(
                     host_key(&listener.hostname),
                     RoutedListener {
@@ -239,12 +249,11 @@ impl RouteTables {
         tables
     }
 
-    /// Returns a Gateway's listeners on `port`, which is a port number and whether it is a UDP port.
-    /// Either all or none of these listeners use TLS.
+    /// Returns a Gateway's listeners on `port`. Either all or none of these listeners use TLS.
     pub fn listeners(
         &self,
         gateway: &NamespacedName,
-        port: (u16, bool),
+        port: ListenerPort,
     ) -> impl Iterator<Item = &RoutedListener> {
         self.listeners_by_host(gateway, port)
             .into_iter()
@@ -256,7 +265,7 @@ impl RouteTables {
     pub fn listener(
         &self,
         gateway: &NamespacedName,
-        port: (u16, bool),
+        port: ListenerPort,
         host: &str,
     ) -> Option<&RoutedListener> {
         self.listeners_by_host(gateway, port)?.fitting(host).next()
@@ -276,7 +285,7 @@ impl RouteTables {
     fn listeners_by_host(
         &self,
         gateway: &NamespacedName,
-        port: (u16, bool),
+        port: ListenerPort,
     ) -> Option<&ByHost<RoutedListener>> {
         self.gateways.get(gateway)?.get(&port)
     }
@@ -577,7 +586,7 @@ mod tests {
                 panic!()
             };
             let routes = &tables
-                .listener(&"a/b".parse().unwrap(), (80, false), host)
+                .listener(&"a/b".parse().unwrap(), ListenerPort::Tcp(80), host)
                 .unwrap()
                 .routes;
             let found = routes.find(

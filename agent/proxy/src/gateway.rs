@@ -15,6 +15,7 @@ mod datagrams;
 use std::io;
 use std::sync::Arc;
 
+use landbridge_agent_mesh::ListenerPort;
 use landbridge_kvstore_schema::{ListenerProtocol, RouteBackend};
 use landbridge_proxy_contract::events::Details;
 use rustls::{ServerConfig, ServerConnection};
@@ -142,7 +143,7 @@ async fn serve_listener(
 fn protocol_of_port(routes: &Routes, port: &GatewayPort) -> Option<ListenerProtocol> {
     let mut listeners = routes
         .tables()
-        .listeners(&port.gateway.name, (port.port, false));
+        .listeners(&port.gateway.name, ListenerPort::Tcp(port.port));
     Some(listeners.next()?.listener.protocol)
 }
 

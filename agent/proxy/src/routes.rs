@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use landbridge_agent_mesh::{
-    BalancedServices, GatewayEndpoint, RouteTables, RoutedListener, Routing,
+    BalancedServices, GatewayEndpoint, ListenerPort, RouteTables, RoutedListener, Routing,
 };
 use landbridge_kvstore_schema::{self as schema, Gateway, Listener, NamespacedName, ObjectName};
 use rustls::ServerConfig;
@@ -69,7 +69,7 @@ impl GatewayPort {
     ) -> Option<&'a RoutedListener> {
         routes
             .tables()
-            .listener(&self.gateway.name, (self.port, false), host)
+            .listener(&self.gateway.name, ListenerPort::Tcp(self.port), host)
     }
 }
 

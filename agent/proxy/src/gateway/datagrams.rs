@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use landbridge_agent_mesh::ListenerPort;
 use landbridge_kvstore_schema::ListenerProtocol;
 use landbridge_proxy_contract::control::gateway_interface;
 use landbridge_proxy_contract::listeners::bind;
@@ -124,7 +125,7 @@ impl DatagramRoutes {
 
         self.tasks.retain(|id, _| {
             routes.gateway_at(id.address.ip()).is_some_and(|gateway| {
-                let udp_port = (id.address.port(), true);
+                let udp_port = ListenerPort::Udp(id.address.port());
                 routes
                     .tables()
                     .listener(&gateway.name, udp_port, "")
@@ -345,10 +346,11 @@ impl Relay {
 
     fn find_service(&self) -> Option<Service> {
         let routes = self.directory.routes();
-        let listener =
-            routes
-                .tables()
-                .listener(&self.gateway.name, (self.address.port(), true), "")?;
+        let listener = routes.tables().listener(
+            &self.gateway.name,
+            ListenerPort::Udp(self.address.port()),
+            "",
+        )?;
         let backend = draw_backend(listener.routes.for_connection("")?.rule())?;
         self.directory
             .service_for_gateway(&self.gateway, backend, false)

@@ -7,7 +7,8 @@ use landbridge_kvstore_schema::{BackendPort, Gateway, ListenerProtocol, Namespac
 
 use super::{Destination, Question, Sender, Step, StepKind};
 use crate::{
-    Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest, changed_path,
+    ListenerPort, Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest,
+    changed_path,
 };
 
 /// The maximum number of route backends to trace.
@@ -66,7 +67,11 @@ impl Mesh {
             name.namespace == called.service.namespace
                 && gateway.service == called.service.name.as_str()
         });
-        let port = (called.port, called.is_udp);
+        let port = if called.is_udp {
+            ListenerPort::Udp(called.port)
+        } else {
+            ListenerPort::Tcp(called.port)
+        };
         let (owner, routes): (_, Vec<&RouteTable>) = match (gateway, &question.sender) {
             (Some((name, _)), _) => {
                 let host_listener = request.and_then(|_| tables.listener(name, port, &host));
