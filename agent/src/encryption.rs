@@ -81,10 +81,7 @@ pub(crate) fn start(
     health: watch::Receiver<Health>,
 ) -> anyhow::Result<()> {
     let settings = node.settings;
-    let has_ipv6_uplink = node
-        .uplinks
-        .iter()
-        .any(|uplink| uplink.addresses[1].is_some());
+    let has_ipv6_uplink = node.uplinks.iter().any(|uplink| uplink.ipv6.is_some());
     let device = DeviceSettings {
         mode: args.wireguard,
         tunnel_port: settings.ports.tunnel,

@@ -13,7 +13,7 @@ use tracing::warn;
 use crate::config::Config;
 use crate::datapath::endpoints::address_history::AddressHistory;
 use crate::datapath::state_dir::StateDir;
-use crate::host::node_network::Uplinks;
+use crate::host::node_network::{Uplink, Uplinks};
 use crate::host::pod_cidr::PodCidr;
 use crate::host::pod_network::PodNetwork;
 use crate::store::apiservers;
@@ -69,11 +69,7 @@ fn chained_network(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNet
         );
     }
 
-    let mut addresses = uplinks
-        .iter()
-        .take(1)
-        .flat_map(|uplink| uplink.addresses)
-        .flatten();
+    let mut addresses = uplinks.iter().take(1).flat_map(Uplink::addresses);
     let first = addresses
         .next()
         .with_context(|| format!("--chained: the uplink {uplinks} has no address"))?;

@@ -132,9 +132,8 @@ fn masquerade_addresses(uplinks: &Uplinks) -> [Uplink; MAX_UPLINKS] {
     let mut entries = [Uplink::NONE; MAX_UPLINKS];
 
     for (entry, uplink) in entries.iter_mut().zip(uplinks.iter()) {
-        let [ipv4, ipv6] = uplink.addresses;
-        entry.masquerade = ipv4.map(Address::from).unwrap_or_default();
-        entry.masquerade6 = ipv6.map(Address::from).unwrap_or_default();
+        entry.masquerade = uplink.ipv4.map(Address::from).unwrap_or_default();
+        entry.masquerade6 = uplink.ipv6.map(Address::from).unwrap_or_default();
     }
 
     entries

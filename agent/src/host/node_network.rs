@@ -17,7 +17,7 @@ use landbridge_agent_mesh::PortSettings;
 use landbridge_kvstore_schema::IpPrefix;
 use tracing::{info, warn};
 
-pub(crate) use self::uplink::{UnservedInterface, UplinkError, Uplinks};
+pub(crate) use self::uplink::{UnservedInterface, Uplink, UplinkError, Uplinks};
 
 use self::egress_interfaces::egress_interfaces;
 use crate::host::netlink::{Interface, InterfaceKind, Netlink, NetlinkError};
@@ -105,7 +105,7 @@ impl NodeNetwork {
             .unwrap_or_default();
 
         let has_ipv4_tunnels =
-            pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.addresses[0].is_some());
+            pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.ipv4.is_some());
         let overhead = if has_ipv4_tunnels {
             OVERLAY_OVERHEAD
         } else {

@@ -264,12 +264,12 @@ impl AddressAnnouncer {
             };
 
             sysctl::answer_for_proxy_neighbours(&uplink.name)?;
-            let [ipv4, ipv6] = uplink.addresses;
-            let arp = match ipv4 {
+            let arp = match uplink.ipv4 {
                 Some(IpAddr::V4(address)) => Some(ArpSocket::open(uplink.index, mac, address)?),
                 _ => None,
             };
-            let ndp = ipv6
+            let ndp = uplink
+                .ipv6
                 .map(|_| NdpSocket::open(&uplink.name, uplink.index, mac))
                 .transpose()?;
             links.push(Link {

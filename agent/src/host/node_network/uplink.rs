@@ -66,8 +66,10 @@ pub(crate) struct Uplink {
     pub(crate) mtu: u32,
     /// Whether the uplink is an Ethernet interface. Only Ethernet uplinks use ARP and NDP.
     pub(crate) is_ethernet: bool,
-    /// The IPv4 and the IPv6 address of masqueraded packets.
-    pub(crate) addresses: [Option<IpAddr>; 2],
+    /// The source address of masqueraded IPv4 packets.
+    pub(crate) ipv4: Option<IpAddr>,
+    /// The source address of masqueraded IPv6 packets.
+    pub(crate) ipv6: Option<IpAddr>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -124,10 +126,8 @@ impl Uplinks {
     /// Returns the subnets of the uplink addresses. `addresses` lists the addresses of all
     /// interfaces.
     pub(crate) fn subnets(&self, addresses: &[HostAddress]) -> Vec<IpPrefix> {
-        let is_used = |host: &&HostAddress| {
-            self.iter()
-                .any(|uplink| uplink.addresses.contains(&Some(host.address)))
-        };
+        let is_used =
+            |host: &&HostAddress| self.iter().any(|uplink| uplink.has_address(host.address));
         let subnet = |host: &HostAddress| IpPrefix::containing(host.address, host.prefix_len).ok();
         addresses
             .iter()
@@ -141,7 +141,7 @@ impl Uplinks {
         let is_found = |selector: &String| {
             let address: Option<IpAddr> = selector.parse().ok();
             let has_address =
-                |uplink: &Uplink| address.is_some() && uplink.addresses.contains(&address);
+                |uplink: &Uplink| address.is_some_and(|address| uplink.has_address(address));
             self.iter()
                 .any(|uplink| has_name(&uplink.name, selector) || has_address(uplink))
         };
@@ -202,9 +202,7 @@ impl fmt::Display for Uplinks {
         for (position, uplink) in self.iter().enumerate() {
             write!(f, "{}{}", if position > 0 { ", " } else { "" }, uplink.name)?;
             uplink
-                .addresses
-                .iter()
-                .flatten()
+                .addresses()
                 .try_for_each(|address| write!(f, " {address}"))?;
             write!(f, " mtu {}", uplink.mtu)?;
         }
@@ -213,20 +211,27 @@ impl fmt::Display for Uplinks {
 }
 
 impl Uplink {
+    /// Returns the source addresses of masqueraded packets, with the IPv4 address first.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.ipv4.into_iter().chain(self.ipv6)
+    }
+
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.ipv4 == Some(address) || self.ipv6 == Some(address)
+    }
+
     /// Returns whether the interface has changed and must be set up again.
     fn replaces(&self, old_uplink: &Self, has_ipv6: bool) -> bool {
-        let families = if has_ipv6 { 2 } else { 1 };
-        let new_addresses = &self.addresses[..families];
-        let old_addresses = &old_uplink.addresses[..families];
+        let has_ipv4_changed = self.ipv4 != old_uplink.ipv4;
+        let has_ipv6_changed = has_ipv6 && self.ipv6 != old_uplink.ipv6;
 
         // An address may be missing for a moment while the interface is being reconfigured.
-        let has_lost_address = new_addresses
-            .iter()
-            .zip(old_addresses)
-            .any(|(new_address, old_address)| new_address.is_none() && old_address.is_some());
+        let has_lost_address =
+            (has_ipv4_changed && self.ipv4.is_none()) || (has_ipv6_changed && self.ipv6.is_none());
         let has_changed = self.index != old_uplink.index
             || self.mtu != old_uplink.mtu
-            || new_addresses != old_addresses;
+            || has_ipv4_changed
+            || has_ipv6_changed;
         has_changed && !has_lost_address
     }
 }
@@ -578,7 +583,8 @@ fn uplink(
         index: link.header.index,
         mtu: mtu(link),
         is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
-        addresses: [masquerade_address(true), masquerade_address(false)],
+        ipv4: masquerade_address(true),
+        ipv6: masquerade_address(false),
     })
 }
 
@@ -700,7 +706,8 @@ mod tests {
             is_secondary,
         });
         let found = uplink(&link(2, "eth0", LinkLayerType::Ether), &[], &addresses).unwrap();
-        assert_eq!(found.addresses, [None, Some(addresses[1].address)]);
+        assert_eq!(found.ipv4, None);
+        assert_eq!(found.ipv6, Some(addresses[1].address));
     }
 
     /// What becomes of a second interface.
@@ -935,8 +942,7 @@ mod tests {
         };
         let find = |wanted: &[&str]| {
             let found = found(wanted)?;
-            let show =
-                |uplink: &Uplink| format!("{} {}", uplink.name, uplink.addresses[0].unwrap());
+            let show = |uplink: &Uplink| format!("{} {}", uplink.name, uplink.ipv4.unwrap());
             Ok::<_, String>(found.iter().map(show).collect::<Vec<_>>().join(", "))
         };
         for (wanted, expected) in [
@@ -976,7 +982,7 @@ mod tests {
             change(&mut changed.found[0]);
             changed
         };
-        let without_ipv4 = with(|uplink| uplink.addresses[0] = None);
+        let without_ipv4 = with(|uplink| uplink.ipv4 = None);
         assert!(
             !before.replace(&before, true) && !without_ipv4.replace(&before, true),
             "for a moment"
@@ -984,7 +990,7 @@ mod tests {
         assert!(before.replace(&without_ipv4, true));
         assert!(with(|uplink| uplink.index = 9).replace(&before, true));
         assert!(with(|uplink| uplink.mtu = 1400).replace(&before, true));
-        let without_ipv6 = with(|uplink| uplink.addresses[1] = None);
+        let without_ipv6 = with(|uplink| uplink.ipv6 = None);
         assert!(before.replace(&without_ipv6, true) && !before.replace(&without_ipv6, false));
         let one = found(&["eth1"]).unwrap();
         assert_eq!(
