@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
 use landbridge_kvstore_schema::{KafkaApi, NamespacedName};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::dns::DnsEvents;
 use crate::{Intercepted, Verdict};
@@ -40,7 +40,22 @@ pub struct RequestEvent {
     pub rule: Option<String>,
     pub details: Details,
     /// The outcome and the latency in a response event. `None` in a request event.
-    pub response: Option<(Outcome, Duration)>,
+    pub response: Option<ResponseSummary>,
+}
+
+/// The outcome of a request, and how long the response took.
+///
+/// The wire format is the array `[outcome, latency]`, so the fields must keep their order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
+pub struct ResponseSummary {
+    pub outcome: Outcome,
+    pub latency: Duration,
+}
+
+impl Serialize for ResponseSummary {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.outcome, self.latency).serialize(serializer)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

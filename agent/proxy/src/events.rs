@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_agent_mesh::RuleList;
 use landbridge_proxy_contract::events::{
-    Details, Outcome, RequestCount, RequestEvent, StreamEvents,
+    Details, Outcome, RequestCount, RequestEvent, ResponseSummary, StreamEvents,
 };
 use landbridge_proxy_contract::{Intercepted, Verdict};
 
@@ -154,7 +154,10 @@ impl Recorder {
         if let Some(event) = pending.event {
             records.push(RequestEvent {
                 time: SystemTime::now(),
-                response: Some((outcome.clone(), duration)),
+                response: Some(ResponseSummary {
+                    outcome: outcome.clone(),
+                    latency: duration,
+                }),
                 ..*event
             });
         }

@@ -35,7 +35,7 @@ pub(super) const fn protocol_name(event: &RequestEvent) -> &'static str {
 pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flow::Flow {
     let http = http(event);
     let kafka = kafka(event);
-    let latency = event.response.as_ref().map(|(_, latency)| *latency);
+    let latency = event.response.as_ref().map(|response| response.latency);
     message.summary = match (&http, &kafka, &event.details) {
         (Some(http), ..) => http_summary(http, latency),
         (
@@ -142,15 +142,13 @@ pub(crate) fn http(event: &RequestEvent) -> Option<Http> {
         value: value.to_owned(),
     };
 
-    let (code, headers) = match &event.response {
-        Some((
-            Outcome::Http {
-                status,
-                grpc_status,
-                ..
-            },
-            _,
-        )) => (
+    let outcome = event.response.as_ref().map(|response| &response.outcome);
+    let (code, headers) = match outcome {
+        Some(Outcome::Http {
+            status,
+            grpc_status,
+            ..
+        }) => (
             (*status).into(),
             grpc_status
                 .iter()
@@ -185,8 +183,9 @@ fn kafka(event: &RequestEvent) -> Option<Kafka> {
     else {
         return None;
     };
-    let error_code = if let Some((Outcome::Kafka { error_code, .. }, _)) = event.response {
-        error_code.into()
+    let outcome = event.response.as_ref().map(|response| &response.outcome);
+    let error_code = if let Some(Outcome::Kafka { error_code, .. }) = outcome {
+        (*error_code).into()
     } else {
         0
     };
