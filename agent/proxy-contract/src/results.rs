@@ -21,9 +21,9 @@ pub struct ResultCounts {
     pub backend: Option<SocketAddr>,
     #[serde(default)]
     pub is_udp: bool,
-    /// The number of attempts with each outcome, indexed by
-    /// [`ConnectResult`](landbridge_bpf_maps::ConnectResult) as in [`ConnectStats`].
-    pub counts: [i64; 7],
+    /// The number of attempts with each outcome.
+    #[serde(with = "stats_as_array")]
+    pub counts: ConnectStats,
     pub server_errors: u64,
 }
 
@@ -53,7 +53,7 @@ impl ResultCounts {
         };
 
         let results = BackendResults {
-            connects: ConnectStats(self.counts),
+            connects: self.counts,
             server_errors: self.server_errors,
         };
         (key, results)
@@ -70,5 +70,24 @@ impl Allowance {
             is_udp: key.is_udp != 0,
             requests,
         }
+    }
+}
+
+/// Serializes [`ConnectStats`] as an array of counts, in the same order as in the BPF maps.
+mod stats_as_array {
+    use landbridge_bpf_maps::ConnectStats;
+    use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        stats: &ConnectStats,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        stats.0.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<ConnectStats, D::Error> {
+        Deserialize::deserialize(deserializer).map(ConnectStats)
     }
 }

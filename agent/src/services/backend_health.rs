@@ -209,7 +209,7 @@ impl OutlierDetector {
             *results.entry(key).or_default() += counts;
 
             if let Some(gateway) = report.gateway
-                && report.counts[ConnectResult::Unanswered as usize] > 0
+                && report.counts.get(ConnectResult::Unanswered) > 0
             {
                 self.outliers.note_gateway(Instant::now(), &key, gateway);
             }

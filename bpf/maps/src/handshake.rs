@@ -176,6 +176,19 @@ impl ConnectStats {
         self.0[result as usize] = count;
         self
     }
+
+    /// Adds `count` to the count of `result`.
+    pub const fn record(&mut self, result: ConnectResult, count: i64) {
+        self.0[result as usize] += count;
+    }
+}
+
+impl core::ops::AddAssign for ConnectStats {
+    fn add_assign(&mut self, other: Self) {
+        for (sum, count) in self.0.iter_mut().zip(other.0) {
+            *sum += count;
+        }
+    }
 }
 
 /// How many new connections a backend may get. Value of the `ALLOWANCES` map; without an entry, there is no limit.

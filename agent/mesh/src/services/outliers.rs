@@ -124,9 +124,7 @@ impl From<ConnectStats> for BackendResults {
 
 impl std::ops::AddAssign for BackendResults {
     fn add_assign(&mut self, other: Self) {
-        for (sum, count) in self.connects.0.iter_mut().zip(other.connects.0) {
-            *sum += count;
-        }
+        self.connects += other.connects;
         self.server_errors += other.server_errors;
     }
 }

@@ -52,7 +52,7 @@ impl Traffic {
     fn with(mut self, client: Address, to: BackendId, counts: &[(ConnectResult, i64)]) -> Self {
         let entry = self.0.entry(to.key(client, SERVICE)).or_default();
         for (result, count) in counts {
-            entry.connects.0[*result as usize] += count;
+            entry.connects.record(*result, *count);
         }
         self
     }

@@ -30,7 +30,7 @@ impl Results {
         backend: Option<SocketAddr>,
         result: ConnectResult,
     ) {
-        self.entry(client, backend).connects.0[result as usize] += 1;
+        self.entry(client, backend).connects.record(result, 1);
     }
 
     pub(super) fn count_server_error(&mut self, client: IpAddr, backend: SocketAddr) {
@@ -51,7 +51,7 @@ impl Results {
             service,
             backend: key.backend,
             is_udp,
-            counts: results.connects.0,
+            counts: results.connects,
             server_errors: results.server_errors,
         });
         counts.collect()
