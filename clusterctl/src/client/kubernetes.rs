@@ -37,8 +37,14 @@ pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
 pub(crate) struct Connection {
     pub(crate) client: Client,
     pub(crate) context: String,
-    /// Host and port of the Kubernetes API.
-    pub(crate) server: (String, u16),
+    pub(crate) server: ServerAddress,
+}
+
+/// The address of the Kubernetes API in a kubeconfig.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServerAddress {
+    pub(crate) host: String,
+    pub(crate) port: u16,
 }
 
 /// Connects to the cluster of a kubeconfig context, which defaults to the current context.
@@ -94,10 +100,10 @@ impl Connection {
         config.connect_timeout = Some(CONNECT_TIMEOUT);
 
         let url = &config.cluster_url;
-        let server = (
-            url.host().unwrap_or_default().to_owned(),
-            url.port_u16().unwrap_or(443),
-        );
+        let server = ServerAddress {
+            host: url.host().unwrap_or_default().to_owned(),
+            port: url.port_u16().unwrap_or(443),
+        };
         let client =
             Client::try_from(config).context("cannot create a client of the Kubernetes API")?;
         Ok(Self {

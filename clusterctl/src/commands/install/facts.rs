@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::rollout::linux_nodes;
 use super::values::Values;
-use crate::client::kubernetes::api_error;
+use crate::client::kubernetes::{ServerAddress, api_error};
 
 /// The node annotation that lists the pod CIDRs that the apiserver has assigned to the node.
 pub(super) const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
@@ -76,7 +76,7 @@ pub(super) struct Facts {
     /// The IP and port of each Kubernetes API server, not including the service IP.
     pub(super) api_servers: Vec<(String, i32)>,
     /// Host and port of the Kubernetes API in the user's kubeconfig.
-    pub(super) server: (String, u16),
+    pub(super) server: ServerAddress,
     /// The chart values of the existing Landbridge installation, if there is one.
     pub(super) installed: Option<Value>,
     pub(super) installed_version: Option<String>,
@@ -93,7 +93,7 @@ impl Facts {
     /// If the Kubernetes API does not respond, or the user may not read something.
     pub(super) async fn gather(
         client: &Client,
-        server: (String, u16),
+        server: ServerAddress,
         namespace: &str,
     ) -> anyhow::Result<Self> {
         let version = client.apiserver_version().await.map_err(api_error)?;
@@ -188,7 +188,7 @@ impl Facts {
         });
 
         // The service address of the API server works only after Landbridge has started.
-        let (name, port) = &self.server;
+        let ServerAddress { host, port } = &self.server;
         let control_plane: Vec<_> = self
             .nodes
             .iter()
@@ -199,8 +199,8 @@ impl Facts {
                 .iter()
                 .any(|(server, _)| addresses(node).any(|node_ip| node_ip == server))
         };
-        if MANAGED_DOMAINS.iter().any(|domain| name.ends_with(domain)) {
-            values["k8sServiceHost"] = name.clone().into();
+        if MANAGED_DOMAINS.iter().any(|domain| host.ends_with(domain)) {
+            values["k8sServiceHost"] = host.clone().into();
             values["k8sServicePort"] = (*port).into();
         } else if let Some((address, port)) = self.api_servers.first() {
             // If possible, each Landbridge apiserver uses the Kubernetes API server on its own
@@ -524,7 +524,10 @@ mod tests {
                 .collect(),
             pod_cidrs: vec!["10.1.0.0/16".to_owned(), "fd10:1::/32".to_owned()],
             api_servers: (1..=3).map(|number| (address(number), 6443)).collect(),
-            server: ("rancher.example".to_owned(), 443),
+            server: ServerAddress {
+                host: "rancher.example".to_owned(),
+                port: 443,
+            },
             ..Facts::default()
         };
         let chosen = |facts: &Facts| {
@@ -542,7 +545,10 @@ mod tests {
         facts.nodes[2].labels_mut().clear();
         assert_eq!(chosen(&facts), "3 at 192.0.2.1:6443");
         facts.nodes.pop();
-        facts.server = ("ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(), 443);
+        facts.server = ServerAddress {
+            host: "ab12.gr7.eu-west-3.eks.amazonaws.com".to_owned(),
+            port: 443,
+        };
         assert_eq!(
             chosen(&facts),
             "1 at ab12.gr7.eu-west-3.eks.amazonaws.com:443"
