@@ -62,7 +62,8 @@ pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, Fences,
     FirstPacket, HostSettings, LiveMaps, Mesh, MissingPeer, MissingRule, NextHop, NodeChange,
     Obstacle, OtherCni, Part, Pass, PassScope, Preview, Question, ReturnProbe, SeenConnection,
-    Sender, ServiceAddressError, Step, StepKind, UnknownPart, WantedCertificates, Way,
+    SeenEndpoint, Sender, ServiceAddressError, Step, StepKind, UnknownPart, WantedCertificates,
+    Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};

@@ -52,7 +52,7 @@ use block_users::BlockUsers;
 use changes::Changes;
 pub use edge::ReturnProbe;
 pub use explain::faults::{ClusterPart, Part, UnknownPart};
-pub use explain::preview::{ChangedVerdict, Effect, Preview, SeenConnection};
+pub use explain::preview::{ChangedVerdict, Effect, Preview, SeenConnection, SeenEndpoint};
 use fences::Epochs;
 pub use fences::Fences;
 pub use hosts::HostSettings;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use landbridge_agent_mesh::{AddressName, Request, SeenConnection};
+use landbridge_agent_mesh::{AddressName, Request, SeenConnection, SeenEndpoint};
 use landbridge_bpf_maps::EventKind;
 use landbridge_proxy_contract::events::Details;
 use tokio::sync::watch;
@@ -97,8 +97,14 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
         _ => None,
     };
     let seen = SeenConnection {
-        client: (client.address, client.identity),
-        server: (server.address, server.identity),
+        client: SeenEndpoint {
+            address: client.address,
+            identity: client.identity,
+        },
+        server: SeenEndpoint {
+            address: server.address,
+            identity: server.identity,
+        },
         protocol: flow.protocol,
         port: port.unwrap_or(server.port),
         server_name,

@@ -86,9 +86,9 @@ fn connection_ids(
         .client_ports
         .iter()
         .map(move |&client_port| ConnectionId {
-            client: seen.client.0,
+            client: seen.client.address,
             client_port,
-            server: seen.server.0,
+            server: seen.server.address,
             server_port: seen.port,
             protocol: seen.protocol,
         })

@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{
 use super::fixture::*;
 use super::host_policies::with;
 use crate::Effect::{self, Allowed, DependsOnName, Dropped};
-use crate::{Request, SeenConnection};
+use crate::{Request, SeenConnection, SeenEndpoint};
 
 fn egress(rules: Vec<PolicyRule>) -> Policy {
     Policy {
@@ -46,7 +46,14 @@ fn changes_with(
     );
     mesh.set_endpoints([(ip("10.1.1.5"), endpoint("shop/web", 1))].into());
     let maps = mesh.desired();
-    let (client, server) = ((ip("10.1.1.5"), identity("a", 0)), (ip("192.0.2.1"), WORLD));
+    let client = SeenEndpoint {
+        address: ip("10.1.1.5"),
+        identity: identity("a", 0),
+    };
+    let server = SeenEndpoint {
+        address: ip("192.0.2.1"),
+        identity: WORLD,
+    };
     let plain = SeenConnection {
         request,
         client,
@@ -60,7 +67,10 @@ fn changes_with(
     let seen = [
         plain.clone(),
         SeenConnection {
-            client: (ip("10.1.1.9"), client.1),
+            client: SeenEndpoint {
+                address: ip("10.1.1.9"),
+                ..client
+            },
             ..plain.clone()
         },
         SeenConnection {

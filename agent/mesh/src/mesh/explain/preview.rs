@@ -13,13 +13,18 @@ use crate::mesh::Mesh;
 use crate::policy::{EndpointRules, HOST, Policies, Subject};
 use crate::{FirstPacket, MeshNode, PolicyLookup, PolicyName, ProxyRuleSet, Request};
 
+/// The client or the server of a [`SeenConnection`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeenEndpoint {
+    pub address: IpAddr,
+    pub identity: u32,
+}
+
 /// A connection, or an attempt to open one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeenConnection {
-    /// The address and the identity of the client.
-    pub client: (IpAddr, u32),
-    /// The address and the identity of the server.
-    pub server: (IpAddr, u32),
+    pub client: SeenEndpoint,
+    pub server: SeenEndpoint,
     /// IP protocol number.
     pub protocol: u8,
     /// The destination port, or the message type for ICMP.
@@ -117,8 +122,9 @@ impl Mesh {
         let topology = self.current_topology();
         let node = self.this_node();
         let mut pods = self.records.last_pods.clone();
-        let mut subject =
-            |(address, identity)| self.subject_at(address, identity, node.as_ref(), &mut pods);
+        let mut subject = |end: SeenEndpoint| {
+            self.subject_at(end.address, end.identity, node.as_ref(), &mut pods)
+        };
         let local_ends: Vec<_> = connections
             .iter()
             .map(|seen| LocalEnds {
@@ -273,9 +279,8 @@ impl Mesh {
         };
 
         // A node can always reach its own pods, and a pod can always reach itself.
-        let (client_ip, client_identity) = seen.client;
-        let (server_ip, _) = seen.server;
-        if server.is_some() && (client_identity == identity::HOST || client_ip == server_ip) {
+        let is_hairpin = seen.client.address == seen.server.address;
+        if server.is_some() && (seen.client.identity == identity::HOST || is_hairpin) {
             return allowed;
         }
 
@@ -315,15 +320,16 @@ impl Mesh {
             port,
             ..
         } = *seen;
-        let ((subject_ip, _), (address, peer)) = if direction == Direction::Egress {
+        let (subject_end, peer_end) = if direction == Direction::Egress {
             (client, server)
         } else {
             (server, client)
         };
+        let peer = peer_end.identity;
 
         let packet = FirstPacket {
-            source: client.0.into(),
-            destination: server.0.into(),
+            source: client.address.into(),
+            destination: server.address.into(),
             protocol,
             port,
         };
@@ -333,10 +339,10 @@ impl Mesh {
 
         // An external address may match a CIDR of the new rules. That does not apply if a node has
         // replaced the address with its own.
-        let is_outside =
-            peer >= identity::FIRST_LOCAL || peer == identity::WORLD && !self.is_in_mesh()(address);
-        let pod = subject_ip.into();
-        let peer_address = self.address_in_policies(address).into();
+        let is_outside = peer >= identity::FIRST_LOCAL
+            || peer == identity::WORLD && !self.is_in_mesh()(peer_end.address);
+        let pod = subject_end.address.into();
+        let peer_address = self.address_in_policies(peer_end.address).into();
         let lookup = |peer| PolicyLookup {
             pod,
             direction,
