@@ -232,8 +232,8 @@ impl Encryptor {
             // The retry delay grows with the duration of the failure.
             due = due.min(now + (now - failure.since).max(FAST_INTERVAL));
         } else {
-            if let Some((attempt_time, _)) = next_attempt {
-                due = due.min(attempt_time);
+            if let Some(attempt) = next_attempt {
+                due = due.min(attempt.due_at);
             }
             if let Some(rotation) = &self.rotation {
                 due = due.min(rotation.next_question());
@@ -244,7 +244,7 @@ impl Encryptor {
             due = due.min(repair_time);
         }
 
-        let expects_handshake = next_attempt.is_some_and(|(_, is_expected)| is_expected);
+        let expects_handshake = next_attempt.is_some_and(|attempt| attempt.expects_handshake);
         if expects_handshake || now < self.attentive_until {
             due = due.min(now + FAST_INTERVAL);
         }
@@ -454,8 +454,13 @@ impl Encryptor {
     async fn open_device(&mut self) -> anyhow::Result<Device> {
         let device = self.opener.open(&self.netlink, self.keys.private()).await?;
         let (reply, attached) = oneshot::channel();
+        let request = NewWireGuard {
+            kind: device.kind(),
+            reply,
+        };
+
         // The reconciler ends only with the agent.
-        let _ = self.inputs.reconciler.send((device.kind(), reply)).await;
+        let _ = self.inputs.reconciler.send(request).await;
         attached.await??;
         Ok(device)
     }

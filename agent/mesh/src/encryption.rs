@@ -21,7 +21,7 @@ use landbridge_kvstore_schema::{
     WIREGUARD_PORT, WireGuardKind,
 };
 
-pub use self::peers::{DevicePeer, KEEPALIVE_SECONDS, PeerChange, Peers};
+pub use self::peers::{DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, Peers};
 pub use self::rotation::{Rotation, RotationStep};
 use crate::address_ranges::cidr_key;
 use crate::{MeshNode, NodeRef};

@@ -49,8 +49,8 @@ mod names;
 
 pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
 pub use encryption::{
-    DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, PeerChange, Peers,
-    Rotation, RotationStep, wireguard_mtu,
+    DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, NextAttempt,
+    PeerChange, Peers, Rotation, RotationStep, wireguard_mtu,
 };
 pub use health::{
     HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability,

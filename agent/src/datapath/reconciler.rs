@@ -129,7 +129,10 @@ pub(crate) struct AddressStatus {
 }
 
 /// A request to attach the BPF programs to a new WireGuard interface, with the reply channel.
-pub(crate) type NewWireGuard = (WireGuardKind, oneshot::Sender<Result<(), DatapathError>>);
+pub(crate) struct NewWireGuard {
+    pub(crate) kind: WireGuardKind,
+    pub(crate) reply: oneshot::Sender<Result<(), DatapathError>>,
+}
 
 /// Queues and values that the reconciler reads.
 pub(crate) struct Inputs {
@@ -235,7 +238,7 @@ impl Reconciler {
                     query.answer(self.state());
                     false
                 }
-                Some((kind, reply)) = inputs.wireguard.recv() => {
+                Some(NewWireGuard { kind, reply }) = inputs.wireguard.recv() => {
                     self.mesh.set_wireguard(kind);
                     self.datapath.check_queues(self.endpoints.is_any_paced()).await;
                     drop(reply.send(self.datapath.attach_wireguard()));

@@ -102,6 +102,14 @@ struct Attempt {
 
 type DevicePeers<'a> = BTreeMap<PublicKey, &'a DevicePeer>;
 
+/// The next handshake attempt with any node that has no WireGuard session.
+#[derive(Clone, Copy, Debug)]
+pub struct NextAttempt {
+    pub due_at: Instant,
+    /// Whether an earlier attempt is expected to complete its handshake at any moment.
+    pub expects_handshake: bool,
+}
+
 impl Peers {
     /// Creates the peer state from the WireGuard [endpoints](Peers::learned) that the previous
     /// agent process learned.
@@ -373,15 +381,14 @@ impl Peers {
         self.owners.get(&key) == Some(node)
     }
 
-    /// Returns when the next handshake attempt is due, and whether a handshake is expected at any
-    /// moment. Returns `None` if all nodes have a WireGuard session.
-    pub fn next_attempt(&self) -> Option<(Instant, bool)> {
+    /// Returns the next handshake attempt, or `None` if all nodes have a WireGuard session.
+    pub fn next_attempt(&self) -> Option<NextAttempt> {
         let attempts = || self.nodes.values().filter_map(|session| session.attempt);
         let deadline = attempts().map(|attempt| attempt.deadline).min()?;
-        Some((
-            deadline,
-            attempts().any(|attempt| attempt.number < FAST_ATTEMPTS),
-        ))
+        Some(NextAttempt {
+            due_at: deadline,
+            expects_handshake: attempts().any(|attempt| attempt.number < FAST_ATTEMPTS),
+        })
     }
 
     /// Returns a message for each of the first few refused keys.
