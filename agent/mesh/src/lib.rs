@@ -79,7 +79,7 @@ pub use routing::{
     ListenerPort, RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing,
     changed_path,
 };
-pub use services::drains::DrainedBackend;
+pub use services::drains::{DrainedBackend, DrainedBackends};
 pub use services::dsr::DsrSettings;
 pub use services::outliers::inquiries::{
     DatagramCounts, Inquiry, InquiryAnswer, InquiryClient, InquiryMessage,

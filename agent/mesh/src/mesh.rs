@@ -41,7 +41,7 @@ use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, ClaimKind, DrainedBackend, DsrSettings, Encryption, MacAddress,
+    ApplyError, CalledService, ClaimKind, DrainedBackends, DsrSettings, Encryption, MacAddress,
     MapContents, MapLimits, PathMtus, PathQuality, Problem, ProxyRules, Reachability,
 };
 
@@ -698,7 +698,7 @@ impl Mesh {
 
     /// Returns the generation of this cluster's drains and the affected backends on this node, or
     /// `None` if there are no drains.
-    pub fn drained_backends(&self) -> Option<(i64, Vec<DrainedBackend>)> {
+    pub fn drained_backends(&self) -> Option<DrainedBackends> {
         let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
         self.service_parts(topology, &no_peers)

@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, BackendEvents, CalledService, Departure, DrainedBackend, EjectionDetails,
-    EjectionKey, FirstPacket, Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation, PolicyFinding,
-    PolicyLookup, Preview, Question, SeenConnection, ServiceAddressError,
+    AddressName, Arrival, BackendEvents, CalledService, Departure, DrainedBackends,
+    EjectionDetails, EjectionKey, FirstPacket, Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation,
+    PolicyFinding, PolicyLookup, Preview, Question, SeenConnection, ServiceAddressError,
 };
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
@@ -87,8 +87,14 @@ pub(crate) struct ServiceHealth {
     pub(crate) ejected: BTreeMap<EjectionKey, EjectionDetails>,
 }
 
-/// The services that clients call, and the [tags](landbridge_bpf_maps::Endpoint::tag) of this node's pods.
-pub(crate) type CalledServices = (BTreeMap<u32, CalledService>, BTreeMap<Address, u16>);
+/// The services and clients that outlier detection tracks.
+#[derive(Debug)]
+pub(crate) struct CalledServices {
+    /// The services that clients call, by service ID.
+    pub(crate) services: BTreeMap<u32, CalledService>,
+    /// The [tags](landbridge_bpf_maps::Endpoint::tag) of this node's pods.
+    pub(crate) pod_tags: BTreeMap<Address, u16>,
+}
 
 /// Why a query has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -206,7 +212,7 @@ pub(crate) enum Query {
         reply: Reply<Option<BTreeMap<ClusterName, AppliedDrains>>>,
     },
     DrainedBackends {
-        reply: Reply<Option<(i64, Vec<DrainedBackend>)>>,
+        reply: Reply<Option<DrainedBackends>>,
     },
 }
 
@@ -423,9 +429,7 @@ impl NodeView {
     }
 
     /// See [`Mesh::drained_backends`].
-    pub(crate) async fn drained_backends(
-        &self,
-    ) -> Result<Option<(i64, Vec<DrainedBackend>)>, QueryError> {
+    pub(crate) async fn drained_backends(&self) -> Result<Option<DrainedBackends>, QueryError> {
         self.send(|reply| Query::DrainedBackends { reply }).await
     }
 
@@ -487,10 +491,10 @@ impl Query {
                     .endpoints
                     .iter()
                     .map(|(address, pod)| (*address, pod.tag()));
-                drop(reply.send(Ok((
-                    state.mesh.called_services(ids.as_ref()),
-                    tags.collect(),
-                ))));
+                drop(reply.send(Ok(CalledServices {
+                    services: state.mesh.called_services(ids.as_ref()),
+                    pod_tags: tags.collect(),
+                })));
             }
             Self::AppliedDrains { reply } => {
                 drop(

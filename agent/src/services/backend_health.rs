@@ -223,9 +223,9 @@ impl OutlierDetector {
         // At first, any service may have connections from before this agent.
         let ids = self.next_count.is_some().then_some(called);
 
-        let (services, pods) = self.view.called_services(ids).await?;
-        self.outliers.set_services(services);
-        self.outliers.set_pods(pods);
+        let reply = self.view.called_services(ids).await?;
+        self.outliers.set_services(reply.services);
+        self.outliers.set_pods(reply.pod_tags);
         Ok(())
     }
 

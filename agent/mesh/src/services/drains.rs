@@ -16,6 +16,14 @@ use crate::services::frontends::frontends_of;
 /// Maximum number of services, per drain, that a node reports as still using drained backends.
 const MAX_LAST_RESORTS: usize = 10;
 
+/// The backends on this node that are drained or being drained.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DrainedBackends {
+    /// The generation of the local cluster's drain record.
+    pub generation: i64,
+    pub backends: Vec<DrainedBackend>,
+}
+
 /// A port of a backend on this node that an operator has drained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainedBackend {
@@ -125,7 +133,7 @@ impl Services<'_> {
     pub(crate) fn drained_backends(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
-    ) -> Option<(i64, Vec<DrainedBackend>)> {
+    ) -> Option<DrainedBackends> {
         let drains = self
             .traffic
             .records()
@@ -165,6 +173,9 @@ impl Services<'_> {
                 }
             }
         }
-        Some((drains.generation, drained_backends))
+        Some(DrainedBackends {
+            generation: drains.generation,
+            backends: drained_backends,
+        })
     }
 }

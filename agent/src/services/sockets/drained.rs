@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use landbridge_agent_mesh::DrainedBackend;
+use landbridge_agent_mesh::{DrainedBackend, DrainedBackends};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{DrainedConnections, NamespacedName, Ramp};
 use tokio::sync::watch;
@@ -62,7 +62,11 @@ impl DrainedSockets {
     }
 
     async fn count(&mut self) -> Result<Option<DrainedConnections>, QueryError> {
-        let Some((generation, backends)) = self.view.drained_backends().await? else {
+        let Some(DrainedBackends {
+            generation,
+            backends,
+        }) = self.view.drained_backends().await?
+        else {
             return Ok(None);
         };
 
