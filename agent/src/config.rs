@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Arg, Parser};
-use landbridge_agent_mesh::{HostSettings, OtherCni};
+use landbridge_agent_mesh::{HostSettings, MeshSettings, OtherCni};
 use landbridge_bpf_loader::maps::{Exemption, NodeConfig};
 use landbridge_daemon::LogArgs;
 use landbridge_kvstore_schema::TunnelProtocol;
@@ -157,16 +157,22 @@ impl TryFrom<Args> for Config {
         let store = StoreSettings::new(args.store, &node.state_dir);
         args.edge.check(node.other_cni)?;
 
+        let mesh = MeshSettings {
+            ports: node.ports,
+            has_localhost_node_ports: args.services.localhost_node_ports,
+            other_cni: node.other_cni,
+            dsr: args.edge.dsr(),
+            host_firewall: host_firewall(&node.policies, &store, &args.hubble),
+            store_addresses: store.addresses(),
+            ..MeshSettings::default()
+        };
         let datapath = DatapathSettings {
             bpf: args.bpf,
             bpf_dir: args.places.bpf_dir,
             flags: datapath_flags(&node, &args.services, &args.edge),
             proxy: proxy_options(&node.policies, &args.hubble),
-            host_firewall: host_firewall(&node.policies, &store, &args.hubble),
-            dsr: args.edge.dsr(),
-            has_localhost_node_ports: args.services.localhost_node_ports,
             has_pacing: args.edge.bandwidth_manager,
-            store_addresses: store.addresses(),
+            mesh,
         };
 
         Ok(Self {

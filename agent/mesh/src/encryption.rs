@@ -52,7 +52,7 @@ pub fn wireguard_mtu(link_mtu: u32) -> u32 {
 pub struct Encryption {
     own: ClusterName,
     /// The smallest MTU of the uplinks.
-    pub(crate) link_mtu: u32,
+    link_mtu: u32,
     pub(crate) clusters: BTreeMap<ClusterName, ClusterEncryption>,
     /// The pod CIDRs that must not receive unencrypted packets. The CIDRs of former peers have an
     /// expiry time, in milliseconds since the Unix epoch.
@@ -100,7 +100,7 @@ impl EncryptionPlan {
 impl Encryption {
     /// Creates a state in which no cluster is encrypted. The pod CIDRs that must not receive
     /// unencrypted packets are restored from `actual`, the contents of the `ENCRYPTED` map.
-    pub fn new(own: ClusterName, actual: &BTreeMap<CidrKey, u32>) -> Self {
+    pub fn new(own: ClusterName, link_mtu: u32, actual: &BTreeMap<CidrKey, u32>) -> Self {
         let guarded = actual
             .iter()
             .filter(|(_, node)| **node == 0)
@@ -108,7 +108,7 @@ impl Encryption {
             .collect();
         Self {
             own,
-            link_mtu: INTERNET_MTU,
+            link_mtu,
             clusters: BTreeMap::new(),
             guarded,
             retired: RetiredKeys::default(),

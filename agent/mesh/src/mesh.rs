@@ -14,10 +14,11 @@ mod other_cni;
 mod pass;
 mod proxied_services;
 mod service_address;
+mod settings;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::{Arc, OnceLock};
 
@@ -35,14 +36,13 @@ use crate::policy::Policies;
 use crate::prefilter::PrefilterLists;
 use crate::records::Records;
 use crate::routing::{RouteNeeds, Routing};
-use crate::services::node_ports;
-use crate::services::reserved_ports::{PortSettings, ReservedPorts};
+use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, ClaimKind, DrainedBackends, DsrSettings, Encryption, MacAddress,
-    MapContents, MapLimits, PathMtus, PathQuality, Problem, ProxyRules, Reachability,
+    ApplyError, CalledService, ClaimKind, DrainedBackends, Encryption, MacAddress, MapContents,
+    PathMtus, PathQuality, Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
@@ -68,19 +68,20 @@ pub use explain::trace::{
 };
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
+pub use settings::MeshSettings;
 
 /// Collects the records of all clusters and computes the map contents of this node.
 #[derive(Clone, Debug)]
 pub struct Mesh {
     local: LocalNode,
-    settings: Settings,
+    settings: MeshSettings,
     records: StoreRecords,
     observed: Observations,
     caches: Caches,
 
     /// The network policies and the rule sets that result from them.
     policies: Policies,
-    /// The settings and map entries of the host firewall.
+    /// The map entries of the host firewall.
     hosts: Hosts,
     /// The encryption modes of all clusters.
     encryption: Encryption,
@@ -101,36 +102,6 @@ pub struct Mesh {
     are_external_ranges_changed: bool,
     /// Whether the reported problems may be outdated until everything is recomputed.
     has_old_problems: bool,
-}
-
-/// The settings of the agent, which the `with_…` methods of the mesh set at startup.
-#[derive(Clone, Debug)]
-struct Settings {
-    /// The sizes of the BPF maps.
-    limits: MapLimits,
-    /// The node port range and the ports that nodes use themselves.
-    ports: PortSettings,
-    /// The role of another CNI plugin on this node.
-    other_cni: OtherCni,
-    /// The settings for direct server return.
-    dsr: DsrSettings,
-    /// The addresses at which this agent connects to the store.
-    store: BTreeSet<SocketAddr>,
-    /// The loopback addresses at which node ports are served.
-    localhosts: &'static [IpAddr],
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            limits: MapLimits::NONE,
-            ports: PortSettings::default(),
-            other_cni: OtherCni::None,
-            dsr: DsrSettings::default(),
-            store: BTreeSet::new(),
-            localhosts: &[],
-        }
-    }
 }
 
 /// The records that have been read from this cluster's store.
@@ -251,7 +222,7 @@ impl Mesh {
     ///
     /// Nodes in the `actual` maps keep their numbers, so that a restart of the agent changes
     /// nothing.
-    pub fn new(local: LocalNode, actual: &MapContents) -> Self {
+    pub fn new(local: LocalNode, settings: MeshSettings, actual: &MapContents) -> Self {
         let in_use_at_start = actual
             .services
             .values()
@@ -260,7 +231,6 @@ impl Mesh {
             .collect();
 
         Self {
-            settings: Settings::default(),
             records: StoreRecords::new(&local),
             observed: Observations {
                 in_use_at_start,
@@ -269,7 +239,11 @@ impl Mesh {
             caches: Caches::default(),
             policies: Policies::default(),
             hosts: Hosts::new(actual),
-            encryption: Encryption::new(local.cluster.clone(), &actual.encrypted),
+            encryption: Encryption::new(
+                local.cluster.clone(),
+                settings.link_mtu,
+                &actual.encrypted,
+            ),
             epochs: Epochs::default(),
             traffic: Traffic::default(),
             slow_start: SlowStart::default(),
@@ -278,46 +252,19 @@ impl Mesh {
             are_external_ranges_changed: false,
             has_old_problems: false,
             local,
+            settings,
         }
     }
 
-    /// Sets the sizes of the maps. The contents that [`Mesh::desired`] returns fit into them.
-    #[must_use]
-    pub const fn with_limits(mut self, limits: MapLimits) -> Self {
-        self.settings.limits = limits;
-        self
-    }
-
-    /// Sets the port settings of the node, which determine the ports that services cannot use.
-    #[must_use]
-    pub const fn with_ports(mut self, ports: PortSettings) -> Self {
-        self.settings.ports = ports;
-        self
-    }
-
-    /// Sets the addresses at which this agent connects to the store. Services cannot use them.
-    #[must_use]
-    pub fn with_store(mut self, store: BTreeSet<SocketAddr>) -> Self {
-        self.settings.store = store;
-        self
-    }
-
-    /// Sets whether node ports are served at the loopback addresses, too.
-    #[must_use]
-    pub const fn with_localhost_node_ports(mut self, are_served: bool) -> Self {
-        self.settings.localhosts = if are_served {
-            &node_ports::LOCALHOSTS
-        } else {
-            &[]
-        };
-        self
+    /// Lets a test adjust the settings of a mesh that a shared fixture has built.
+    #[cfg(test)]
+    pub(crate) const fn settings_mut(&mut self) -> &mut MeshSettings {
+        &mut self.settings
     }
 
     /// Resumes the slow starts that were in progress before the agent restarted.
-    #[must_use]
-    pub fn with_slow_starts(mut self, starts: SlowStarts) -> Self {
+    pub fn resume_slow_starts(&mut self, starts: SlowStarts) {
         self.slow_start = SlowStart::restore(starts);
-        self
     }
 
     /// Returns the backends that have just become healthy, and get fewer connections.
@@ -832,7 +779,7 @@ impl Mesh {
             ports: self.settings.ports,
             topology,
             own: &self.observed.node_addresses,
-            store: &self.settings.store,
+            store: &self.settings.store_addresses,
         };
         Services {
             local: &self.local,

@@ -1,10 +1,9 @@
 //! The flags for BPF, and the options with which the programs are loaded.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
-use landbridge_agent_mesh::{DsrSettings, HostSettings};
+use landbridge_agent_mesh::MeshSettings;
 use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{Attachment, DatapathOptions, MapSizes};
 use landbridge_proxy_contract::control::Options as ProxyOptions;
@@ -21,12 +20,10 @@ pub(crate) struct DatapathSettings {
     /// The features that are enabled in the BPF programs, as [`NodeConfig::flags`].
     pub(crate) flags: u32,
     pub(crate) proxy: ProxyOptions,
-    pub(crate) host_firewall: HostSettings,
-    pub(crate) dsr: DsrSettings,
-    pub(crate) has_localhost_node_ports: bool,
     pub(crate) has_pacing: bool,
-    /// The addresses at which this agent reaches the store. No service may take them over.
-    pub(crate) store_addresses: BTreeSet<SocketAddr>,
+    /// The mesh settings that follow from flags. The map limits and the MTU are filled in when the
+    /// node is set up.
+    pub(crate) mesh: MeshSettings,
 }
 
 /// The flags for BPF programs and maps.

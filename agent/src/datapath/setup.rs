@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::Mesh;
+use landbridge_agent_mesh::{Mesh, MeshSettings};
 use landbridge_bpf_loader::maps::Exemption;
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, Kernel};
 use landbridge_daemon::heap;
@@ -150,7 +150,7 @@ impl OpenDatapath {
         writer.check_queues(endpoints.is_any_paced()).await;
 
         let restored_node = RestoredNode {
-            mesh: new_mesh(node, settings, &writer),
+            mesh: new_mesh(node, settings.mesh.clone(), &writer),
             endpoints,
             writer,
             proxy: self.proxy,
@@ -218,24 +218,18 @@ async fn report_network(node: &mut NodeContext<'_>, netlink: &Netlink) -> anyhow
     Ok(())
 }
 
-fn new_mesh(node: &NodeContext<'_>, settings: &DatapathSettings, writer: &DatapathWriter) -> Mesh {
-    let mut host_firewall = settings.host_firewall.clone();
+/// Completes `settings` with the values that were detected on the node, and creates the mesh.
+fn new_mesh(node: &NodeContext<'_>, mut settings: MeshSettings, writer: &DatapathWriter) -> Mesh {
+    settings.limits = writer.limits();
+    settings.link_mtu = node.network.link_mtu();
     if node.uplinks.vpn().is_some() {
-        host_firewall
-            .exemptions
-            .extend(VPN_PORTS.map(Exemption::to_any));
+        let vpn_exemptions = VPN_PORTS.map(Exemption::to_any);
+        settings.host_firewall.exemptions.extend(vpn_exemptions);
     }
 
-    Mesh::new(node.settings.local.clone(), writer.maps())
-        .with_limits(writer.limits())
-        .with_store(settings.store_addresses.clone())
-        .with_ports(node.settings.ports)
-        .with_other_cni(node.settings.other_cni)
-        .with_link_mtu(node.network.link_mtu())
-        .with_host_settings(host_firewall)
-        .with_dsr(settings.dsr.clone())
-        .with_slow_starts(node.plan.slow_starts.borrow().clone())
-        .with_localhost_node_ports(settings.has_localhost_node_ports)
+    let mut mesh = Mesh::new(node.settings.local.clone(), settings, writer.maps());
+    mesh.resume_slow_starts(node.plan.slow_starts.borrow().clone());
+    mesh
 }
 
 /// Registers the duration of the reconciler's passes.

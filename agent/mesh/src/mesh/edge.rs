@@ -54,12 +54,6 @@ impl Mesh {
             .collect()
     }
 
-    #[must_use]
-    pub fn with_dsr(mut self, settings: DsrSettings) -> Self {
-        self.settings.dsr = settings;
-        self
-    }
-
     pub(super) fn dsr(&self) -> Option<&DsrSettings> {
         (self.settings.other_cni == OtherCni::None).then_some(&self.settings.dsr)
     }
@@ -203,15 +197,15 @@ impl Mesh {
             .map(|address| (IpPrefix::host(*address), Needed::KubernetesApi));
 
         let exempt_addresses = self
-            .hosts
             .settings
+            .host_firewall
             .exemptions
             .iter()
             .map(|exemption| exemption.address);
         let servers = exempt_addresses
             .filter(|address| !address.is_none())
             .map(IpAddr::from)
-            .chain(self.settings.store.iter().map(SocketAddr::ip));
+            .chain(self.settings.store_addresses.iter().map(SocketAddr::ip));
         let servers = servers.map(|address| (IpPrefix::host(address), Needed::Server));
 
         Prefilter {

@@ -15,13 +15,6 @@ use crate::nodes::topology::{Topology, is_unicast};
 use crate::{EncryptedNode, Encryption, EncryptionPlan, MeshNode};
 
 impl Mesh {
-    /// Sets the smallest MTU of the uplinks.
-    #[must_use]
-    pub const fn with_link_mtu(mut self, mtu: u32) -> Self {
-        self.encryption.link_mtu = mtu;
-        self
-    }
-
     /// Sets the WireGuard implementation of this node, which `clusterctl why` reports.
     pub const fn set_wireguard(&mut self, kind: WireGuardKind) {
         self.encryption.device = Some(kind);
@@ -164,7 +157,7 @@ impl Mesh {
             node_ips.any(|address| cidr.contains(address))
                 || self
                     .settings
-                    .store
+                    .store_addresses
                     .iter()
                     .any(|store| cidr.contains(store.ip()))
         };

@@ -30,11 +30,9 @@ pub struct HostSettings {
     pub exemptions: BTreeSet<Exemption>,
 }
 
-/// The host firewall's settings, and the most recently computed contents of the `EXEMPTIONS` and
-/// `NODE_ADDRESSES` maps.
+/// The most recently computed contents of the `EXEMPTIONS` and `NODE_ADDRESSES` maps.
 #[derive(Clone, Debug)]
 pub(super) struct Hosts {
-    pub(super) settings: HostSettings,
     pub(super) exemptions: BTreeSet<Exemption>,
     pub(super) node_addresses: BTreeMap<Address, NodeAddress>,
 }
@@ -42,7 +40,6 @@ pub(super) struct Hosts {
 impl Hosts {
     pub(super) fn new(actual: &MapContents) -> Self {
         Self {
-            settings: HostSettings::default(),
             exemptions: actual.exemptions.clone(),
             node_addresses: actual.node_addresses.clone(),
         }
@@ -50,12 +47,6 @@ impl Hosts {
 }
 
 impl Mesh {
-    #[must_use]
-    pub fn with_host_settings(mut self, settings: HostSettings) -> Self {
-        self.hosts.settings = settings;
-        self
-    }
-
     /// Returns the ports that are exempt from the host firewall under the given policies.
     pub(super) fn exemptions(
         &self,
@@ -64,7 +55,7 @@ impl Mesh {
     ) -> BTreeSet<Exemption> {
         let ports = policies.exempt_ports().chain(ETCD_PORTS).chain([API_PORT]);
         let mut exemptions: BTreeSet<_> = ports.map(Exemption::between_nodes).collect();
-        exemptions.extend(&self.hosts.settings.exemptions);
+        exemptions.extend(&self.settings.host_firewall.exemptions);
 
         let backends = self
             .records

@@ -35,12 +35,6 @@ pub(super) struct UnmanagedPods {
 }
 
 impl Mesh {
-    #[must_use]
-    pub const fn with_other_cni(mut self, other: OtherCni) -> Self {
-        self.settings.other_cni = other;
-        self
-    }
-
     /// Whether new pods of this node belong to Landbridge.
     pub fn takes_pods(&self) -> bool {
         let label = || self.own_node()?.labels.get(MIGRATED_LABEL);

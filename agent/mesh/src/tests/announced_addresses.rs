@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::fixture::*;
 use crate::{
     AddressClaims, ClaimAction, ClaimKind, LocalEndpoint, LocalNode, MacAddress, MapContents, Mesh,
-    PassScope, Problem, Reachability,
+    MeshSettings, PassScope, Problem, Reachability,
 };
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
@@ -76,6 +76,7 @@ fn announced(
                 node: object(name),
                 ..local()
             },
+            MeshSettings::default(),
             &MapContents::default(),
         );
         for (key, value) in nodes().iter().chain(records) {
@@ -243,7 +244,7 @@ fn mesh_with_gateway(node: &str) -> Mesh {
         node: object(node),
         ..local()
     };
-    let mut mesh = Mesh::new(this_node, &MapContents::default());
+    let mut mesh = Mesh::new(this_node, MeshSettings::default(), &MapContents::default());
     for (key, value) in nodes().iter().chain(&records) {
         mesh.apply(key, Some(value)).unwrap();
     }

@@ -597,8 +597,8 @@ proptest! {
         limits in any_limits(),
         batches in proptest::collection::vec(proptest::collection::vec(any_change(), 1..4), 1..40),
     ) {
-        let (mesh, mut actual) = with_cart(KEYS.iter().filter(|_| with_conflicts).map(|values| values[0].clone()));
-        let mut mesh = mesh.with_limits(limits);
+        let (mut mesh, mut actual) = with_cart(KEYS.iter().filter(|_| with_conflicts).map(|values| values[0].clone()));
+        mesh.settings_mut().limits = limits;
         mesh.recompute();
         let (mut health_checks, mut nodes) = (None, BTreeMap::new());
         for (batch, step) in batches.iter().zip(1..) {

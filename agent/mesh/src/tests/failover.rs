@@ -334,7 +334,8 @@ fn clients_keep_healthy_backends_in_clusters_without_new_connections() {
         backends: 16,
         ..MapLimits::NONE
     };
-    let mut mesh = mesh_with(&service).with_limits(limits);
+    let mut mesh = mesh_with(&service);
+    mesh.settings_mut().limits = limits;
     assert_eq!(weights(&mut mesh), "10.1.1.10*1 10.1.2.10*1");
     assert!(
         matches!(mesh.problems()[..], [Problem::SessionsWithoutRoom { .. }]),

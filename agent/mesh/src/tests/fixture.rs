@@ -21,7 +21,7 @@ use landbridge_kvstore_schema::{
     ServicePort, cluster_config_key,
 };
 
-use crate::{LocalEndpoint, LocalNode, MapContents, Mesh, NodeRef, Reachability};
+use crate::{LocalEndpoint, LocalNode, MapContents, Mesh, MeshSettings, NodeRef, Reachability};
 
 pub(crate) const NODES: [(&str, &str, &str, &str); 5] = [
     ("a", "a1", "172.30.1.1", "10.1.1.0/24"),
@@ -338,7 +338,7 @@ pub(crate) fn local() -> LocalNode {
 
 /// A complete mesh with `records`. All of them must be valid.
 pub(crate) fn mesh(records: impl IntoIterator<Item = Record>) -> Mesh {
-    let mut mesh = Mesh::new(local(), &MapContents::default());
+    let mut mesh = Mesh::new(local(), MeshSettings::default(), &MapContents::default());
     for (key, value) in records {
         mesh.apply(&key, Some(&value)).unwrap();
     }

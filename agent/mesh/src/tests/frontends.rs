@@ -489,7 +489,7 @@ fn no_service_gets_a_port_that_nodes_need() {
         [80, 2379, 4001, 6443, 8472, 10_250].map(|port| local_port(("http", Protocol::Any, port)));
     service.ports = ports.into();
     let mut mesh = mesh_with_nodes([local_service("shop/cart", &service)]);
-    mesh = mesh.with_store([store.parse().unwrap()].into());
+    mesh.settings_mut().store_addresses = [store.parse().unwrap()].into();
     let desired = mesh.desired();
     let has = |address_: &str, port: u16, protocol| {
         let key = |scope| ServiceKey {
@@ -590,10 +590,11 @@ fn the_namespace_with_the_most_host_ports_finds_the_map_full() {
         (ip("10.1.1.21"), endpoint("shop/web", 9)),
     ];
 
-    let mut mesh = mesh_with_nodes(records).with_limits(MapLimits {
+    let mut mesh = mesh_with_nodes(records);
+    mesh.settings_mut().limits = MapLimits {
         services: 50,
         ..MapLimits::NONE
-    });
+    };
     mesh.set_endpoints(endpoints.into());
     mesh.desired();
 
@@ -695,10 +696,11 @@ fn host_ports_lead_to_the_pod_at_addresses_of_this_node() {
     };
     assert!(mesh.problems().contains(&reserved), "{:?}", mesh.problems());
     let services = mesh.desired().services.len();
-    let mut full = mesh.with_limits(MapLimits {
+    let mut full = mesh;
+    full.settings_mut().limits = MapLimits {
         services: services - 1,
         ..MapLimits::NONE
-    });
+    };
     full.desired();
     let has_no_room = |problem: &Problem| matches!(problem, Problem::HostPortWithoutRoom { .. });
     assert!(
@@ -718,10 +720,11 @@ fn only_pods_of_other_nodes_reply_directly_and_those_of_peers_only_with_consent(
             .backends
             .insert(ip("172.30.1.2"), ready_backend(&[HTTP]));
         change(&mut service);
-        let mut mesh = with(&service).with_dsr(DsrSettings {
+        let mut mesh = with(&service);
+        mesh.settings_mut().dsr = DsrSettings {
             mode,
             clusters: clusters.iter().map(|name| cluster(name)).collect(),
-        });
+        };
         let mut found = BTreeSet::new();
         for (key, spec) in mesh.desired().services {
             let marked = spec.backends.iter().filter(|backend| backend.has_dsr == 1);

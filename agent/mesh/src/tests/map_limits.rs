@@ -23,7 +23,8 @@ fn mesh_of(namespaces: [&str; 3], limits: MapLimits) -> Mesh {
     let identities =
         (0..3).map(|index| identity_record("a", index, &[("app", &format!("p{index}"))]));
     let pods = (0..3).map(|index| pod(&name(index), identity("a", index.into())));
-    let mut mesh = mesh_with_nodes(identities.chain(pods)).with_limits(limits);
+    let mut mesh = mesh_with_nodes(identities.chain(pods));
+    mesh.settings_mut().limits = limits;
     let endpoints = PODS
         .iter()
         .zip(0..)

@@ -225,10 +225,11 @@ fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
         (1, Some(80)),
         (0, Some(8080)),
     ];
-    let mut mesh = mesh_of(&pods, &[]).with_limits(MapLimits {
+    let mut mesh = mesh_of(&pods, &[]);
+    mesh.settings_mut().limits = MapLimits {
         cidrs: 4096,
         ..MapLimits::NONE
-    });
+    };
     let (key, value) = records(5, (0, Some(80))).remove(0);
     let value = String::from_utf8(value).unwrap();
     for number in 0..4096 {

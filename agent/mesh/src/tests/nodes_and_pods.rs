@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::fixture::*;
-use crate::{LocalEndpoint, MapContents, Mesh, MeshNode, Problem};
+use crate::{LocalEndpoint, MapContents, Mesh, MeshNode, MeshSettings, Problem};
 
 fn entry(desired: &MapContents, ip: &str) -> Option<IpcacheEntry> {
     desired.ipcache.get(&address(ip)).copied()
@@ -27,7 +27,7 @@ fn number_of(desired: &MapContents, underlay: &str) -> Option<NodeNumber> {
 
 #[test]
 fn desired_contents_are_empty_until_the_store_was_complete() {
-    let mut mesh = Mesh::new(local(), &MapContents::default());
+    let mut mesh = Mesh::new(local(), MeshSettings::default(), &MapContents::default());
     for record in &nodes() {
         put(&mut mesh, record).unwrap();
     }
@@ -310,6 +310,7 @@ fn nodes_keep_their_numbers() {
     ]);
     let mut mesh = Mesh::new(
         local(),
+        MeshSettings::default(),
         &MapContents {
             nodes: found,
             ..MapContents::default()
@@ -377,7 +378,7 @@ fn a_restart_does_not_change_the_maps() {
     let actual = before.desired();
     assert!(!actual.endpoints.is_empty());
 
-    let mut after = Mesh::new(local(), &actual);
+    let mut after = Mesh::new(local(), MeshSettings::default(), &actual);
     after.set_endpoints(endpoints);
     for (index, record) in records.iter().enumerate() {
         assert_eq!(

@@ -26,10 +26,9 @@ fn with_old_pod() -> Mesh {
 
 #[test]
 fn a_node_has_services_from_its_move_until_its_last_pod_is_gone() {
-    let (mut mesh, mut maps) = (
-        with_old_pod().with_other_cni(OtherCni::Migration),
-        MapContents::default(),
-    );
+    let mut mesh = with_old_pod();
+    mesh.settings_mut().other_cni = OtherCni::Migration;
+    let mut maps = MapContents::default();
     follow(&mut mesh, &mut maps);
     let ports = vec![local_port(("http", Protocol::Tcp, 80))];
     let web = LocalService {
@@ -60,7 +59,8 @@ fn a_node_has_services_from_its_move_until_its_last_pod_is_gone() {
 fn a_pod_of_the_other_cni_has_its_identity_and_is_reported_on_a_moved_node() {
     let entry = |mesh: &mut Mesh| mesh.desired().ipcache.get(&address("10.244.1.7")).copied();
     assert_eq!(entry(&mut with_old_pod()), None);
-    let mut mesh = with_old_pod().with_other_cni(OtherCni::Migration);
+    let mut mesh = with_old_pod();
+    mesh.settings_mut().other_cni = OtherCni::Migration;
     assert_eq!(
         entry(&mut mesh),
         Some(IpcacheEntry {

@@ -39,8 +39,8 @@ fn cidrs_that_would_cut_off_the_node_are_refused() {
         ("203.0.113.0/24", Some("a server")),
     ] {
         let store = ["203.0.113.5:2379".parse().unwrap()];
-        let mut mesh =
-            mesh_with_nodes([api(&["198.51.100.1"]), prefilter(&[cidr])]).with_store(store.into());
+        let mut mesh = mesh_with_nodes([api(&["198.51.100.1"]), prefilter(&[cidr])]);
+        mesh.settings_mut().store_addresses = store.into();
         // The last server has stopped, and has to return.
         put(&mut mesh, &api(&[])).unwrap();
         let (keys, problems) = mesh.prefilter().keys();

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::fixture::*;
-use crate::{MapContents, Mesh, Problem};
+use crate::{MapContents, Mesh, MeshSettings, Problem};
 
 /// Values of each key, the final one first. Some are in conflict with others, some are invalid.
 pub(super) static KEYS: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
@@ -184,7 +184,7 @@ fn in_order(mesh: &mut Mesh, order: &[usize]) {
 }
 
 fn empty() -> Mesh {
-    let mut mesh = Mesh::new(local(), &MapContents::default());
+    let mut mesh = Mesh::new(local(), MeshSettings::default(), &MapContents::default());
     mesh.set_endpoints(BTreeMap::from([(ip("10.1.1.9"), endpoint("shop/cart", 1))]));
     mesh.set_complete(true);
     mesh

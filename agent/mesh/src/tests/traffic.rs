@@ -296,7 +296,8 @@ fn without_room_for_weights_a_service_stays_reachable() {
         tables: 4,
         ..MapLimits::NONE
     };
-    let mut mesh = mesh_with(Affinity::None, [drains("b", &whole(GRADUAL))]).with_limits(limits);
+    let mut mesh = mesh_with(Affinity::None, [drains("b", &whole(GRADUAL))]);
+    mesh.settings_mut().limits = limits;
     assert_eq!(
         shares_at(&mut mesh, 3 * MINUTE),
         [(1, 40), (2, 40), (3, 20)]

@@ -4,7 +4,7 @@ use landbridge_bpf_maps::identity as reserved;
 use landbridge_kvstore_schema::{LocalService, Protocol};
 
 use super::fixture::*;
-use crate::{AddressOwner, ApplyError, MapContents, Mesh, Problem};
+use crate::{AddressOwner, ApplyError, MapContents, Mesh, MeshSettings, Problem};
 
 fn reasons(mesh: &Mesh) -> Vec<&'static str> {
     let reasons = mesh
@@ -389,7 +389,7 @@ fn a_removed_cluster_leaves_no_entries() {
     all.iter()
         .filter(is_of_b)
         .for_each(|record| delete(&mut mesh, record));
-    let mut never = Mesh::new(local(), &MapContents::default());
+    let mut never = Mesh::new(local(), MeshSettings::default(), &MapContents::default());
     all.iter()
         .filter(|record| !is_of_b(record))
         .for_each(|record| put(&mut never, record).unwrap());

@@ -223,6 +223,7 @@ mod tests {
         let routes = |routing, cidr, nodes| routes_with(routing, cidr, nodes, Some(&none));
         let plain = Encryption::new(
             nodes[0].name.cluster.clone(),
+            1500,
             &std::collections::BTreeMap::new(),
         );
         let of_node = Some(RemoteNodes {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use landbridge_agent_mesh::{LocalNode, MapContents, Mesh, ServiceSpec};
+use landbridge_agent_mesh::{LocalNode, MapContents, Mesh, MeshSettings, ServiceSpec};
 use landbridge_bpf_maps::ServiceKey;
 use landbridge_kvstore_schema::ObjectName;
 
@@ -60,6 +60,7 @@ fn frontends(node: &str) -> Vec<String> {
             id,
             node: ObjectName::new(node).unwrap(),
         },
+        MeshSettings::default(),
         &MapContents::default(),
     );
     for (key, value) in records {

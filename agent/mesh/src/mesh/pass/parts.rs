@@ -174,12 +174,13 @@ impl Mesh {
         services: &BTreeMap<ServiceKey, ServiceSpec>,
     ) -> BTreeMap<ServiceKey, ServiceSpec> {
         let others = nodes.filter(|node| !self.local.is_this_node(&node.name));
-        node_ports::node_marks(
-            &self.local.cluster,
-            others,
-            self.settings.localhosts,
-            services,
-        )
+        let localhosts: &[IpAddr] = if self.settings.has_localhost_node_ports {
+            &node_ports::LOCALHOSTS
+        } else {
+            &[]
+        };
+
+        node_ports::node_marks(&self.local.cluster, others, localhosts, services)
     }
 
     /// The host ports of this node, each with address and name of its pod.
@@ -312,7 +313,7 @@ impl Mesh {
             Some((Address::from(*ip), entry))
         });
 
-        let flags = flag(self.hosts.settings.is_audited, Endpoint::AUDIT);
+        let flags = flag(self.settings.host_firewall.is_audited, Endpoint::AUDIT);
         let host = endpoint_with_rules(&HOST).map(|rules| Endpoint {
             interface: Endpoint::HOST_INTERFACE,
             flags,

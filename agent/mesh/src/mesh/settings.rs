@@ -1,0 +1,44 @@
+//! The settings of the agent that affect the contents of the BPF maps.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::{HostSettings, OtherCni};
+use crate::{DsrSettings, MapLimits, PortSettings};
+
+const ETHERNET_MTU: u32 = 1500;
+
+/// The settings of a [`Mesh`](super::Mesh), which are fixed when the mesh is created.
+#[derive(Clone, Debug)]
+pub struct MeshSettings {
+    /// The sizes of the BPF maps. The computed map contents never exceed these sizes.
+    pub limits: MapLimits,
+    /// The smallest MTU of the uplinks, in bytes.
+    pub link_mtu: u32,
+    /// The node port range and the ports that nodes use themselves.
+    pub ports: PortSettings,
+    /// Whether node ports are also served at the loopback addresses.
+    pub has_localhost_node_ports: bool,
+    /// The role of another CNI plugin on this node.
+    pub other_cni: OtherCni,
+    /// The settings for direct server return.
+    pub dsr: DsrSettings,
+    pub host_firewall: HostSettings,
+    /// The addresses at which this agent connects to the store. Services cannot use them.
+    pub store_addresses: BTreeSet<SocketAddr>,
+}
+
+impl Default for MeshSettings {
+    fn default() -> Self {
+        Self {
+            limits: MapLimits::NONE,
+            link_mtu: ETHERNET_MTU,
+            ports: PortSettings::default(),
+            has_localhost_node_ports: false,
+            other_cni: OtherCni::None,
+            dsr: DsrSettings::default(),
+            host_firewall: HostSettings::default(),
+            store_addresses: BTreeSet::new(),
+        }
+    }
+}
