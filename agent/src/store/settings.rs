@@ -9,6 +9,7 @@ use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 
 use super::apiservers;
 use super::certificate::CertificateSource;
+use crate::node::host_and_port;
 
 /// The timeout of one request to the store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -132,8 +133,8 @@ impl StoreSettings {
     /// Returns the endpoints of the store that are given by IP address.
     pub(crate) fn addresses(&self) -> BTreeSet<SocketAddr> {
         let address_of = |url: &String| {
-            let authority = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
-            authority.trim_end_matches('/').parse().ok()
+            let (host, port) = host_and_port(url)?;
+            Some(SocketAddr::new(host.parse().ok()?, port))
         };
 
         self.client
