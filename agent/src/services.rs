@@ -85,8 +85,7 @@ fn start_health_ports(node: &mut NodeContext<'_>, args: &ServiceArgs, datapath: 
 }
 
 fn start_slow_start_file(node: &mut NodeContext<'_>) {
-    let (file, slow_starts) = SlowStartFile::open(&node.settings.state_dir);
-    node.plan.slow_starts = slow_starts;
+    let file = SlowStartFile::open(&node.settings.state_dir, &node.plan.slow_starts);
 
     node.tasks.add("slow starts", async move {
         file.run().await?;

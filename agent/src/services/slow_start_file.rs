@@ -26,17 +26,21 @@ pub(crate) struct SlowStartFile {
 }
 
 impl SlowStartFile {
-    /// Reads the file. The returned channel starts with its content, and later values are saved.
+    /// Reads the file into `channel`. [`Self::run`] saves the later values of the channel.
     ///
     /// If the file cannot be read, all backends get their full share of traffic.
-    pub(crate) fn open(state_dir: &Path) -> (Self, watch::Sender<SlowStarts>) {
+    pub(crate) fn open(state_dir: &Path, channel: &watch::Sender<SlowStarts>) -> Self {
         let path = state_dir.join(NAME);
         let saved = read(&path).unwrap_or_else(|error| {
             warn!(path = %path.display(), %error, "slow starts not read, healthy backends get their whole share");
             SlowStarts::new()
         });
-        let (sender, starts) = watch::channel(saved);
-        (Self { path, starts }, sender)
+        channel.send_replace(saved);
+
+        Self {
+            path,
+            starts: channel.subscribe(),
+        }
     }
 
     /// Writes the file after each change, until the sender is dropped.
@@ -77,10 +81,17 @@ fn write(path: &Path, starts: SlowStarts) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    fn restored_starts(state_dir: &Path) -> SlowStarts {
+        let channel = watch::Sender::new(SlowStarts::new());
+        let _file = SlowStartFile::open(state_dir, &channel);
+        channel.borrow().clone()
+    }
+
     #[tokio::test]
     async fn slow_starts_are_saved() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, sender) = SlowStartFile::open(folder.path());
+        let sender = watch::Sender::new(SlowStarts::new());
+        let file = SlowStartFile::open(folder.path(), &sender);
         assert_eq!(*sender.borrow(), SlowStarts::new());
         let starts = |since| -> SlowStarts {
             let service = "shop/cart".parse().unwrap();
@@ -99,7 +110,7 @@ mod tests {
         sender.send_replace(starts(2000));
         drop(sender);
         task.await.unwrap().unwrap();
-        assert_eq!(*SlowStartFile::open(folder.path()).1.borrow(), starts(2000));
+        assert_eq!(restored_starts(folder.path()), starts(2000));
     }
 
     #[test]
@@ -112,11 +123,7 @@ mod tests {
             r#"{"shop/cart": {"10.1.1": 1}}"#,
         ] {
             fs::write(folder.path().join(NAME), text).unwrap();
-            assert_eq!(
-                *SlowStartFile::open(folder.path()).1.borrow(),
-                SlowStarts::new(),
-                "{text}"
-            );
+            assert_eq!(restored_starts(folder.path()), SlowStarts::new(), "{text}");
         }
     }
 }
