@@ -23,6 +23,7 @@ mod policy;
 mod policy_explanation;
 mod prefilter;
 mod preview;
+mod proxied_services;
 mod record_order;
 mod services;
 mod trace;

@@ -666,13 +666,3 @@ fn obstacles_before_the_first_packet_are_named() {
     let unknown = mesh.depart(&maps, false, &question("shop/x", pod_of_b("shop/db"), 5432));
     assert_eq!(first_obstacle(&unknown).0, StepKind::Source);
 }
-
-#[test]
-fn the_proxy_learns_the_namespaces_of_pods_without_routes_or_gateways() {
-    let (mesh, maps) = shop(&[]);
-
-    let services = mesh.balanced_services(&maps, &crate::BalancedServices::default());
-
-    assert!(services.frontends.is_empty() && services.gateways.is_empty());
-    assert_eq!(services.pod_namespaces[&ip("10.1.1.10")].as_str(), "shop");
-}
