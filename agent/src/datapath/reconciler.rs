@@ -629,7 +629,16 @@ impl Reconciler {
             .set_required_epochs(self.endpoints.required_epochs());
         let pass = self.mesh.pass(self.datapath.maps());
 
+        let relabelled_pods: Vec<IpAddr> = pass
+            .writes
+            .iter()
+            .filter_map(|write| self.datapath.maps().relabelled_by(write))
+            .map(IpAddr::from)
+            .collect();
+        self.datapath.remember_relabelled(&relabelled_pods);
+
         // A socket check lists the sockets of all pods, so request it only if a write requires it.
+        self.are_sockets_stale |= !relabelled_pods.is_empty();
         self.are_sockets_stale |= pass
             .writes
             .iter()
@@ -641,7 +650,7 @@ impl Reconciler {
                 .then(|| self.mesh.wanted_certificates()),
         );
 
-        if self.write_proxy_files_and_maps(&pass) {
+        if self.write_proxy_files_and_maps(&pass, &relabelled_pods) {
             self.report_epochs();
         } else {
             self.is_dirty = true;
@@ -678,7 +687,7 @@ impl Reconciler {
 
     /// Writes the files of the proxy and the maps, in the order that the proxy relies on. Returns
     /// false if a step has to be repeated.
-    fn write_proxy_files_and_maps(&mut self, pass: &Pass) -> bool {
+    fn write_proxy_files_and_maps(&mut self, pass: &Pass, relabelled_pods: &[IpAddr]) -> bool {
         // 1. The proxy needs a rule before the maps send it a connection for that rule.
         let has_rules = match &mut self.proxy {
             Some(proxy) => proxy.publish(&self.mesh),
@@ -686,12 +695,6 @@ impl Reconciler {
         };
 
         // 2. Write the BPF maps.
-        let relabelled_pods: Vec<IpAddr> = pass
-            .writes
-            .iter()
-            .filter_map(|write| self.datapath.maps().relabelled_by(write))
-            .map(IpAddr::from)
-            .collect();
         let has_small_maps = self.write_small_maps(pass);
         let has_maps = self.datapath.write_maps(&pass.writes) && has_small_maps;
 
@@ -699,7 +702,7 @@ impl Reconciler {
             return has_maps;
         };
 
-        proxy.publish_relabelled_pods(&relabelled_pods);
+        proxy.publish_relabelled_pods(relabelled_pods);
 
         // 3. The proxy may select only backends that the maps already have.
         let has_services = proxy.publish_services(&self.mesh, self.datapath.maps());

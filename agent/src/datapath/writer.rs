@@ -178,24 +178,20 @@ impl DatapathWriter {
         self.relabelled.keys().copied().collect()
     }
 
-    fn remember_relabelled(&mut self, writes: &[MapWrite]) {
+    /// Records the addresses whose identity is about to change, and forgets old changes.
+    pub(crate) fn remember_relabelled(&mut self, addresses: &[IpAddr]) {
         let now = Instant::now();
         self.relabelled
             .retain(|_, since| now - *since < RELABEL_MEMORY);
 
-        let addresses = writes
-            .iter()
-            .filter_map(|write| self.maps.actual().relabelled_by(write));
         self.relabelled
-            .extend(addresses.map(|address| (address, now)));
+            .extend(addresses.iter().map(|ip| (Address::from(*ip), now)));
     }
 
     /// Executes map writes. Returns false if the next pass has to repeat something.
     ///
     /// After the first complete write, the programs of an older version are replaced.
     pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
-        self.remember_relabelled(writes);
-
         let guarded = block_in_place(|| self.maps.guard(writes));
         self.is_guarded = guarded.is_ok();
         let maps::Outcome { failed, error, .. } = match guarded {

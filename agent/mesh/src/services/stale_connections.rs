@@ -62,7 +62,8 @@ impl MapContents {
         }
     }
 
-    /// Returns whether applying `write` to these maps can make connections stale.
+    /// Returns whether applying `write` to these maps can make connections stale by changing
+    /// their backends. [`Self::relabelled_by`] detects the other cause, a changed identity.
     ///
     /// Adding a backend matters only if the service had none, because connections to former
     /// backends are kept while there is no alternative.
@@ -76,7 +77,7 @@ impl MapContents {
                 old.backends.is_empty()
                     || !old.backends.iter().all(|old| places.contains(&place(old)))
             }),
-            _ => self.relabelled_by(write).is_some(),
+            _ => false,
         }
     }
 
