@@ -47,6 +47,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use self::desired_routes::{RemoteNodes, desired_routes};
+use self::gateways::GatewayTimers;
 use self::progress::StoreProgress;
 use crate::datapath::endpoints::{EndpointRequest, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
@@ -92,12 +93,9 @@ pub(crate) struct Reconciler {
     faults: Faults,
     /// The node's L7 proxy, or `None` if it could not be set up.
     proxy: Option<ProxyKeeper>,
-    /// When Gateways may get endpoints again, after an error.
-    next_gateways: Instant,
+    gateway_timers: GatewayTimers,
     /// Why Gateways have no endpoint on this node.
     gateway_problems: Vec<String>,
-    /// When the endpoints of deleted Gateways may be removed.
-    removed_gateways: BTreeMap<NamespacedName, Instant>,
     /// Problems that are logged and not solved yet.
     problems: BTreeSet<Problem>,
     /// The problems for the node report.
@@ -187,9 +185,8 @@ impl Reconciler {
             reachability: Arc::default(),
             faults: Faults::default(),
             proxy: node.proxy,
-            next_gateways: Instant::now(),
+            gateway_timers: GatewayTimers::new(),
             gateway_problems: Vec::new(),
-            removed_gateways: BTreeMap::new(),
             problems: BTreeSet::new(),
             reported: Arc::default(),
             failovers: Arc::default(),

@@ -1,7 +1,7 @@
 //! Keeps this node's Gateway endpoints in sync with the cluster's Gateways, and reports the
 //! endpoints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways};
@@ -14,6 +14,23 @@ use crate::datapath::proxy::ProxyKeeper;
 /// How long the endpoint of a deleted Gateway stays at least. The proxy needs it to reset the
 /// connections of the Gateway's clients, which would otherwise wait for their own timeouts.
 const RESET_PERIOD: Duration = Duration::from_secs(2);
+
+/// The times until which changes to Gateway endpoints are delayed.
+pub(super) struct GatewayTimers {
+    /// When the endpoints may be updated again after an error.
+    retry_at: Instant,
+    /// When the endpoint of each deleted Gateway may be removed.
+    removals: BTreeMap<NamespacedName, Instant>,
+}
+
+impl GatewayTimers {
+    pub(super) fn new() -> Self {
+        Self {
+            retry_at: Instant::now(),
+            removals: BTreeMap::new(),
+        }
+    }
+}
 
 impl Reconciler {
     /// Deletes the endpoints of Gateways if the proxy has a new network namespace. Their interfaces were in the old one.
@@ -30,7 +47,7 @@ impl Reconciler {
     pub(super) async fn follow_gateways(&mut self) {
         let is_due = self.progress.is_running()
             && self.mesh.is_complete()
-            && Instant::now() >= self.next_gateways;
+            && Instant::now() >= self.gateway_timers.retry_at;
         if !is_due {
             return;
         }
@@ -48,7 +65,7 @@ impl Reconciler {
         self.gateway_problems = Box::pin(followed).await.unwrap_or_else(|error| {
             let error = format!("{error:#}");
             warn!(error, "Gateways not updated, retrying");
-            self.next_gateways = Instant::now() + AUDIT_INTERVAL / 2;
+            self.gateway_timers.retry_at = Instant::now() + AUDIT_INTERVAL / 2;
             vec![error]
         });
         self.update_endpoints();
@@ -61,13 +78,15 @@ impl Reconciler {
 
         let mut removed = self.endpoints.gateways(&self.datapath);
         removed.retain(|name, _| !desired_gateways.contains_key(name));
-        self.removed_gateways
+        self.gateway_timers
+            .removals
             .retain(|name, _| removed.contains_key(name));
 
         let mut closing = BTreeSet::new();
         for name in removed.into_keys() {
             let deadline = self
-                .removed_gateways
+                .gateway_timers
+                .removals
                 .entry(name.clone())
                 .or_insert(now + RESET_PERIOD);
             if now < *deadline {
@@ -80,7 +99,7 @@ impl Reconciler {
     pub(super) fn report_gateways(&self) {
         if self.progress.is_running() && self.mesh.is_complete() {
             let mut addresses = self.endpoints.gateways(&self.datapath);
-            addresses.retain(|name, _| !self.removed_gateways.contains_key(name));
+            addresses.retain(|name, _| !self.gateway_timers.removals.contains_key(name));
 
             let is_ready =
                 !addresses.is_empty() && self.proxy.as_ref().is_some_and(ProxyKeeper::is_alive);
