@@ -99,13 +99,7 @@ pub struct Datapath {
     /// The directory in which this version pins its BPF maps and links.
     pins: PathBuf,
     maps: DatapathMaps,
-    events: Option<Events>,
-    sockets: Option<ConnectedSockets>,
-    usage: Option<MapUsage>,
-    backend_health: Option<BackendHealth>,
-    proxy_maps: Option<ProxyMaps>,
-    prefilter: Option<PrefilterMap>,
-    gateway_addresses: Option<GatewayAddressMap>,
+    unclaimed: UnclaimedMaps,
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
@@ -130,6 +124,18 @@ pub struct Datapath {
     /// Whether the fault injection programs are attached.
     has_faults: bool,
     xdp: XdpInterfaces,
+}
+
+/// The maps that have a separate owner. Each is `None` once its owner has claimed it with a method
+/// such as [`Datapath::take_events`].
+struct UnclaimedMaps {
+    events: Option<Events>,
+    sockets: Option<ConnectedSockets>,
+    usage: Option<MapUsage>,
+    backend_health: Option<BackendHealth>,
+    proxy_maps: Option<ProxyMaps>,
+    prefilter: Option<PrefilterMap>,
+    gateway_addresses: Option<GatewayAddressMap>,
 }
 
 /// A plan to replace some maps with larger maps, returned by [`Datapath::plan_growth`].
@@ -281,13 +287,15 @@ impl Datapath {
             object,
             pins,
             maps,
-            events,
-            sockets,
-            usage: Some(usage),
-            backend_health,
-            proxy_maps,
-            prefilter,
-            gateway_addresses,
+            unclaimed: UnclaimedMaps {
+                events,
+                sockets,
+                usage: Some(usage),
+                backend_health,
+                proxy_maps,
+                prefilter,
+                gateway_addresses,
+            },
             kernel,
             attachment,
             options,
@@ -906,38 +914,38 @@ impl Datapath {
     /// Takes the reader of connected sockets, so that another task can own it. Returns `None` after
     /// the first call.
     pub fn take_sockets(&mut self) -> Option<ConnectedSockets> {
-        self.sockets.take()
+        self.unclaimed.sockets.take()
     }
 
     /// Takes the reader of datapath events, so that another task can own it. Returns `None` after
     /// the first call.
     pub fn take_events(&mut self) -> Option<Events> {
-        self.events.take()
+        self.unclaimed.events.take()
     }
 
     /// Takes the reader of map usage, which another task may own. `None` after the first call.
     pub fn take_usage(&mut self) -> Option<MapUsage> {
-        self.usage.take()
+        self.unclaimed.usage.take()
     }
 
     /// Takes the maps about the health of backends, which another task may own. `None` after the first call.
     pub fn take_backend_health(&mut self) -> Option<BackendHealth> {
-        self.backend_health.take()
+        self.unclaimed.backend_health.take()
     }
 
     /// Takes the maps that the proxy writes. `None` after the first call.
     pub fn take_proxy_maps(&mut self) -> Option<ProxyMaps> {
-        self.proxy_maps.take()
+        self.unclaimed.proxy_maps.take()
     }
 
     /// Takes the map of the prefilter, which another task may own. `None` after the first call.
     pub fn take_prefilter(&mut self) -> Option<PrefilterMap> {
-        self.prefilter.take()
+        self.unclaimed.prefilter.take()
     }
 
     /// Takes the map of the Gateways' addresses, which another task may own. `None` after the first call.
     pub fn take_gateway_addresses(&mut self) -> Option<GatewayAddressMap> {
-        self.gateway_addresses.take()
+        self.unclaimed.gateway_addresses.take()
     }
 
     /// Number of instructions that the verifier processed for each loaded program. Its limit is a million.
