@@ -108,6 +108,13 @@ pub struct Publication {
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
     gateways: Arc<Plan>,
     stored: StoredRecords,
+    pending: PendingWork,
+    /// The items, such as pods and services, that could not be published, with the reasons.
+    problems: BTreeMap<Subject, Vec<String>>,
+}
+
+/// The work that remains to bring the store up to date.
+struct PendingWork {
     /// Whether all records must be compared with the store.
     compares_all: bool,
     /// The published items, such as pods and services, whose records may differ from the store.
@@ -117,8 +124,6 @@ pub struct Publication {
     /// Store keys that may have to be deleted, because they belong to earlier versions of published
     /// items or were written by another program.
     earlier_keys: BTreeSet<String>,
-    /// The items, such as pods and services, that could not be published, with the reasons.
-    problems: BTreeMap<Subject, Vec<String>>,
 }
 
 impl Publication {
@@ -144,10 +149,12 @@ impl Publication {
             slice_keys: BTreeMap::new(),
             gateways: Arc::default(),
             stored: StoredRecords::new(hashes),
-            compares_all: true,
-            affected: BTreeSet::new(),
-            waiting_pods: BTreeSet::new(),
-            earlier_keys: BTreeSet::new(),
+            pending: PendingWork {
+                compares_all: true,
+                affected: BTreeSet::new(),
+                waiting_pods: BTreeSet::new(),
+                earlier_keys: BTreeSet::new(),
+            },
             problems: BTreeMap::new(),
         }
     }
@@ -159,11 +166,11 @@ impl Publication {
     /// Adds an identity that has a record in the store.
     pub fn insert_identity(&mut self, number: NumericIdentity, labels: Labels) {
         self.identities.insert(number, labels);
-        self.affected.insert(Subject::Identity(number));
+        self.pending.affected.insert(Subject::Identity(number));
 
         // Retry the waiting pods, because a pod that exceeded the identity budget of its namespace
         // may be able to use this identity.
-        self.affected.append(&mut self.waiting_pods);
+        self.pending.affected.append(&mut self.pending.waiting_pods);
     }
 
     /// Continues the allocation of identities where an earlier publisher was. Insert the existing identities first.
@@ -193,29 +200,30 @@ impl Publication {
         if let Some(value) = value {
             // The next reconciliation deletes this public key record unless its node exists.
             self.stored.insert(key, value);
-            self.earlier_keys.insert(key.to_owned());
+            self.pending.earlier_keys.insert(key.to_owned());
         }
-        self.affected.insert(Subject::Node(node));
+        self.pending.affected.insert(Subject::Node(node));
         true
     }
 
     /// Replaces the known content of the store.
     pub fn replace_stored<'a>(&mut self, records: impl Iterator<Item = (&'a str, &'a [u8])>) {
         let (is_different, unknown) = self.stored.replace(records);
-        self.earlier_keys.extend(unknown);
-        self.compares_all |= is_different;
+        self.pending.earlier_keys.extend(unknown);
+        self.pending.compares_all |= is_different;
     }
 
     /// Makes the next reconciliation compare all records with the store, not just the changed
     /// records.
     pub fn compare_all(&mut self) {
-        self.compares_all = true;
+        self.pending.compares_all = true;
     }
 
     pub fn set_cilium_peers(&mut self, cilium: CiliumPeers) {
         if cilium != self.cilium {
-            self.compares_all |= cilium.exist != self.cilium.exist;
-            self.affected
+            self.pending.compares_all |= cilium.exist != self.cilium.exist;
+            self.pending
+                .affected
                 .extend(self.objects.services.keys().cloned().map(Subject::Service));
             self.cilium = cilium;
         }
@@ -228,9 +236,10 @@ impl Publication {
                 .records
                 .iter()
                 .filter(|(key, value)| old_plan.records.get(*key) != Some(value));
-            self.affected
+            self.pending
+                .affected
                 .extend(changed.map(|(key, _)| Subject::Routing(key.clone())));
-            self.earlier_keys.extend(
+            self.pending.earlier_keys.extend(
                 old_plan
                     .records
                     .keys()
@@ -244,12 +253,13 @@ impl Publication {
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
         let protected = ProtectedRecords::of(&objects);
         if allocations != self.allocations {
-            self.earlier_keys
+            self.pending
+                .earlier_keys
                 .extend(allocation_records(&self.allocations).map(|(key, _)| key));
-            self.compares_all = true;
+            self.pending.compares_all = true;
         }
         let service_cidrs = |objects| service_cidrs(&self.facts.cidrs, Some(objects));
-        self.compares_all |=
+        self.pending.compares_all |=
             protected != self.protected || service_cidrs(&objects) != service_cidrs(&self.objects);
         self.protected = protected;
         self.allocations = allocations;
@@ -266,12 +276,15 @@ impl Publication {
                 self.update_pod(&old_objects, name);
             }
             if let Subject::Service(name) = &subject {
-                self.earlier_keys
+                self.pending
+                    .earlier_keys
                     .extend(self.slice_keys.remove(name).unwrap_or_default());
             }
-            self.earlier_keys.extend(self.keys(&subject, &old_objects));
-            if !self.compares_all {
-                self.affected.insert(subject);
+            self.pending
+                .earlier_keys
+                .extend(self.keys(&subject, &old_objects));
+            if !self.pending.compares_all {
+                self.pending.affected.insert(subject);
             }
         }
     }
@@ -317,8 +330,8 @@ impl Publication {
                 .iter()
                 .flat_map(|(number, _)| self.identity_keys(number))
                 .collect();
-            self.earlier_keys.extend(keys);
-            self.compares_all = true;
+            self.pending.earlier_keys.extend(keys);
+            self.pending.compares_all = true;
         }
     }
 
@@ -349,7 +362,7 @@ impl Publication {
             .filter(has_new_label)
             .map(|pod| Subject::Pod(pod.name.clone()));
         let pods: Vec<_> = pods.collect();
-        self.affected.extend(pods);
+        self.pending.affected.extend(pods);
         self.policy_labels.extend(new_labels);
     }
 
@@ -400,7 +413,8 @@ impl Publication {
                 .addresses
                 .get(address)
                 .filter(|other| other.name != *name);
-            self.affected
+            self.pending
+                .affected
                 .extend(others.map(|other| Subject::Pod(other.name.clone())));
         }
     }
@@ -532,16 +546,16 @@ impl Publication {
         if !self.protected.everything {
             for number in self.identities.release_unused(now) {
                 self.saved_cursor = Some(self.identities.cursor());
-                self.affected.insert(Subject::IdentityCursor);
+                self.pending.affected.insert(Subject::IdentityCursor);
 
                 let keys = self.identity_keys(number);
-                self.earlier_keys.extend(keys);
+                self.pending.earlier_keys.extend(keys);
             }
         }
 
         self.stored.start_pass();
-        let compares_all = std::mem::take(&mut self.compares_all);
-        let affected = std::mem::take(&mut self.affected);
+        let compares_all = std::mem::take(&mut self.pending.compares_all);
+        let affected = std::mem::take(&mut self.pending.affected);
         let subjects: Box<dyn Iterator<Item = Subject> + Send> = if compares_all {
             self.problems.clear();
             Box::new(self.subjects())
@@ -576,9 +590,9 @@ impl Publication {
     /// Returns the keys of records that are no longer needed. Records that are protected from
     /// deletion stay candidates, because all records are compared when the protection ends.
     fn stale_keys(&mut self) -> Vec<String> {
-        let mut stale = std::mem::take(&mut self.earlier_keys);
+        let mut stale = std::mem::take(&mut self.pending.earlier_keys);
         stale.retain(|key| !self.stored.is_confirmed(key));
-        (self.earlier_keys, stale) = stale
+        (self.pending.earlier_keys, stale) = stale
             .into_iter()
             .partition(|key| self.protected.contains(key));
         stale
@@ -646,7 +660,7 @@ impl Publication {
         }
         // The isolating record is protected from deletion for now, and is deleted once the policy
         // is gone.
-        self.earlier_keys.insert(key.clone());
+        self.pending.earlier_keys.insert(key.clone());
         let value = policy.encode();
         self.stored.insert(&key, &value);
         Some((key, value))
@@ -684,7 +698,8 @@ impl Publication {
                 .filter(|key| prefix.contains(key.as_bytes()))
                 .cloned()
                 .collect();
-            self.earlier_keys
+            self.pending
+                .earlier_keys
                 .extend(self.slice_keys.remove(name).unwrap_or_default());
             if !keys.is_empty() {
                 self.slice_keys.insert(name.clone(), keys);
@@ -705,9 +720,9 @@ impl Publication {
         }
 
         if is_waiting {
-            self.waiting_pods.insert(subject.clone());
+            self.pending.waiting_pods.insert(subject.clone());
         } else {
-            self.waiting_pods.remove(&subject);
+            self.pending.waiting_pods.remove(&subject);
         }
         if problems.is_empty() {
             self.problems.remove(&subject);

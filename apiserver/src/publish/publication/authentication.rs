@@ -39,9 +39,10 @@ impl Publication {
         }
 
         if is_changed {
-            self.earlier_keys
+            self.pending
+                .earlier_keys
                 .insert(AuthenticationRules::key().to_string());
-            self.affected.insert(Subject::AuthenticationRules);
+            self.pending.affected.insert(Subject::AuthenticationRules);
         }
     }
 

@@ -32,7 +32,7 @@ impl Publication {
         let stores: BTreeMap<IpAddr, ClusterName> = stores.collect();
 
         if stores != self.peer_stores {
-            self.affected.extend(
+            self.pending.affected.extend(
                 self.objects
                     .prefilters
                     .keys()

@@ -29,7 +29,7 @@ impl Publication {
         let WantedLabels { keys } = WantedLabels::limited(wanted, WantedLabels::MAX_PUBLISHED_KEYS);
         let is_changed = keys != self.labels_for_peers;
         self.labels_for_peers = keys;
-        self.compares_all |= is_changed;
+        self.pending.compares_all |= is_changed;
         is_changed
     }
 
@@ -68,8 +68,10 @@ impl Publication {
         }
 
         if is_changed {
-            self.earlier_keys.insert(WantedLabels::key().to_string());
-            self.affected.insert(Subject::WantedLabels);
+            self.pending
+                .earlier_keys
+                .insert(WantedLabels::key().to_string());
+            self.pending.affected.insert(Subject::WantedLabels);
         }
     }
 
