@@ -139,11 +139,12 @@ pub(crate) fn start(
     if has_audit_mode {
         let audits_pods = node.settings.policies.policy_audit_mode;
         node.report.add(move |report| {
-            report.policy_audit_mode = audits_pods;
-            report.host_policy_audit_mode = !audits_pods;
+            report.audit.policy_audit_mode = audits_pods;
+            report.audit.host_policy_audit_mode = !audits_pods;
         });
-        node.report
-            .follow(audited_packets, |report, count| report.audited = count);
+        node.report.follow(audited_packets, |report, count| {
+            report.audit.audited = count;
+        });
     }
 
     Ok(Flows { recent, live })

@@ -104,8 +104,8 @@ fn start_certificate_renewal(node: &mut NodeContext<'_>, settings: &StoreSetting
     let mut certificate = CertificateState::new(files.clone());
     node.report.add(move |report| {
         if let Some((validity, ca)) = certificate.get() {
-            report.certificate = Some(validity);
-            report.used_ca = ca;
+            report.credentials.certificate = Some(validity);
+            report.credentials.used_ca = ca;
         }
     });
 
@@ -118,7 +118,7 @@ fn start_certificate_renewal(node: &mut NodeContext<'_>, settings: &StoreSetting
         // Without a service account token, the signing request reaches the apiserver in the node report.
         let (renewal, request) = CertificateRenewal::new(store, &node.settings.local.node, files);
         node.report.follow(request, |report, request| {
-            report.certificate_request = request;
+            report.credentials.certificate_request = request;
         });
         node.tasks
             .add("certificate renewal", async move { renewal.run().await });

@@ -211,9 +211,9 @@ async fn report_network(node: &mut NodeContext<'_>, netlink: &Netlink) -> anyhow
     let has_tunnels = node.settings.routing == Routing::Overlay;
 
     node.report.add(move |report| {
-        report.subnets.clone_from(&subnets);
-        report.tunnel_port = has_tunnels.then_some(ports.tunnel);
-        report.tunnel_protocol = ports.tunnel_protocol;
+        report.network.subnets.clone_from(&subnets);
+        report.network.tunnel_port = has_tunnels.then_some(ports.tunnel);
+        report.network.tunnel_protocol = ports.tunnel_protocol;
     });
     Ok(())
 }

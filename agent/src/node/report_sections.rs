@@ -48,7 +48,7 @@ mod tests {
         sections.follow(STATE.subscribe(), |report, count| {
             // This write would wait forever if the section still held the channel's lock.
             STATE.send_replace(count + 1);
-            report.audited = count;
+            report.audit.audited = count;
         });
         sections.follow(STATE.subscribe(), |report, count| {
             report.aborted_connections = count;
@@ -64,7 +64,7 @@ mod tests {
         let report = reports
             .recv_timeout(landbridge_lab::WAIT_TIMEOUT)
             .expect("the report is deadlocked");
-        assert_eq!(report.audited, 1);
+        assert_eq!(report.audit.audited, 1);
         assert_eq!(report.aborted_connections, 2);
     }
 }

@@ -207,8 +207,8 @@ fn encode_report(
     encode_crashes(encoder, report)?;
 
     let certificates = [
-        ("agent", report.certificate),
-        ("workloads", report.workload_certificate),
+        ("agent", report.credentials.certificate),
+        ("workloads", report.credentials.workload_certificate),
     ]
     .into_iter();
     let certificates = certificates
@@ -227,7 +227,7 @@ fn encode_report(
     encode_maps(encoder, report)?;
 
     let drops = || {
-        report.drops.iter().map(|drop| {
+        report.datapath.drops.iter().map(|drop| {
             let direction = drop.direction.to_uppercase();
             (
                 [("reason", drop.name.clone()), ("direction", direction)],
@@ -285,12 +285,12 @@ fn encode_peers(
     };
     let known: BTreeSet<_> = peers()
         .map(|(cluster, _)| cluster)
-        .chain(&report.synced)
+        .chain(&report.datapath.synced)
         .collect();
     let synced = known.into_iter().map(|cluster| {
         (
             label("peer", cluster),
-            ConstGauge::new(i64::from(report.synced.contains(cluster))),
+            ConstGauge::new(i64::from(report.datapath.synced.contains(cluster))),
         )
     });
     let help = "Whether all records of a connected cluster are in the BPF maps";
@@ -509,6 +509,7 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
 fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
     let maps = || {
         report
+            .datapath
             .maps
             .iter()
             .map(|map| ([("map", map.name.clone())], map))
@@ -535,7 +536,14 @@ fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt:
     let rejected = maps().map(|(labels, map)| {
         (
             labels,
-            ConstCounter::new(report.unwritten.get(&map.name).copied().unwrap_or_default()),
+            ConstCounter::new(
+                report
+                    .datapath
+                    .unwritten
+                    .get(&map.name)
+                    .copied()
+                    .unwrap_or_default(),
+            ),
         )
     });
     let help = "Entries that a full BPF map refused, and established connections that it evicted";
@@ -554,7 +562,8 @@ mod tests {
 
     use landbridge_daemon::metrics::{encoding, registry};
     use landbridge_kvstore_schema::{
-        DropCount, FailoverReport, MapUsage, NamespacedName, ObjectName, PathReport, Validity,
+        CredentialsReport, DatapathReport, DropCount, FailoverReport, MapUsage, NamespacedName,
+        ObjectName, PathReport, Validity,
     };
     use tokio::time::Instant;
 
@@ -600,7 +609,17 @@ mod tests {
             reason: "1 of 4 backends in a is healthy".to_owned(),
         };
         let report = NodeReport {
-            synced: vec![cluster("b")],
+            datapath: DatapathReport {
+                synced: vec![cluster("b")],
+                unwritten: [("policy".to_owned(), 3)].into(),
+                drops: vec![drop],
+                maps: vec![map],
+                ..DatapathReport::default()
+            },
+            credentials: CredentialsReport {
+                certificate: Some(Validity { from: 0, until: 99 }),
+                ..CredentialsReport::default()
+            },
             paths: [
                 (cluster("a"), [node("a2", false, 0)].into()),
                 (
@@ -616,11 +635,7 @@ mod tests {
             ]
             .into(),
             failovers: [(NamespacedName::new("shop", "cart").unwrap(), failover)].into(),
-            unwritten: [("policy".to_owned(), 3)].into(),
             problems: vec!["a problem".to_owned()],
-            drops: vec![drop],
-            maps: vec![map],
-            certificate: Some(Validity { from: 0, until: 99 }),
             ..NodeReport::default()
         };
         let (_status, status) = watch::channel(status);

@@ -14,7 +14,8 @@ use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, DropCount, LandbridgeRecord, NodeReport,
+    AppliedDrains, ClusterName, ConnectErrors, DatapathReport, DropCount, LandbridgeRecord,
+    NodeReport,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -143,12 +144,10 @@ impl Reporter {
             self.drains = drains;
         }
 
-        let mut report = NodeReport {
-            unwritten,
-            faults,
-            drains: self.drains.clone(),
-            ..datapath_report(&self.view.status(), stats)
-        };
+        let mut report = datapath_report(&self.view.status(), stats);
+        report.datapath.unwritten = unwritten;
+        report.datapath.faults = faults;
+        report.drains.clone_from(&self.drains);
         self.sections.fill_in(&mut report);
         self.latest.send_replace(Some(report.clone()));
 
@@ -210,15 +209,18 @@ impl Reporter {
 /// Returns a report that has only the state of the reconciler and the counters of the BPF programs.
 fn datapath_report(status: &SyncStatus, stats: DatapathStats) -> NodeReport {
     NodeReport {
+        datapath: DatapathReport {
+            applied_revision: status.applied_revision,
+            synced: status.synced_clusters.to_vec(),
+            endpoints: status.endpoints,
+            drops: stats.drops.into_iter().map(drop_count).collect(),
+            maps: stats.maps,
+            ..DatapathReport::default()
+        },
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        applied_revision: status.applied_revision,
-        synced: status.synced_clusters.to_vec(),
-        endpoints: status.endpoints,
         problems: status.problems.to_vec(),
         failovers: BTreeMap::clone(&status.failovers),
         proxy: status.proxy,
-        drops: stats.drops.into_iter().map(drop_count).collect(),
-        maps: stats.maps,
         edge: stats.edge,
         ..NodeReport::default()
     }
@@ -245,8 +247,8 @@ fn is_due(written: &NodeReport, report: &NodeReport, age: Duration, nodes: usize
 /// Returns a copy of the report in which measurements are cleared or reduced to zero and non-zero.
 fn without_measurements(report: &NodeReport) -> NodeReport {
     let mut state = report.clone();
-    state.applied_revision = 0;
-    state.audited = state.audited.min(1);
+    state.datapath.applied_revision = 0;
+    state.audit.audited = state.audit.audited.min(1);
     state.edge.accelerated = state.edge.accelerated.min(1);
 
     for path in state.paths.values_mut().flat_map(BTreeMap::values_mut) {
@@ -277,14 +279,15 @@ fn without_measurements(report: &NodeReport) -> NodeReport {
         .omitted_paths
         .values_mut()
         .for_each(|omitted| omitted.longest_round_trip_micros = 0);
-    for drop in &mut state.drops {
+    for drop in &mut state.datapath.drops {
         drop.packets = drop.packets.min(1);
         drop.bytes = 0;
     }
-    for map in &mut state.maps {
+    for map in &mut state.datapath.maps {
         map.entries = map.is_nearly_full().into();
     }
     state
+        .datapath
         .unwritten
         .values_mut()
         .for_each(|entries| *entries = 1);
@@ -333,19 +336,22 @@ mod tests {
             ..DropCount::default()
         };
         NodeReport {
-            applied_revision: 7,
+            datapath: DatapathReport {
+                applied_revision: 7,
+                drops: vec![drop],
+                maps: vec![MapUsage {
+                    name: "policy".to_owned(),
+                    entries: 5,
+                    size: 100,
+                    evicts: false,
+                }],
+                ..DatapathReport::default()
+            },
             paths: [(
                 ClusterName::new("paris").unwrap(),
                 (0..nodes).map(node).collect(),
             )]
             .into(),
-            drops: vec![drop],
-            maps: vec![MapUsage {
-                name: "policy".to_owned(),
-                entries: 5,
-                size: 100,
-                evicts: false,
-            }],
             ..NodeReport::default()
         }
     }
@@ -369,11 +375,11 @@ mod tests {
         let changes: [fn(&mut NodeReport); 7] = [
             |report| path(report).reachable = false,
             |report| path(report).round_trip_micros = 0,
-            |report| report.endpoints += 1,
+            |report| report.datapath.endpoints += 1,
             |report| report.problems.push("an object".to_owned()),
-            |report| report.drops[0].reason = 181,
-            |report| report.maps[0].entries = 95,
-            |report| report.unwritten = [("policy".to_owned(), 1)].into(),
+            |report| report.datapath.drops[0].reason = 181,
+            |report| report.datapath.maps[0].entries = 95,
+            |report| report.datapath.unwritten = [("policy".to_owned(), 1)].into(),
         ];
         for change in changes {
             let mut report = written.clone();
@@ -382,9 +388,9 @@ mod tests {
         }
         let measurements: [fn(&mut NodeReport); 4] = [
             |report| path(report).round_trip_micros += 1,
-            |report| report.applied_revision += 1,
-            |report| report.drops[0].packets += 1,
-            |report| report.maps[0].entries += 1,
+            |report| report.datapath.applied_revision += 1,
+            |report| report.datapath.drops[0].packets += 1,
+            |report| report.datapath.maps[0].entries += 1,
         ];
         for measured in measurements {
             let mut report = written.clone();

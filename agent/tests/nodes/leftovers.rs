@@ -265,7 +265,7 @@ fn connections_continue_when_map_sizes_change() {
     connection.continues();
     let fill = |name: &str| {
         let maps = report(&world, "a1")
-            .map(|report| report.maps)
+            .map(|report| report.datapath.maps)
             .unwrap_or_default();
         maps.into_iter()
             .find(|map| map.name == name)

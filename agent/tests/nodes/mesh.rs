@@ -112,9 +112,9 @@ fn traffic_continues_while_agents_and_store_are_down() {
 
     world.etcd.restart().unwrap();
     wait_until("the agent to report again", || {
-        report(&world, "a1").filter(|report| report.endpoints == 1)
+        report(&world, "a1").filter(|report| report.datapath.endpoints == 1)
     });
-    let drops = report(&world, "a1").unwrap().drops;
+    let drops = report(&world, "a1").unwrap().datapath.drops;
     assert!(
         drops
             .iter()
@@ -191,9 +191,12 @@ fn nodes_report_reachability_over_the_path_of_pod_traffic() {
     let (_one, mut two) = (world.start_agent("a1"), world.start_agent("a2"));
     until_reachable(&world, true);
     let report = report(&world, "a1").unwrap();
-    assert!(report.applied_revision > 0, "{report:?}");
+    assert!(report.datapath.applied_revision > 0, "{report:?}");
     assert!(
-        report.subnets.contains(&"172.30.1.0/24".parse().unwrap()),
+        report
+            .network
+            .subnets
+            .contains(&"172.30.1.0/24".parse().unwrap()),
         "{report:?}"
     );
 
@@ -221,7 +224,7 @@ fn a_nearly_full_connection_map_is_reported_before_it_evicts_entries() {
     let neighbour = world.add_pod(&agent, "a1p2");
     until_reached(&world, "a1p1", neighbour);
     let connections = || {
-        let maps = report(&world, "a1")?.maps;
+        let maps = report(&world, "a1")?.datapath.maps;
         maps.into_iter()
             .find(|map| map.name == "connections" && map.entries > 0)
     };
@@ -250,5 +253,5 @@ fn a_nearly_full_connection_map_is_reported_before_it_evicts_entries() {
         "{}",
         agent.process.log()
     );
-    assert_eq!(report(&world, "a1").unwrap().unwritten, [].into());
+    assert_eq!(report(&world, "a1").unwrap().datapath.unwritten, [].into());
 }

@@ -46,7 +46,10 @@ fn audit_mode_forwards_and_reports_denied_packets() {
         !client.reaches(neighbour.into()).unwrap()
     });
     let before = report(&world, "a1").unwrap();
-    assert_eq!((before.policy_audit_mode, before.audited), (false, 0));
+    assert_eq!(
+        (before.audit.policy_audit_mode, before.audit.audited),
+        (false, 0)
+    );
     let drops = monitor(&agent, "drops", &["--type", "drop", "--pod", "shop/a1p1"]);
     let flow = event(
         &drops,
@@ -78,7 +81,7 @@ fn audit_mode_forwards_and_reports_denied_packets() {
     wait_until("the report", || {
         until_reached(&world, "a1p1", neighbour);
         report(&world, "a1")
-            .filter(|report| report.policy_audit_mode && report.audited > 0)
+            .filter(|report| report.audit.policy_audit_mode && report.audit.audited > 0)
             .map(drop)
     });
     let audited = monitor(&agent, "audited", &["--verdict", "audit"]);

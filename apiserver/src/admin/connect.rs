@@ -106,7 +106,7 @@ impl AdminContext {
             lacks_flow_relay: self.config.hubble_relay_listen.is_none(),
             tunnel_port: reports
                 .values()
-                .find_map(|report| report.tunnel_port)
+                .find_map(|report| report.network.tunnel_port)
                 .unwrap_or_default()
                 .into(),
             is_cilium: false,
@@ -118,7 +118,7 @@ impl AdminContext {
                 .collect(),
             uses_geneve: reports
                 .values()
-                .any(|report| report.tunnel_protocol == TunnelProtocol::Geneve),
+                .any(|report| report.network.tunnel_protocol == TunnelProtocol::Geneve),
         })
     }
 

@@ -67,7 +67,9 @@ impl AdminContext {
         nodes: &BTreeMap<ObjectName, Node>,
     ) -> Vec<IpPrefix> {
         merged(nodes.iter().flat_map(|(name, node)| {
-            let subnets = reports.get(name).map_or(&[][..], |report| &report.subnets);
+            let subnets = reports
+                .get(name)
+                .map_or(&[][..], |report| &report.network.subnets);
             needed_addresses(node)
                 .into_iter()
                 .map(move |address| default_cidr(address, subnets))

@@ -130,7 +130,11 @@ impl AdminContext {
             .clone()
             .ok_or(AdminError::Starting)?;
         let reports = reports(&self.store, &mut Vec::new()).await?;
-        let has_ca = |node| reports.get(node).is_some_and(|report| report.used_ca == ca);
+        let has_ca = |node| {
+            reports
+                .get(node)
+                .is_some_and(|report| report.credentials.used_ca == ca)
+        };
         let agents = nodes.records.keys().filter(|node| !has_ca(node));
         let mut users: Vec<_> = agents
             .map(|node| format!("the agent of node {node}"))

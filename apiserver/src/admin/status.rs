@@ -133,8 +133,9 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
 fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {
     let apiserver = snapshot.certificates.iter().cloned();
     let reports = snapshot.reports.iter();
-    let agents =
-        reports.filter_map(|(node, report)| Some((format!("agent {node}"), report.certificate?)));
+    let agents = reports.filter_map(|(node, report)| {
+        Some((format!("agent {node}"), report.credentials.certificate?))
+    });
     let peers = snapshot.peers.iter();
     let peers = peers.filter_map(|(name, peer)| Some((format!("peer {name}"), peer.certificate?)));
 
@@ -166,7 +167,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
             .map(|cidr| cidr.to_string())
             .unwrap_or_default(),
         reporting: is_reporting,
-        endpoints: report.endpoints,
+        endpoints: report.datapath.endpoints,
         aborted_connections: report.aborted_connections,
         proxy: report.proxy.name().to_owned(),
         wireguard: report
@@ -177,12 +178,17 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
         edge: edge::status(&report.edge),
-        applied_revision: report.applied_revision,
+        applied_revision: report.datapath.applied_revision,
         ..NodeStatus::default()
     };
 
     if !without_paths {
-        status.synced_peers = report.synced.iter().map(ToString::to_string).collect();
+        status.synced_peers = report
+            .datapath
+            .synced
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         status.paths = paths(report);
         status.omitted_paths = omitted_paths(report);
         status.drops = drops(report);
@@ -222,7 +228,7 @@ fn omitted_paths(report: &NodeReport) -> Vec<OmittedPaths> {
 }
 
 fn drops(report: &NodeReport) -> Vec<DropCount> {
-    let drops = report.drops.iter().map(|drop| DropCount {
+    let drops = report.datapath.drops.iter().map(|drop| DropCount {
         reason: drop.reason.into(),
         name: drop.name.clone(),
         direction: drop.direction.clone(),

@@ -90,10 +90,11 @@ pub use encryption::{
 };
 pub use epochs::{Confirmations, Epoch, NodeEpochs, StalePeer};
 pub use health::{
-    AppliedDrains, ConnectErrors, DrainedConnections, DropCount, EdgeReport, Ejection,
-    EjectionCause, EncryptedPaths, EncryptionReport, FailoverReport, MapUsage, NodeReport,
-    PathCounts, PathFault, PathReport, ProxyState, RecentCrashes, ServiceReport, UplinkReport,
-    Validity, WireGuardKind, agent_certificate_key,
+    AppliedDrains, AuditReport, ConnectErrors, CredentialsReport, DatapathReport,
+    DrainedConnections, DropCount, EdgeReport, Ejection, EjectionCause, EncryptedPaths,
+    EncryptionReport, FailoverReport, MapUsage, NetworkReport, NodeReport, PathCounts, PathFault,
+    PathReport, ProxyState, RecentCrashes, ServiceReport, UplinkReport, Validity, WireGuardKind,
+    agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{

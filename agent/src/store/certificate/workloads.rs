@@ -71,7 +71,7 @@ pub(crate) fn start(node: &mut NodeContext<'_>) {
 
     node.report
         .follow(keeper.state.subscribe(), |report, state| {
-            report.workload_certificate = state.validity;
+            report.credentials.workload_certificate = state.validity;
             report.problems.extend(state.problem);
         });
     node.tasks

@@ -109,7 +109,7 @@ fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     let faults: BTreeSet<_> = snapshot
         .reports
         .values()
-        .flat_map(|report| &report.faults)
+        .flat_map(|report| &report.datapath.faults)
         .collect();
     let describe =
         |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
@@ -127,6 +127,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         };
 
         if let Some(when) = report
+            .credentials
             .certificate
             .and_then(|validity| expiry(validity, snapshot.now_seconds))
         {
@@ -143,8 +144,8 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             ));
         }
 
-        if report.policy_audit_mode || report.host_policy_audit_mode {
-            let (policies, flag) = if report.policy_audit_mode {
+        if report.audit.policy_audit_mode || report.audit.host_policy_audit_mode {
+            let (policies, flag) = if report.audit.policy_audit_mode {
                 ("policies", "policy")
             } else {
                 ("host policies", "host-policy")
@@ -152,7 +153,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             problems.push(&checks::AUDIT_MODE, format!(
                 "node {node}: {policies} are in audit mode (--{flag}-audit-mode), {} violations were reported \
                  but not dropped; `clusterctl observe --verdict AUDIT` shows them",
-                report.audited
+                report.audit.audited
             ));
         }
 
@@ -168,7 +169,11 @@ fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Problems)
         entries,
         size,
         evicts,
-    } in report.maps.iter().filter(|map| map.is_nearly_full())
+    } in report
+        .datapath
+        .maps
+        .iter()
+        .filter(|map| map.is_nearly_full())
     {
         let effect = if *evicts {
             "evicts entries in use"
@@ -181,7 +186,7 @@ fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Problems)
         ));
     }
 
-    for (map, entries) in &report.unwritten {
+    for (map, entries) in &report.datapath.unwritten {
         problems.push(&checks::MAPS, format!(
             "node {node}: {entries} entries did not fit into BPF map {map} since its agent started; \
              raise --map-size {map}=… of the agent"
@@ -197,7 +202,7 @@ fn sync_problems(
     problems: &mut Problems,
 ) {
     let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
-        peer.state.summary(snapshot.now).0 == "synced" && !report.synced.contains(name)
+        peer.state.summary(snapshot.now).0 == "synced" && !report.datapath.synced.contains(name)
     };
     for (cluster, _) in snapshot
         .peers

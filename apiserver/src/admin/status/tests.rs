@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{
-    Drains, EncryptionMode, LocalBackend, MapUsage, MaxClusters, PathReport, Ramp, RecentCrashes,
+    CredentialsReport, DatapathReport, Drains, EncryptionMode, LocalBackend, MapUsage, MaxClusters,
+    PathReport, Ramp, RecentCrashes,
 };
 
 use super::*;
@@ -52,11 +53,17 @@ fn snapshot() -> StatusSnapshot {
         ..PathReport::default()
     };
     let report = NodeReport {
-        synced: vec![cluster("lyon")],
+        datapath: DatapathReport {
+            synced: vec![cluster("lyon")],
+            endpoints: 3,
+            maps: vec![policy_map(900)],
+            ..DatapathReport::default()
+        },
+        credentials: CredentialsReport {
+            certificate: Some(valid_for(200)),
+            ..CredentialsReport::default()
+        },
         paths: [(cluster("lyon"), [(name("n9"), path)].into())].into(),
-        endpoints: 3,
-        maps: vec![policy_map(900)],
-        certificate: Some(valid_for(200)),
         ..NodeReport::default()
     };
     let record = Peer {
@@ -268,7 +275,7 @@ fn each_problem_is_reported() {
         "server certificate of the apiserver expires",
     );
     only(
-        |snapshot| report(snapshot).certificate = Some(valid_for(100)),
+        |snapshot| report(snapshot).credentials.certificate = Some(valid_for(100)),
         "agent's certificate for the store expires in 100",
     );
     only(
@@ -276,21 +283,21 @@ fn each_problem_is_reported() {
         "node n1: its agent does not report",
     );
     only(
-        |snapshot| report(snapshot).faults = vec!["drill-1".to_owned()],
+        |snapshot| report(snapshot).datapath.faults = vec!["drill-1".to_owned()],
         "a drill is running",
     );
     only(
-        |snapshot| report(snapshot).policy_audit_mode = true,
+        |snapshot| report(snapshot).audit.policy_audit_mode = true,
         "node n1: policies are in audit mode",
     );
     let rejects = "BPF map policy has 901 of 1000 entries, and rejects new entries when it is full";
     only(
-        |snapshot| report(snapshot).maps = vec![policy_map(901)],
+        |snapshot| report(snapshot).datapath.maps = vec![policy_map(901)],
         rejects,
     );
     only(
         |snapshot| {
-            report(snapshot).maps = vec![MapUsage {
+            report(snapshot).datapath.maps = vec![MapUsage {
                 evicts: true,
                 ..policy_map(901)
             }];
@@ -298,7 +305,7 @@ fn each_problem_is_reported() {
         "and evicts entries in use when it is full",
     );
     only(
-        |snapshot| report(snapshot).unwritten = [("sockets".to_owned(), 3)].into(),
+        |snapshot| report(snapshot).datapath.unwritten = [("sockets".to_owned(), 3)].into(),
         "node n1: 3 entries did not fit into BPF map sockets",
     );
     only(
@@ -306,7 +313,7 @@ fn each_problem_is_reported() {
         "node n1: no room",
     );
     only(
-        |snapshot| report(snapshot).synced.clear(),
+        |snapshot| report(snapshot).datapath.synced.clear(),
         "node n1 does not have all records of cluster lyon",
     );
     only(

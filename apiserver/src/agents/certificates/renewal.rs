@@ -63,7 +63,9 @@ async fn answer(
     let Some(report) = store.get(&NodeReport::key(node).to_string()).await? else {
         return Ok(());
     };
-    let request = NodeReport::decode(&report.key, &report.value)?.certificate_request;
+    let request = NodeReport::decode(&report.key, &report.value)?
+        .credentials
+        .certificate_request;
     if request.is_empty() {
         return Ok(());
     }

@@ -10,8 +10,9 @@ use landbridge_apiserver::pki::{Certificate, CertificateFiles, KeyRequest, Pki};
 use landbridge_apiserver::store::revocation::revoke;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{
-    ClientKey, ClusterName, LandbridgeRecord, LocalPod, NamespacedName, NodeReport, ObjectName,
-    StoreEndpoints, TrustBundle, WorkloadCertificates, WorkloadRequest, WorkloadRequests,
+    ClientKey, ClusterName, CredentialsReport, LandbridgeRecord, LocalPod, NamespacedName,
+    NodeReport, ObjectName, StoreEndpoints, TrustBundle, WorkloadCertificates, WorkloadRequest,
+    WorkloadRequests,
 };
 use landbridge_lab::wait_until_async;
 
@@ -160,7 +161,10 @@ async fn an_agent_gets_the_certificate_that_its_report_requests() {
     .await;
     let request = KeyRequest::new().unwrap().request;
     let report = NodeReport {
-        certificate_request: request.clone(),
+        credentials: CredentialsReport {
+            certificate_request: request.clone(),
+            ..CredentialsReport::default()
+        },
         ..NodeReport::default()
     };
     agent
@@ -255,7 +259,10 @@ async fn a_peer_and_an_agent_follow_a_new_ca() {
         .ca_certificates;
     let ca = Certificate::from_pem(&cas[..cas.rfind("-----BEGIN").unwrap()]).unwrap();
     let report = NodeReport {
-        used_ca: ca.serial_number(),
+        credentials: CredentialsReport {
+            used_ca: ca.serial_number(),
+            ..CredentialsReport::default()
+        },
         ..NodeReport::default()
     };
     agent

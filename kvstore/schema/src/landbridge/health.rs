@@ -16,35 +16,27 @@ use crate::{
 ///
 /// The agent writes it when its state changes, and measured values such as round trips less often. It has a
 /// lease, so that the report expires when the agent stops.
+///
+/// Some sections are flattened, because older versions expect their fields at the top level of the
+/// JSON object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
     /// Version of the agent.
     pub version: String,
-    /// Revision of the cluster's own store that the node's BPF maps reflect.
-    pub applied_revision: i64,
-    /// Clusters whose records are completely in the node's BPF maps.
-    pub synced: Vec<ClusterName>,
+    #[serde(flatten)]
+    pub datapath: DatapathReport,
+    #[serde(flatten)]
+    pub network: NetworkReport,
+    #[serde(flatten)]
+    pub audit: AuditReport,
+    #[serde(flatten)]
+    pub credentials: CredentialsReport,
     /// Results of the node's health probes, by cluster and node. Probes take the same path as pod traffic.
     pub paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>>,
     /// The paths that [`NodeReport::limit_paths`] has left out, by cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
-    /// The subnets of the node's uplinks. The list is limited to a few entries.
-    #[serde(skip_serializing_if = "is_default")]
-    pub subnets: Vec<IpPrefix>,
-    /// The UDP port of the node's tunnels. `None` with direct routing, and from older agents.
-    #[serde(skip_serializing_if = "is_default")]
-    pub tunnel_port: Option<u16>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub tunnel_protocol: TunnelProtocol,
-    /// Number of pods on the node.
-    pub endpoints: u32,
-    pub drops: Vec<DropCount>,
-    pub maps: Vec<MapUsage>,
-    /// The number of entries that did not fit into a full BPF map since the agent started, by map
-    /// name. Maps with a count of zero are omitted.
-    pub unwritten: BTreeMap<String, u64>,
     /// One sentence for each record or object that the agent cannot use, limited to a few entries.
     pub problems: Vec<String>,
     /// The global services whose preferred clusters do not get all new connections from this node,
@@ -69,9 +61,6 @@ pub struct NodeReport {
     /// was gone or the backend's node was lost.
     #[serde(skip_serializing_if = "is_default")]
     pub aborted_connections: u64,
-    /// IDs of the faults that the node injects for drills.
-    #[serde(skip_serializing_if = "is_default")]
-    pub faults: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub proxy: ProxyState,
     /// Recent crashes of the node's helper programs, by name, such as `landbridge-proxy`. Programs without any are left out.
@@ -84,6 +73,46 @@ pub struct NodeReport {
     pub encryption: EncryptionReport,
     #[serde(skip_serializing_if = "is_default")]
     pub edge: EdgeReport,
+}
+
+/// The contents and counters of a node's BPF maps.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DatapathReport {
+    /// Revision of the cluster's own store that the node's BPF maps reflect.
+    pub applied_revision: i64,
+    /// Clusters whose records are completely in the node's BPF maps.
+    pub synced: Vec<ClusterName>,
+    /// Number of pods on the node.
+    pub endpoints: u32,
+    pub drops: Vec<DropCount>,
+    pub maps: Vec<MapUsage>,
+    /// The number of entries that did not fit into a full BPF map since the agent started, by map
+    /// name. Maps with a count of zero are omitted.
+    pub unwritten: BTreeMap<String, u64>,
+    /// IDs of the faults that the node injects for drills.
+    #[serde(skip_serializing_if = "is_default")]
+    pub faults: Vec<String>,
+}
+
+/// A node's subnets, and the tunnel settings on which all connected clusters must agree.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NetworkReport {
+    /// The subnets of the node's uplinks. The list is limited to a few entries.
+    #[serde(skip_serializing_if = "is_default")]
+    pub subnets: Vec<IpPrefix>,
+    /// The UDP port of the node's tunnels. `None` with direct routing, and from older agents.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tunnel_port: Option<u16>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tunnel_protocol: TunnelProtocol,
+}
+
+/// The state of policy audit mode on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AuditReport {
     /// In audit mode, traffic that policies would deny is reported but not dropped.
     pub policy_audit_mode: bool,
     /// Whether audit mode is enabled for the host firewall alone.
@@ -92,6 +121,12 @@ pub struct NodeReport {
     /// Number of policy verdicts in audit mode that would have denied traffic, since the agent started: one
     /// for each new connection, and about one a second while it continues.
     pub audited: u64,
+}
+
+/// The certificates of an agent and of the pods on its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CredentialsReport {
     /// Request to renew the agent's client certificate for the store (PKCS #10, PEM). Empty if it is not due.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub certificate_request: String,
@@ -546,7 +581,7 @@ impl NodeReport {
     }
 }
 
-/// Key of the client certificate that the agent of `node` requested last ([`NodeReport::certificate_request`]).
+/// Key of the client certificate that the agent of `node` requested last ([`CredentialsReport::certificate_request`]).
 ///
 /// The apiserver writes it (X.509, PEM). It expires after an hour.
 pub fn agent_certificate_key(node: &ObjectName) -> LandbridgeKey {

@@ -5,13 +5,14 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use landbridge_kvstore_schema::{
-    Affinity, Area, BalanceAlgorithm, ClusterName, DropCount, EncryptionMode, Entity,
-    ExternalAccess, Failover, Grantee, HostPort, Invite, LabelExpression, LabelKey, LabelOperator,
-    LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend, LocalBackendPort, LocalPod,
-    LocalPort, LocalService, NamedPort, NamespacedName, NodeReport, ObjectName, PathReport, Peer,
-    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol, RateLimits, Selector,
-    TrafficPolicy, Validity, agent_certificate_key, certificate_request_key, count_backends,
-    load_balancer_ips_key, node_port_key, service_address_key, signed_certificate_key,
+    Affinity, Area, BalanceAlgorithm, ClusterName, CredentialsReport, DatapathReport, DropCount,
+    EncryptionMode, Entity, ExternalAccess, Failover, Grantee, HostPort, Invite, LabelExpression,
+    LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend,
+    LocalBackendPort, LocalPod, LocalPort, LocalService, NamedPort, NamespacedName, NodeReport,
+    ObjectName, PathReport, Peer, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol,
+    RateLimits, Selector, TrafficPolicy, Validity, agent_certificate_key, certificate_request_key,
+    count_backends, load_balancer_ips_key, node_port_key, service_address_key,
+    signed_certificate_key,
 };
 
 fn cart() -> NamespacedName {
@@ -343,16 +344,54 @@ fn json_of_pods_peers_and_reports_is_stable() {
     };
     let paths = BTreeMap::from([(ObjectName::new("b1").unwrap(), path)]);
     let report = NodeReport {
-        synced: vec![cluster("b")],
+        datapath: DatapathReport {
+            synced: vec![cluster("b")],
+            drops: vec![DropCount {
+                reason: 133,
+                ..DropCount::default()
+            }],
+            ..DatapathReport::default()
+        },
+        credentials: CredentialsReport {
+            certificate: Some(Validity { from: 1, until: 2 }),
+            ..CredentialsReport::default()
+        },
         paths: BTreeMap::from([(cluster("b"), paths)]),
-        drops: vec![DropCount {
-            reason: 133,
-            ..DropCount::default()
-        }],
-        certificate: Some(Validity { from: 1, until: 2 }),
         ..NodeReport::default()
     };
     encoded(&report);
+}
+
+#[test]
+fn the_sections_of_a_node_report_keep_the_flat_format_of_older_versions() {
+    let flat_report = serde_json::json!({
+        "appliedRevision": 7,
+        "synced": ["b"],
+        "endpoints": 3,
+        "unwritten": {"policy": 2},
+        "faults": ["drill-1"],
+        "subnets": ["172.30.1.0/24"],
+        "tunnelPort": 6081,
+        "tunnelProtocol": "geneve",
+        "policyAuditMode": true,
+        "hostPolicyAuditMode": true,
+        "audited": 5,
+        "certificateRequest": "PEM",
+        "certificate": {"from": 1, "until": 2},
+        "workloadCertificate": {"from": 3, "until": 4},
+        "usedCa": "01",
+    });
+
+    let report = NodeReport::decode("key", flat_report.to_string().as_bytes()).unwrap();
+    let rewritten: serde_json::Value = serde_json::from_slice(&report.encode()).unwrap();
+
+    for (field, value) in flat_report.as_object().unwrap() {
+        assert_eq!(rewritten.get(field), Some(value), "{field}");
+    }
+    assert_eq!(
+        NodeReport::decode("key", b"{}").unwrap(),
+        NodeReport::default()
+    );
 }
 
 #[test]

@@ -228,7 +228,7 @@ impl Agent {
                 .map(|record| NodeReport::decode(&key, record.value()));
             if report
                 .transpose()?
-                .is_some_and(|report| report.applied_revision > 0)
+                .is_some_and(|report| report.datapath.applied_revision > 0)
             {
                 return Ok(());
             }
