@@ -4,7 +4,7 @@
 //! programs ─► root filesystem of each architecture ─► layers ─► OCI archive
 //! ```
 //!
-//! The image contains three programs and nothing else, not even a shell or a library.
+//! The image contains the Landbridge programs and nothing else, not even a shell or a library.
 
 mod archive;
 
