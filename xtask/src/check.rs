@@ -96,7 +96,7 @@ fn rust_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        if path.is_dir() && !path.ends_with("target") && !path.ends_with("node_modules") {
+        if path.is_dir() && !is_build_output(&path) {
             files.extend(rust_files(&path)?);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             files.push(path);
@@ -105,6 +105,14 @@ fn rust_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
 
     files.sort();
     Ok(files)
+}
+
+/// Whether cargo or npm has created a folder. A `target` folder that is not next to a manifest is
+/// an ordinary module.
+fn is_build_output(folder: &Path) -> bool {
+    let is_cargo_output =
+        folder.ends_with("target") && folder.with_file_name("Cargo.toml").exists();
+    is_cargo_output || folder.ends_with("node_modules")
 }
 
 /// Runs a command and shows its output.
