@@ -59,13 +59,13 @@ pub(super) fn send_until(socket: &UdpSocket, to: SocketAddr, name: &str) -> Stri
 }
 
 /// Node a1 has a service with one backend and one standby backend.
-struct Scene {
+struct ServiceWithStandby {
     mesh: Mesh,
     health: BackendHealth,
     family: usize,
 }
 
-impl Scene {
+impl ServiceWithStandby {
     fn new(stem: &str, routing: Routing) -> Self {
         let mut mesh = start(stem, 2, routing);
         Self {
@@ -163,7 +163,7 @@ fn udp_flows_leave_an_ejected_backend(stem: &str, routing: Routing) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new(stem, routing);
+    let mut setup = ServiceWithStandby::new(stem, routing);
     let clients = [
         Client::ConnectedPod,
         Client::UnconnectedPod,
@@ -172,7 +172,7 @@ fn udp_flows_leave_an_ejected_backend(stem: &str, routing: Routing) {
         Client::External,
     ];
     for family in 0..2 {
-        scene.family = family;
+        setup.family = family;
         for client in clients {
             for (first, result) in [
                 ("b1", ConnectResult::Responded),
@@ -181,14 +181,14 @@ fn udp_flows_leave_an_ejected_backend(stem: &str, routing: Routing) {
                 ("a2", ConnectResult::Refused),
             ] {
                 let case = format!("{client:?}, IP family {family}, pod {first}");
-                let mut first = scene.server(first);
+                let mut first = setup.server(first);
                 if result == ConnectResult::Refused {
                     // No process listens at this port.
                     first.set_port(first.port() % 1000 + 1);
                 }
-                scene.serve(UDP, first, scene.server("b2"), false);
+                setup.serve(UDP, first, setup.server("b2"), false);
 
-                let (host, to) = scene.way(client);
+                let (host, to) = setup.way(client);
                 let sender = thread::spawn(move || match client {
                     Client::ConnectedPod => run_client(&host, &format!("until-connected {to} b2")),
                     Client::UnconnectedPod | Client::Node => {
@@ -201,10 +201,10 @@ fn udp_flows_leave_an_ejected_backend(stem: &str, routing: Routing) {
                     }
                 });
 
-                let key = scene.wait_for(first, result, &case);
+                let key = setup.wait_for(first, result, &case);
                 assert_eq!((key.service, key.is_udp), (SERVICE, 1), "{case}");
                 assert_ne!(key.client, BackendKey::OUTSIDE, "{case}");
-                scene.set_allowances(&[(key, 0)].into());
+                setup.set_allowances(&[(key, 0)].into());
                 assert_eq!(sender.join().unwrap(), to.to_string(), "{case}");
             }
         }
@@ -229,14 +229,14 @@ fn external_clients_are_counted_and_ejected_by_their_address() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new("external", Routing::Overlay);
-    let tunnel_source = scene.mesh.a.host.node_addresses().unwrap().underlay()[0];
+    let mut setup = ServiceWithStandby::new("external", Routing::Overlay);
+    let tunnel_source = setup.mesh.a.host.node_addresses().unwrap().underlay()[0];
     let senders = [tunnel_source.into()].into();
-    scene.mesh.b.datapath.set_dsr_senders(&senders).unwrap();
+    setup.mesh.b.datapath.set_dsr_senders(&senders).unwrap();
 
     for has_dsr in [false, true] {
         let case = format!("direct server return: {has_dsr}");
-        let (wan, to) = scene.way(Client::External);
+        let (wan, to) = setup.way(Client::External);
         let connect = || {
             let stream = wan.inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT));
             stream.unwrap()
@@ -246,37 +246,37 @@ fn external_clients_are_counted_and_ejected_by_their_address() {
             connect().unwrap().read_to_string(&mut name).unwrap();
             name
         };
-        let standby = scene.server("a2");
+        let standby = setup.server("a2");
 
-        let healthy = scene.server("b1");
-        scene.serve(TCP, healthy, standby, has_dsr);
+        let healthy = setup.server("b1");
+        setup.serve(TCP, healthy, standby, has_dsr);
         assert_eq!(ask(), "b1", "{case}");
-        scene.wait_for(healthy, ConnectResult::Responded, &case);
+        setup.wait_for(healthy, ConnectResult::Responded, &case);
 
         let crashed = SocketAddr::new(healthy.ip(), 9);
-        scene.serve(TCP, crashed, standby, has_dsr);
+        setup.serve(TCP, crashed, standby, has_dsr);
         assert!(connect().is_err(), "{case}");
-        scene.wait_for(crashed, ConnectResult::Failed, &case);
+        setup.wait_for(crashed, ConnectResult::Failed, &case);
 
         // The kernel accepts connections for a listener that never reads them.
-        let (host, address) = scene.pod("b1");
+        let (host, address) = setup.pod("b1");
         let listener = host.inside(|| TcpListener::bind((address, 0)));
         let listener = listener.unwrap().unwrap();
         let hanging = listener.local_addr().unwrap();
-        scene.serve(TCP, hanging, standby, has_dsr);
+        setup.serve(TCP, hanging, standby, has_dsr);
         let mut stream = connect().unwrap();
         let client = stream.local_addr().unwrap().ip();
         stream.write_all(b"who?").unwrap();
         thread::sleep(PATIENCE);
         drop(stream);
-        let key = scene.wait_for(hanging, ConnectResult::Stalled, &case);
+        let key = setup.wait_for(hanging, ConnectResult::Stalled, &case);
         assert_eq!(
             (key.client, key.service),
             (client.into(), SERVICE),
             "{case}"
         );
 
-        scene.serve(TCP, healthy, standby, has_dsr);
+        setup.serve(TCP, healthy, standby, has_dsr);
         let other = Address::from_ipv4([203, 0, 113, 1]);
         for (ejected_for, server) in [
             (other, "b1"),
@@ -285,7 +285,7 @@ fn external_clients_are_counted_and_ejected_by_their_address() {
         ] {
             let port = healthy.port().to_be_bytes();
             let ejected = BackendKey::new(ejected_for, SERVICE, healthy.ip().into(), port);
-            scene.set_allowances(&[(ejected, 0)].into());
+            setup.set_allowances(&[(ejected, 0)].into());
             assert_eq!(ask(), server, "{case}, ejected for {ejected_for:?}");
         }
     }

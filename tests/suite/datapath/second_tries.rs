@@ -42,13 +42,13 @@ enum Client {
 }
 
 /// Node a1 has a service, which its first pod calls.
-struct Scene {
+struct ServiceWithClient {
     mesh: Mesh,
     health: BackendHealth,
     family: usize,
 }
 
-impl Scene {
+impl ServiceWithClient {
     fn new(mut mesh: Mesh) -> Self {
         Self {
             health: mesh.a.datapath.take_backend_health().unwrap(),
@@ -168,24 +168,24 @@ fn connections_end_at_a_healthy_backend(stem: &str, routing: Routing, client: Cl
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new(start(stem, 2, routing));
+    let mut setup = ServiceWithClient::new(start(stem, 2, routing));
     // A policy of another node makes this pod silent.
-    scene.mesh.b.enforce(1, Direction::Ingress, &[]);
+    setup.mesh.b.enforce(1, Direction::Ingress, &[]);
     for family in 0..2 {
-        scene.family = family;
+        setup.family = family;
         for (server, bad, result) in [
-            ("a2", scene.closed_port("b1", 9), ConnectResult::Refused),
-            ("b1", scene.closed_port("a2", 9), ConnectResult::Refused),
-            ("a2", scene.server("b2"), ConnectResult::Unanswered),
+            ("a2", setup.closed_port("b1", 9), ConnectResult::Refused),
+            ("b1", setup.closed_port("a2", 9), ConnectResult::Refused),
+            ("a2", setup.server("b2"), ConnectResult::Unanswered),
         ] {
-            scene.serve(SETTINGS, &[bad, scene.server(server)]);
-            scene.expect(client, server, bad, result);
+            setup.serve(SETTINGS, &[bad, setup.server(server)]);
+            setup.expect(client, server, bad, result);
         }
-        scene.serve(
+        setup.serve(
             SETTINGS,
-            &[scene.closed_port("b1", 9), scene.closed_port("a2", 9)],
+            &[setup.closed_port("b1", 9), setup.closed_port("a2", 9)],
         );
-        assert_eq!(scene.call(client), "ConnectionRefused");
+        assert_eq!(setup.call(client), "ConnectionRefused");
     }
 }
 
@@ -214,21 +214,21 @@ fn policies_apply_to_each_try() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new(Mesh::start("trypolicy", 2));
-    scene.mesh.a.enforce(1, Direction::Ingress, &[]);
-    let (denied, refusing) = (scene.server("a2"), scene.closed_port("b2", 9));
-    scene.serve(SETTINGS, &[refusing, denied, scene.server("b1")]);
+    let mut setup = ServiceWithClient::new(Mesh::start("trypolicy", 2));
+    setup.mesh.a.enforce(1, Direction::Ingress, &[]);
+    let (denied, refusing) = (setup.server("a2"), setup.closed_port("b2", 9));
+    setup.serve(SETTINGS, &[refusing, denied, setup.server("b1")]);
     for _ in 0..6 {
-        assert_eq!(scene.call(Client::Socket), "b1");
+        assert_eq!(setup.call(Client::Socket), "b1");
     }
     assert!(
-        scene
+        setup
             .mesh
             .a
             .packets(Reason::POLICY_DENIED, Direction::Ingress)
             >= 2
     );
-    assert_eq!(scene.count(denied, ConnectResult::Unanswered), 0);
+    assert_eq!(setup.count(denied, ConnectResult::Unanswered), 0);
 }
 
 #[test]
@@ -240,22 +240,22 @@ fn only_the_backend_that_answers_first_gets_the_connection() {
         let mesh = Mesh::start_with("tryslow", 2, Routing::Overlay, |_, options| {
             options.config.flags |= flags;
         });
-        let mut scene = Scene::new(mesh);
+        let mut setup = ServiceWithClient::new(mesh);
         let delay = Impairment {
             delay: Duration::from_millis(150),
             ..Impairment::NONE
         };
-        scene.mesh.lab.link("b").unwrap().set_both(delay).unwrap();
-        let (host, address) = scene.pod("b1");
+        setup.mesh.lab.link("b").unwrap().set_both(delay).unwrap();
+        let (host, address) = setup.pod("b1");
         let listener = host
             .inside(|| TcpListener::bind((address, 0)))
             .unwrap()
             .unwrap();
         let slow = listener.local_addr().unwrap();
-        scene.serve(SETTINGS, &[slow, scene.server("a2")]);
-        scene.expect(Client::Socket, "a2", slow, ConnectResult::Unanswered);
+        setup.serve(SETTINGS, &[slow, setup.server("a2")]);
+        setup.expect(Client::Socket, "a2", slow, ConnectResult::Unanswered);
         wait_until("the late answer to be dropped", || {
-            scene
+            setup
                 .mesh
                 .a
                 .packets(Reason::TRIED_ELSEWHERE, Direction::Ingress)
@@ -272,9 +272,9 @@ fn only_the_backend_that_answers_first_gets_the_connection() {
                 .flatten()
                 .try_for_each(|mut stream| stream.write_all(b"b1"))
         });
-        scene.mesh.a.enforce(1, Direction::Ingress, &[]);
+        setup.mesh.a.enforce(1, Direction::Ingress, &[]);
         for _ in 0..4 {
-            assert_eq!(scene.call(Client::Socket), "b1");
+            assert_eq!(setup.call(Client::Socket), "b1");
         }
     }
 }
@@ -284,24 +284,24 @@ fn a_client_gives_up_no_sooner() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new(Mesh::start("trypatience", 2));
-    scene.mesh.b.enforce(0, Direction::Ingress, &[]);
-    scene.serve(SETTINGS, &[scene.server("b1"), scene.server("b1")]);
+    let mut setup = ServiceWithClient::new(Mesh::start("trypatience", 2));
+    setup.mesh.b.enforce(0, Direction::Ingress, &[]);
+    setup.serve(SETTINGS, &[setup.server("b1"), setup.server("b1")]);
     let set = |name: &str, value| std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value);
-    scene
+    setup
         .pod("a1")
         .0
         .inside(|| set("tcp_syn_retries", "1"))
         .unwrap()
         .unwrap();
     // Since Linux 6.5.
-    let _ = scene
+    let _ = setup
         .pod("a1")
         .0
         .inside(|| set("tcp_syn_linear_timeouts", "0"))
         .unwrap();
     let begin = Instant::now();
-    assert_eq!(scene.call(Client::Socket), "TimedOut");
+    assert_eq!(setup.call(Client::Socket), "TimedOut");
     // One second, and two more after the retransmission. A slow machine only makes it longer.
     assert!(
         begin.elapsed() >= Duration::from_secs(3),
@@ -315,18 +315,18 @@ fn ejected_backends_and_those_at_their_limit_get_no_connection() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new(start("tryejected", 2, Routing::Overlay));
-    let backends = [scene.server("a2"), scene.server("b1")];
+    let mut setup = ServiceWithClient::new(start("tryejected", 2, Routing::Overlay));
+    let backends = [setup.server("a2"), setup.server("b1")];
     let [near, far] = backends.map(|at| (at.ip().into(), at.port().to_be_bytes()));
-    scene.serve(
+    setup.serve(
         ServiceSettings {
             has_limit: true,
             ..SETTINGS
         },
         &backends,
     );
-    let allow = |scene: &mut Scene, allowances: &[(BackendKey, u32)]| {
-        scene
+    let allow = |setup: &mut ServiceWithClient, allowances: &[(BackendKey, u32)]| {
+        setup
             .health
             .set_allowances(
                 &allowances.iter().copied().collect(),
@@ -334,27 +334,27 @@ fn ejected_backends_and_those_at_their_limit_get_no_connection() {
             )
             .unwrap();
     };
-    let answers = |scene: &Scene, client| {
-        let names: std::collections::BTreeSet<_> = (0..8).map(|_| scene.call(client)).collect();
+    let answers = |setup: &ServiceWithClient, client| {
+        let names: std::collections::BTreeSet<_> = (0..8).map(|_| setup.call(client)).collect();
         Vec::from_iter(names).join(" ")
     };
-    let ejected = BackendKey::new(scene.pod("a1").1.into(), SETTINGS.service, far.0, far.1);
-    allow(&mut scene, &[(ejected, 0)]);
+    let ejected = BackendKey::new(setup.pod("a1").1.into(), SETTINGS.service, far.0, far.1);
+    allow(&mut setup, &[(ejected, 0)]);
     let clients = [Client::Socket, Client::Packet, Client::Outside];
     assert_eq!(
-        clients.map(|client| answers(&scene, client)),
+        clients.map(|client| answers(&setup, client)),
         ["a2", "a2", "a2 b1"]
     );
     let [near, far] = [near, far].map(|(address, port)| BackendKey::limit(address, port));
-    allow(&mut scene, &[(near, 0), (far, 100)]);
-    assert_eq!(clients.map(|client| answers(&scene, client)), ["b1"; 3]);
-    allow(&mut scene, &[(near, 0), (far, 0)]);
+    allow(&mut setup, &[(near, 0), (far, 100)]);
+    assert_eq!(clients.map(|client| answers(&setup, client)), ["b1"; 3]);
+    allow(&mut setup, &[(near, 0), (far, 0)]);
     assert_eq!(
-        clients.map(|client| scene.call(client)),
+        clients.map(|client| setup.call(client)),
         ["ConnectionRefused"; 3]
     );
     assert_eq!(
-        scene
+        setup
             .mesh
             .a
             .packets(Reason::CONNECTION_LIMIT, Direction::Egress),
@@ -367,14 +367,14 @@ fn a_connection_lasts_until_its_backend_closes_it() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut scene = Scene::new(start("tryhalf", 2, Routing::Overlay));
-    let (host, address) = scene.pod("b1");
+    let mut setup = ServiceWithClient::new(start("tryhalf", 2, Routing::Overlay));
+    let (host, address) = setup.pod("b1");
     let listener = host
         .inside(|| TcpListener::bind((address, 0)))
         .unwrap()
         .unwrap();
     let backend = listener.local_addr().unwrap();
-    scene.serve(
+    setup.serve(
         ServiceSettings {
             has_limit: true,
             ..SETTINGS
@@ -382,29 +382,29 @@ fn a_connection_lasts_until_its_backend_closes_it() {
         &[backend],
     );
     let to = (backend.ip().into(), backend.port().to_be_bytes());
-    scene
+    setup
         .health
         .set_allowances(
             &[(BackendKey::limit(to.0, to.1), 1)].into(),
             Duration::from_mins(5),
         )
         .unwrap();
-    let client = scene
+    let client = setup
         .pod("a1")
         .0
-        .inside(|| TcpStream::connect(scene.service()))
+        .inside(|| TcpStream::connect(setup.service()))
         .unwrap()
         .unwrap();
     client.shutdown(std::net::Shutdown::Write).unwrap();
     let mut server = listener.accept().unwrap().0;
     assert_eq!(server.read(&mut [0]).unwrap(), 0);
     assert_eq!(
-        scene.health.open_connections(|_, _| true).get(&to),
+        setup.health.open_connections(|_, _| true).get(&to),
         Some(&1)
     );
-    assert_eq!(scene.call(Client::Packet), "ConnectionRefused");
+    assert_eq!(setup.call(Client::Packet), "ConnectionRefused");
     drop(server);
     wait_until("the connection to end", || {
-        !scene.health.open_connections(|_, _| true).contains_key(&to)
+        !setup.health.open_connections(|_, _| true).contains_key(&to)
     });
 }

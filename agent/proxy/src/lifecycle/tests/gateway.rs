@@ -26,7 +26,7 @@ const GATEWAY: &str = "10.1.0.9:80";
 const MAX_REQUESTS: u32 = 8;
 
 /// A Gateway with one listener, whose rules all lead to one service with these backends.
-struct Scene<'a> {
+struct GatewaySetup<'a> {
     protocol: &'a str,
     /// Each rule gets the backend.
     rules: Value,
@@ -40,7 +40,7 @@ fn prefix(path: &str) -> Value {
     json!({"matches": [{"path": {"type": "PathPrefix", "value": path}}]})
 }
 
-impl<'a> Scene<'a> {
+impl<'a> GatewaySetup<'a> {
     fn http(backends: &'a [Listener]) -> Self {
         Self {
             protocol: "http",
@@ -103,9 +103,9 @@ impl<'a> Scene<'a> {
 
 /// Returns a node with a Gateway whose only listener has this protocol.
 pub(super) fn node_with_listener(protocol: &str, backends: &[Listener]) -> Node {
-    let scene = Scene {
+    let scene = GatewaySetup {
         protocol,
-        ..Scene::http(backends)
+        ..GatewaySetup::http(backends)
     };
     scene.start()
 }
@@ -136,7 +136,7 @@ async fn a_client_at_its_request_limit_locks_out_only_itself() {
         (ipv4, "GET /stream"),
         (ipv4, "GET /|Connection: Upgrade|Upgrade: websocket"),
     ] {
-        let node = Scene::http(&[Web::default().listener()]).start();
+        let node = GatewaySetup::http(&[Web::default().listener()]).start();
         let mut waiting = Vec::new();
         for _ in 0..MAX_REQUESTS {
             let mut client = connect(&node, greedy);
@@ -157,7 +157,7 @@ async fn a_client_at_its_request_limit_locks_out_only_itself() {
 #[tokio::test(start_paused = true)]
 async fn results_and_ejections_belong_to_the_external_client() {
     let web = Web::default().listener();
-    let node = Scene::http(&[web.clone(), web]).start();
+    let node = GatewaySetup::http(&[web.clone(), web]).start();
     let first_client: IpAddr = "192.0.2.1".parse().unwrap();
     let second_client: IpAddr = "192.0.2.2".parse().unwrap();
 
@@ -221,9 +221,9 @@ async fn a_path_is_changed_only_if_a_backend_could_read_it_as_that_of_another_ru
         (&rewriting, "/..%2Fother", None),
     ] {
         let backends = [Web::default().listener()];
-        let scene = Scene {
+        let scene = GatewaySetup {
             rules: rules.clone(),
-            ..Scene::http(&backends)
+            ..GatewaySetup::http(&backends)
         };
         let node = scene.start();
 
@@ -239,7 +239,7 @@ async fn a_path_is_changed_only_if_a_backend_could_read_it_as_that_of_another_ru
 
 #[tokio::test(start_paused = true)]
 async fn any_upgrade_passes_unless_it_would_carry_requests_past_the_routes() {
-    let node = Scene::http(&[Web::default().listener()]).start();
+    let node = GatewaySetup::http(&[Web::default().listener()]).start();
 
     for (protocol, status) in [
         ("SPDY/3.1", 101),
@@ -256,7 +256,7 @@ async fn any_upgrade_passes_unless_it_would_carry_requests_past_the_routes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_response_without_a_length_tells_an_http_1_0_client_that_the_connection_closes() {
-    let node = Scene::http(&[Web::default().listener()]).start();
+    let node = GatewaySetup::http(&[Web::default().listener()]).start();
     let mut client = connect(&node, "192.0.2.1");
 
     client
@@ -272,9 +272,9 @@ async fn a_response_without_a_length_tells_an_http_1_0_client_that_the_connectio
 #[tokio::test(start_paused = true)]
 async fn an_http_1_0_request_without_a_host_reaches_the_backend() {
     let backends = [Web::http2(10).listener()];
-    let scene = Scene {
+    let scene = GatewaySetup {
         has_http2_backend: true,
-        ..Scene::http(&backends)
+        ..GatewaySetup::http(&backends)
     };
     let node = scene.start();
     let mut client = connect(&node, "192.0.2.1");
@@ -290,9 +290,9 @@ async fn an_http_1_0_request_without_a_host_reaches_the_backend() {
 #[tokio::test(start_paused = true)]
 async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
     let backends = [Listener::Refuses, Listener::Silent, echo()];
-    let scene = Scene {
+    let scene = GatewaySetup {
         protocol: "tcp",
-        ..Scene::http(&backends)
+        ..GatewaySetup::http(&backends)
     };
     let node = scene.start();
 
@@ -312,9 +312,9 @@ async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_take_all_connections_of_a_tcp_route() {
     let backends = [echo()];
-    let scene = Scene {
+    let scene = GatewaySetup {
         protocol: "tcp",
-        ..Scene::http(&backends)
+        ..GatewaySetup::http(&backends)
     };
     let node = scene.start();
 
@@ -383,13 +383,13 @@ async fn a_self_signed_backend_works_if_it_is_trusted_and_otherwise_shows_the_re
         ),
     ] {
         let backends = [server];
-        let scene = Scene {
+        let scene = GatewaySetup {
             trusted: Some(if is_trusted {
                 certificate
             } else {
                 other_certificate.clone()
             }),
-            ..Scene::http(&backends)
+            ..GatewaySetup::http(&backends)
         };
         let node = scene.start();
 
@@ -435,10 +435,10 @@ fn with_tls_backend<F: Future<Output = ()> + Send + 'static>(
         });
     }))];
 
-    let scene = Scene {
+    let scene = GatewaySetup {
         trusted: Some(own.cert.pem()),
         has_http2_backend,
-        ..Scene::http(&backends)
+        ..GatewaySetup::http(&backends)
     };
     scene.start()
 }
