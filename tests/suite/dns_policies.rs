@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use std::{fs, thread};
 
-use landbridge_demo::Mesh;
 use landbridge_demo::layer7::start_successor;
 use landbridge_demo::names::{ADS, API, Servers, bucket, policy, query, resolve};
 use landbridge_lab::requirement::{Requirement, hubble, met};
-use landbridge_lab::{Host, LabName, WAIT_TIMEOUT, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use landbridge_lab::{Host, WAIT_TIMEOUT, wait_until};
+use rustix::process::Signal;
 
 use crate::hubble::has_gaps;
+use crate::scene::{Scene, start_connected_mesh};
 
 const ASKED: [&str; 4] = [
     "api.example.com",
@@ -23,24 +23,21 @@ const ASKED: [&str; 4] = [
 ];
 const REACHED: [&str; 2] = ["api.example.com", "*.s3.example.com"];
 
-struct Scene {
+type DnsScene = Scene<DnsFixture>;
+
+struct DnsFixture {
     _servers: Servers,
-    mesh: Mesh,
     /// Of `client-a1`.
     client: Host,
     /// The DNS server on another node.
     server: IpAddr,
 }
 
-impl Scene {
+impl DnsScene {
     fn start(stem: &str) -> Option<Self> {
-        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-            return None;
-        }
-        let (mesh, mut servers) = (
-            Mesh::start_connected(LabName::unique(stem).unwrap()).unwrap(),
-            Servers::default(),
-        );
+        let mesh = start_connected_mesh(stem)?;
+
+        let mut servers = Servers::default();
         for pod in mesh
             .a
             .pods()
@@ -59,16 +56,14 @@ impl Scene {
             .serve_names(&node, [169, 254, 20, 10].into())
             .unwrap();
         servers.serve_outside(&mesh).unwrap();
-        let (client, server) = (
-            mesh.a.pod("client-a1").unwrap().host().clone(),
-            mesh.a.pod("web-a2").unwrap().address(),
-        );
-        let scene = Self {
+
+        let fixture = DnsFixture {
             _servers: servers,
-            mesh,
-            client,
-            server,
+            client: mesh.a.pod("client-a1").unwrap().host().clone(),
+            server: mesh.a.pod("web-a2").unwrap().address(),
         };
+        let scene = Self { fixture, mesh };
+
         assert_eq!(scene.ask("ads"), ADS.to_string());
         assert_eq!(
             node.find_process("landbridge-proxy"),
@@ -90,6 +85,7 @@ impl Scene {
     /// Returns the addresses of a name in `example.com`, or the error.
     fn ask_at(&self, server: IpAddr, name: &str, is_tcp: bool) -> String {
         match self
+            .fixture
             .client
             .inside(|| resolve(server, &format!("{name}.example.com"), is_tcp))
             .unwrap()
@@ -104,40 +100,15 @@ impl Scene {
     }
 
     fn ask(&self, name: &str) -> String {
-        self.ask_at(self.server, name, false)
+        self.ask_at(self.fixture.server, name, false)
     }
 
     fn reaches(&self, address: IpAddr, port: u16) -> bool {
-        connect(&self.client, address, port).is_some()
-    }
-
-    fn expect(&self, command: &str, text: &str) {
-        wait_until(&format!("{text:?} in the output of {command}"), || {
-            let output = self
-                .mesh
-                .clusterctl(&command.split(' ').collect::<Vec<_>>())
-                .unwrap()
-                .output()
-                .unwrap();
-            let output = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            if output.contains(text) {
-                Ok(())
-            } else {
-                Err(output)
-            }
-        });
+        connect(&self.fixture.client, address, port).is_some()
     }
 
     fn process(&self, program: &str) -> Option<u32> {
-        self.mesh.lab.host("a1").unwrap().find_process(program)
-    }
-
-    fn signal(&self, program: &str, signal: Signal) {
-        kill_process(
-            Pid::from_raw(self.process(program).unwrap().cast_signed()).unwrap(),
-            signal,
-        )
-        .unwrap();
+        self.host("a1").find_process(program)
     }
 }
 
@@ -160,7 +131,7 @@ fn echoes(mut stream: &TcpStream, patience: Duration) -> bool {
 
 #[test]
 fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
-    let Some(scene) = Scene::start("names") else {
+    let Some(scene) = DnsScene::start("names") else {
         return;
     };
     let own = scene.mesh.a.pod("client-a1").unwrap().addresses();
@@ -197,7 +168,10 @@ fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
     assert!(!scene.reaches(API[0], 22));
     assert!(connect(scene.mesh.a.pod("client-a2").unwrap().host(), API[0], 443).is_none());
     assert_eq!(
-        scene.ask_at(scene.server, "big", true).split(' ').count(),
+        scene
+            .ask_at(scene.fixture.server, "big", true)
+            .split(' ')
+            .count(),
         100
     );
     assert!(!scene.reaches(bucket(60_000), 443), "it may only ask");
@@ -239,7 +213,7 @@ fn what_users_of_cilium_have_reported_works() {
         spec: {endpointSelector: {matchLabels: {app: client}}, egress: [
           {toCIDR: [198.18.0.0/24], toPorts: [{ports: [{port: '22'}]}]},
           {toFQDNs: [{matchName: 62000.s3.example.com.}], toPorts: [{ports: [{port: '22'}]}]}]}}";
-    let Some(scene) = Scene::start("reports") else {
+    let Some(scene) = DnsScene::start("reports") else {
         return;
     };
     scene.mesh.a.apply("more.yaml", MORE).unwrap();
@@ -288,7 +262,7 @@ fn what_users_of_cilium_have_reported_works() {
         "DNS Query _sip._tcp.example.com. A",
     );
     // 25877: many queries on one TCP connection, all sent before the first answer.
-    let mut stream = connect(&scene.client, scene.server, 53).unwrap();
+    let mut stream = connect(&scene.fixture.client, scene.fixture.server, 53).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     for number in 100..300 {
         let query = query(&format!("{number}.s3.example.com"), true).unwrap();
@@ -317,7 +291,7 @@ fn hubble_shows_queries_and_names() {
     if !met(&[Requirement::Hubble]) {
         return;
     }
-    let Some(scene) = Scene::start("dnsflows") else {
+    let Some(scene) = DnsScene::start("dnsflows") else {
         return;
     };
     scene.ask("api");
@@ -374,11 +348,11 @@ fn hubble_shows_queries_and_names() {
 
 #[test]
 fn connections_outlive_their_address_but_not_their_rule() {
-    let Some(scene) = Scene::start("endless") else {
+    let Some(scene) = DnsScene::start("endless") else {
         return;
     };
     scene.ask("api");
-    let open = connect(&scene.client, API[0], 443).unwrap();
+    let open = connect(&scene.fixture.client, API[0], 443).unwrap();
     for number in 1..=4500 {
         // Below the limit for one pod.
         thread::sleep(Duration::from_micros(300));
@@ -392,7 +366,7 @@ fn connections_outlive_their_address_but_not_their_rule() {
         );
     }
     assert!(echoes(&open, WAIT_TIMEOUT) && !scene.reaches(API[0], 443));
-    scene.ask_at(scene.server, "big", true);
+    scene.ask_at(scene.fixture.server, "big", true);
     scene.apply(&ASKED, &["big.example.com"]);
     wait_until("a known address to be allowed", || {
         scene.reaches(bucket(60_000), 443)
@@ -402,10 +376,14 @@ fn connections_outlive_their_address_but_not_their_rule() {
 
 #[test]
 fn no_query_is_lost_while_agent_and_proxy_restart() {
-    let Some(mut scene) = Scene::start("handover") else {
+    let Some(mut scene) = DnsScene::start("handover") else {
         return;
     };
-    let (client, server, is_done) = (scene.client.clone(), scene.server, AtomicBool::new(false));
+    let (client, server, is_done) = (
+        scene.fixture.client.clone(),
+        scene.fixture.server,
+        AtomicBool::new(false),
+    );
     let ask = || {
         for number in (1..).take_while(|_| !is_done.load(Relaxed)) {
             let found = resolve(server, &format!("{number}.s3.example.com"), number % 8 == 0);
@@ -420,7 +398,7 @@ fn no_query_is_lost_while_agent_and_proxy_restart() {
     let _successor = thread::scope(|scope| {
         let asking = scope.spawn(|| client.inside(ask).unwrap());
         let restarts = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            scene.signal("landbridge-agent", Signal::KILL);
+            scene.signal("a1", "landbridge-agent", Signal::KILL);
             let first = scene.process("landbridge-proxy").unwrap();
             let successor =
                 start_successor(&scene.mesh.lab.host("a1").unwrap(), None, &[]).unwrap();
@@ -435,7 +413,7 @@ fn no_query_is_lost_while_agent_and_proxy_restart() {
             });
             scene.mesh.a.restart_agent(0).unwrap();
             scene.expect("bpf names list a/a1 198.18.255.1", "api.example.com");
-            scene.signal("landbridge-proxy", Signal::TERM);
+            scene.signal("a1", "landbridge-proxy", Signal::TERM);
             wait_until("the agent to start one", || {
                 scene
                     .process("landbridge-proxy")
@@ -461,7 +439,7 @@ fn no_query_is_lost_while_agent_and_proxy_restart() {
 
 #[test]
 fn floods_and_a_missing_proxy_allow_nothing_more() {
-    let Some(scene) = Scene::start("noproxy") else {
+    let Some(scene) = DnsScene::start("noproxy") else {
         return;
     };
     let flood = || {
@@ -470,11 +448,13 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
             query("ads.example.com", true).unwrap(),
         );
         for len in (0..5000).map(|number| number % (query.len() + 1)) {
-            socket.send_to(&query[..len], (scene.server, 53)).unwrap();
+            socket
+                .send_to(&query[..len], (scene.fixture.server, 53))
+                .unwrap();
         }
     };
     wait_until("the limit to apply", || {
-        scene.client.inside(flood).unwrap();
+        scene.fixture.client.inside(flood).unwrap();
         scene.mesh.dropped_packets("a", 198).unwrap() > 0
     });
     assert_eq!(scene.ask("api"), API[0].to_string());
@@ -491,16 +471,20 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
         fs::read_to_string(&saved).is_ok_and(|names| names.contains("api."))
     });
     let stop_both = || {
-        ["landbridge-agent", "landbridge-proxy"].map(|program| scene.signal(program, Signal::STOP))
+        ["landbridge-agent", "landbridge-proxy"]
+            .map(|program| scene.signal("a1", program, Signal::STOP))
     };
     let hanging_proxy = scene.process("landbridge-proxy").unwrap();
     stop_both();
     assert_eq!(
-        [scene.ask("ads"), scene.ask_at(scene.server, "ads", true)],
+        [
+            scene.ask("ads"),
+            scene.ask_at(scene.fixture.server, "ads", true)
+        ],
         ["no answer"; 2]
     );
     assert!(scene.reaches(API[0], 443));
-    scene.signal("landbridge-agent", Signal::CONT);
+    scene.signal("a1", "landbridge-agent", Signal::CONT);
     scene.apply(&["*"], &REACHED);
     wait_until("the agent to replace the proxy", || {
         scene.ask("ads") == ADS.to_string()
@@ -530,13 +514,13 @@ fn floods_and_a_missing_proxy_allow_nothing_more() {
 #[test]
 fn real_resolvers_get_past_denied_search_domains() {
     const GO: &str = "package main\nimport \"net\"\nfunc main() { all, _ := net.LookupHost(\"api.example.com\"); for _, one := range all { println(one) } }";
-    let Some(scene) = Scene::start("resolvers") else {
+    let Some(scene) = DnsScene::start("resolvers") else {
         return;
     };
     let folder = tempfile::tempdir().unwrap();
     let settings = format!(
         "nameserver {}\nsearch shop.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n",
-        scene.server
+        scene.fixture.server
     );
     fs::write(folder.path().join("resolv.conf"), settings).unwrap();
     fs::write(folder.path().join("main.go"), GO).unwrap();
@@ -544,7 +528,7 @@ fn real_resolvers_get_past_denied_search_domains() {
         "getent ahostsv4 api.example.com",
         "CGO_ENABLED=0 go run main.go",
     ] {
-        let mut command = scene.client.command("unshare").unwrap();
+        let mut command = scene.fixture.client.command("unshare").unwrap();
         command.args([
             "--mount",
             "sh",

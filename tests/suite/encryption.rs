@@ -9,39 +9,34 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Flags, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use self::scene::{Scene, Settings, Traffic};
+use self::scene::{EncryptionScene, Settings, Traffic};
 
 /// "Traffic is unencrypted" among Cilium's drop reasons.
 const UNENCRYPTED: u64 = 195;
 const ENCRYPTED: &str = "the traffic is encrypted with WireGuard";
 
-impl Scene {
-    fn signal(&self, node: &str, program: &str, signal: Signal) {
-        let pid = wait_until(program, || self.host(node).find_process(program));
-        kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
-    }
-
+impl EncryptionScene {
     fn encrypt(&self, flags: &str) {
-        self.clusterctl(
+        self.assert_exit(
             format!("connect a b --timeout 2m {flags}").trim(),
             0,
             ENCRYPTED,
         );
-        self.is_secret.store(true, Relaxed);
+        self.fixture.is_secret.store(true, Relaxed);
     }
 
     /// Connects without encryption, and switches it on below open connections.
     fn switch_on(&self) -> Traffic {
-        self.clusterctl(
+        self.assert_exit(
             "connect a b --timeout 2m --encryption off",
             0,
             "the traffic is not encrypted",
         );
         let traffic = self.traffic("a2", "b2");
         traffic.assert_flows();
-        self.clusterctl(
+        self.assert_exit(
             "connect a b --timeout 2m",
             0,
             "the traffic is not encrypted",
@@ -52,8 +47,8 @@ impl Scene {
     }
 
     fn switch_off(&self, traffic: &Traffic) {
-        self.is_secret.store(false, Relaxed);
-        self.clusterctl(
+        self.fixture.is_secret.store(false, Relaxed);
+        self.assert_exit(
             "connect a b --timeout 2m --encryption off",
             0,
             "the traffic is not encrypted",
@@ -70,7 +65,7 @@ impl Scene {
         };
         let before = keys();
         for cluster in ["a", "b"] {
-            self.clusterctl(
+            self.assert_exit(
                 &format!("rotate-keys {cluster}"),
                 0,
                 "2 nodes have new keys",
@@ -120,8 +115,8 @@ impl Scene {
 
     /// The router sends datagrams as node b1 and as its pod: in its tunnel, and beside it.
     fn assert_drops_forged_packets(&self) {
-        let (pod, node) = (self.pod("a1"), self.host("a1"));
-        let (from, to) = (self.pod("b1").address(), pod.address());
+        let (pod, node) = (self.pod_on("a1"), self.host("a1"));
+        let (from, to) = (self.pod_on("b1").address(), pod.address());
         let forge = |rule: &str, target: &str| {
             format!(
                 "nft 'table ip forged {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}'
@@ -159,7 +154,7 @@ impl Scene {
     }
 
     fn disconnect(&self) {
-        self.clusterctl("disconnect a b", 0, "cluster b");
+        self.assert_exit("disconnect a b", 0, "cluster b");
         let before = self.mesh.dropped_packets("a", UNENCRYPTED).unwrap();
         wait_until("pods to send more", || {
             self.mesh.dropped_packets("a", UNENCRYPTED).unwrap() > before + 10
@@ -169,20 +164,20 @@ impl Scene {
 
 #[test]
 fn the_router_between_clusters_sees_no_payload() {
-    let Some(mut scene) = Scene::start("secret", &Settings::default()) else {
+    let Some(mut scene) = EncryptionScene::start("secret", &Settings::default()) else {
         return;
     };
     let wire = scene.capture("wan", "a");
     let traffic = scene.switch_on();
     scene.rotate_keys(&traffic);
-    scene.expect("status", 0, "synced WireGuard (");
-    scene.expect("peers", 0, "ms WireGuard (");
-    scene.expect(
+    scene.expect_exit("status", 0, "synced WireGuard (");
+    scene.expect_exit("peers", 0, "ms WireGuard (");
+    scene.expect_exit(
         "why a/shop/pod-a2 b/shop/pod-b2:80",
         3,
         "encrypted with WireGuard (",
     );
-    scene.expect("observe a --encrypted --last 1", 0, "shop/pod-b2");
+    scene.expect_exit("observe a --encrypted --last 1", 0, "shop/pod-b2");
     scene.assert_drops_forged_packets();
     scene.disturb(&traffic);
     scene.disconnect();
@@ -200,7 +195,7 @@ fn hubble_tells_encrypted_flows_from_plain_ones() {
     if !met(&[Requirement::Hubble]) {
         return;
     }
-    let Some(scene) = Scene::start("flags", &Settings::default()) else {
+    let Some(scene) = EncryptionScene::start("flags", &Settings::default()) else {
         return;
     };
     scene.encrypt("");
@@ -245,7 +240,7 @@ fn the_kernel_and_the_library_work_with_each_other() {
             agents: &["--wireguard=user-space"],
         },
     ];
-    let Some(mut scene) = Scene::start(
+    let Some(mut scene) = EncryptionScene::start(
         "kinds",
         &Settings {
             flags,
@@ -254,13 +249,13 @@ fn the_kernel_and_the_library_work_with_each_other() {
     ) else {
         return;
     };
-    scene.is_secret.store(true, Relaxed);
+    scene.fixture.is_secret.store(true, Relaxed);
     let wires = [scene.capture("wan", "b"), scene.capture("a2", "eth0")];
     let within = scene.traffic("a1", "a2");
     scene.encrypt("");
     let traffic = scene.traffic("a2", "b2");
     let has_module = Path::new("/sys/module/wireguard").exists();
-    scene.expect(
+    scene.expect_exit(
         "peers a",
         0,
         if has_module {
@@ -269,7 +264,7 @@ fn the_kernel_and_the_library_work_with_each_other() {
             "WireGuard (user space)"
         },
     );
-    scene.expect("peers b", 0, "WireGuard (user space)");
+    scene.expect_exit("peers b", 0, "WireGuard (user space)");
     scene.rotate_keys(&traffic);
     scene.assert_drops_forged_packets();
     scene.disturb(&traffic);
@@ -284,7 +279,7 @@ fn direct_routing_gets_a_tunnel_for_encrypted_nodes() {
         apiservers: &[],
         agents: &["--routing=direct"],
     }; 2];
-    let Some(mut scene) = Scene::start(
+    let Some(mut scene) = EncryptionScene::start(
         "direct",
         &Settings {
             flags,
@@ -298,7 +293,7 @@ fn direct_routing_gets_a_tunnel_for_encrypted_nodes() {
     let wire = scene.capture("wan", "a");
     let traffic = scene.switch_on();
     scene.disturb(&traffic);
-    scene.expect("status", 0, "synced WireGuard (");
+    scene.expect_exit("status", 0, "synced WireGuard (");
     scene.switch_off(&traffic);
     scene.encrypt("--encryption on");
     scene.disconnect();
@@ -315,7 +310,7 @@ fn geneve_replaces_vxlan_with_and_without_encryption() {
         },
         Flags::default(),
     ];
-    let Some(mut scene) = Scene::start(
+    let Some(mut scene) = EncryptionScene::start(
         "geneve",
         &Settings {
             flags,
@@ -324,7 +319,7 @@ fn geneve_replaces_vxlan_with_and_without_encryption() {
     ) else {
         return;
     };
-    scene.expect(
+    scene.expect_exit(
         "connect a b --dry-run",
         1,
         "the tunnels of cluster a use Geneve, but those of b use VXLAN",
@@ -334,14 +329,14 @@ fn geneve_replaces_vxlan_with_and_without_encryption() {
         .b
         .set_agent_env("LANDBRIDGE_AGENT_TUNNEL_PROTOCOL", "geneve");
     (0..2).for_each(|node| scene.mesh.b.restart_agent(node).unwrap());
-    scene.expect("connect a b --dry-run", 0, "can be connected");
+    scene.expect_exit("connect a b --dry-run", 0, "can be connected");
     let (wire, tunnels) = (scene.capture("wan", "a"), scene.capture("b2", "eth0"));
     let traffic = scene.switch_on();
     assert!(
         tunnels.has([0, 0, 0x65, 0x58]),
         "Geneve without options, with Ethernet inside"
     );
-    let interface = |scene: &Scene| scene.shell("a2", "ip -oneline link show lb_vxlan");
+    let interface = |scene: &EncryptionScene| scene.shell("a2", "ip -oneline link show lb_vxlan");
     let before = interface(&scene);
     scene.mesh.a.restart_agent(1).unwrap();
     traffic.assert_flows();
@@ -351,7 +346,7 @@ fn geneve_replaces_vxlan_with_and_without_encryption() {
 
 #[test]
 fn nodes_without_ipv4_encrypt() {
-    let Some(mut scene) = Scene::start(
+    let Some(mut scene) = EncryptionScene::start(
         "secret6",
         &Settings {
             has_ipv4: false,
@@ -364,7 +359,7 @@ fn nodes_without_ipv4_encrypt() {
     let traffic = scene.switch_on();
     scene.rotate_keys(&traffic);
     scene.disturb(&traffic);
-    scene.expect("status", 0, "synced WireGuard (");
+    scene.expect_exit("status", 0, "synced WireGuard (");
     scene.switch_off(&traffic);
     assert!(wire.assert_has_no_secret());
 }
@@ -378,7 +373,7 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
         },
         Flags::default(),
     ];
-    let Some(scene) = Scene::start(
+    let Some(scene) = EncryptionScene::start(
         "keys",
         &Settings {
             flags,
@@ -401,12 +396,12 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
     };
     wait_for_a_new_key();
     scene.signal("b2", "landbridge-agent", Signal::STOP);
-    scene.expect(
+    scene.expect_exit(
         "status a",
         3,
         "nodes a1, a2: the next WireGuard key waits for b/b2",
     );
-    scene.clusterctl(
+    scene.assert_exit(
         "rotate-keys a --timeout 1s",
         4,
         "a1, a2 will follow when b/b2 have learned the keys",
@@ -438,7 +433,7 @@ fn a_key_waits_for_nodes_that_cannot_learn_it() {
 
 #[test]
 fn a_switch_looks_at_the_paths_and_agents_of_now() {
-    let Some(scene) = Scene::start("switch", &Settings::default()) else {
+    let Some(scene) = EncryptionScene::start("switch", &Settings::default()) else {
         return;
     };
     scene.encrypt("");
@@ -447,13 +442,13 @@ fn a_switch_looks_at_the_paths_and_agents_of_now() {
         "wan",
         "nft 'table inet f { chain f { type filter hook forward priority 0; udp dport 51871 drop; }; }'",
     );
-    scene.expect("status a", 3, "cannot reach");
-    scene.clusterctl("connect a b --timeout 1s", 1, "allow UDP port 51871");
+    scene.expect_exit("status a", 3, "cannot reach");
+    scene.assert_exit("connect a b --timeout 1s", 1, "allow UDP port 51871");
     scene.switch_off(&traffic);
 
     scene.shell("wan", "nft delete table inet f");
     scene.signal("b2", "landbridge-agent", Signal::KILL);
-    scene.clusterctl(
+    scene.assert_exit(
         "connect a b --encryption on",
         1,
         "node b2 has traffic with cluster a, but its agent does not report",
@@ -462,7 +457,7 @@ fn a_switch_looks_at_the_paths_and_agents_of_now() {
 }
 
 /// Rules for the router. Only public addresses pass between the clusters.
-fn nat(scene: &Scene, destinations: &str, sources: &str) {
+fn nat(scene: &EncryptionScene, destinations: &str, sources: &str) {
     scene.shell("wan", &format!("nft -f - <<END
         table inet nat {{
             chain early {{ type filter hook prerouting priority raw; ip daddr 172.30.0.0/16 drop; ip6 daddr fd30::/16 meta l4proto udp drop; }}
@@ -495,7 +490,7 @@ fn nodes_in_two_clouds_meet_at_their_public_addresses() {
             String::new(),
         ],
     };
-    let Some(scene) = Scene::start(
+    let Some(scene) = EncryptionScene::start(
         "clouds",
         &Settings {
             flags: PUBLIC_STORES,
@@ -520,7 +515,7 @@ fn nodes_in_two_clouds_meet_at_their_public_addresses() {
             .concat(),
     );
     let wire = scene.capture("wan", "b");
-    scene.clusterctl(
+    scene.assert_exit(
         "connect a b --encryption off --timeout 10s",
         1,
         "across NAT, only --encryption on works",
@@ -528,14 +523,14 @@ fn nodes_in_two_clouds_meet_at_their_public_addresses() {
     scene.encrypt("");
     let traffic = scene.traffic("a2", "b2");
     scene.rotate_keys(&traffic);
-    scene.expect("status", 0, "synced WireGuard (");
-    scene.expect(
+    scene.expect_exit("status", 0, "synced WireGuard (");
+    scene.expect_exit(
         "why a/shop/pod-a2 203.0.113.22:80",
         0,
         "outside of the mesh",
     );
     assert!(!wire.assert_has_no_secret());
-    scene.clusterctl(
+    scene.assert_exit(
         "connect a b --encryption off",
         1,
         "the encryption between a and b is as before",
@@ -556,7 +551,7 @@ fn a_cluster_in_a_basement_calls_one_that_can_be_reached() {
             },
         ]
     };
-    let Some(mut scene) = Scene::start(
+    let Some(mut scene) = EncryptionScene::start(
         "basement",
         &Settings {
             flags: PUBLIC_STORES,
@@ -569,7 +564,7 @@ fn a_cluster_in_a_basement_calls_one_that_can_be_reached() {
     let stores = "ip daddr 203.0.113.21 tcp dport 2379 dnat ip to 172.30.2.1; ip daddr 203.0.113.11 tcp dport 2379 dnat ip to 172.30.1.1;";
     let outward = "ip saddr 172.30.2.0/24 snat ip to 203.0.113.21 random; ip saddr 172.30.1.1 snat ip to 203.0.113.11; ip saddr 172.30.1.2 snat ip to 203.0.113.12;";
     nat(&scene, stores, outward);
-    scene.clusterctl(
+    scene.assert_exit(
         "connect a b --timeout 10s",
         1,
         "node b2 gets no WireGuard handshake from a1 at 172.30.1.1:51871 or 203.0.113.11:51871",
@@ -586,6 +581,6 @@ fn a_cluster_in_a_basement_calls_one_that_can_be_reached() {
     assert_eq!(scene.failovers(), failovers);
     scene.disturb(&traffic[0]);
     traffic[1].assert_flows();
-    scene.expect("status", 0, "synced WireGuard (");
+    scene.expect_exit("status", 0, "synced WireGuard (");
     assert!(!wire.assert_has_no_secret());
 }

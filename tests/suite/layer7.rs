@@ -17,35 +17,38 @@ use landbridge_demo::Mesh;
 use landbridge_demo::layer7::{Client, mirror, policy, policy_with};
 use landbridge_demo::names::{API, Servers, resolve};
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Flags, Host, RunningPod, wait_until};
+use landbridge_lab::{Flags, wait_until};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::server::TcpIncoming;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::scene::Scene;
 use crate::two_clusters::start_with;
 
 /// Each pod `app: web` has a [`mirror`] there.
 const PORT: u16 = 9000;
 
-struct Scene {
+type L7Scene = Scene<L7Fixture>;
+
+#[derive(Default)]
+struct L7Fixture {
     servers: Servers,
-    mesh: Mesh,
 }
 
-impl Scene {
+impl L7Scene {
     /// Starts the clusters of the demo, and connects them with these flags.
     fn start(stem: &str, flags: Flags<'_>, connect: &str) -> Option<Self> {
         if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
             return None;
         }
         let mut scene = Self {
-            servers: Servers::default(),
+            fixture: L7Fixture::default(),
             mesh: start_with(stem, flags),
         };
         assert_eq!(
-            scene.clusterctl(&format!("connect a b{connect}")).0,
+            scene.clusterctl(&format!("connect a b{connect}")).code,
             Some(0),
             "{}",
             scene.mesh.log_tails()
@@ -65,24 +68,7 @@ impl Scene {
 
     fn serve(&mut self, pod: &str, port: u16) {
         let listener = self.listen(pod, port);
-        self.servers.accept(listener, mirror).unwrap();
-    }
-
-    fn pod(&self, name: &str) -> &RunningPod {
-        self.mesh
-            .a
-            .pod(name)
-            .or_else(|_| self.mesh.b.pod(name))
-            .unwrap()
-    }
-
-    /// A pod, or another host of the lab.
-    fn host(&self, name: &str) -> Host {
-        if name.contains('-') || name == "vault" {
-            self.pod(name).host().clone()
-        } else {
-            self.mesh.lab.host(name).unwrap()
-        }
+        self.fixture.servers.accept(listener, mirror).unwrap();
     }
 
     fn at(&self, pod: &str) -> SocketAddr {
@@ -119,44 +105,6 @@ impl Scene {
                 .unwrap();
         }
     }
-
-    /// Arguments are separated by spaces. `GET+/` stands for `GET /`.
-    fn clusterctl(&self, command: &str) -> (Option<i32>, String) {
-        let arguments: Vec<_> = command
-            .split(' ')
-            .map(|argument| argument.replace("T+/", "T /"))
-            .collect();
-        let output = self
-            .mesh
-            .clusterctl(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
-            .unwrap()
-            .output()
-            .unwrap();
-        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        (
-            output.status.code(),
-            text.split(' ')
-                .filter(|word| !word.is_empty())
-                .collect::<Vec<_>>()
-                .join(" "),
-        )
-    }
-
-    #[track_caller]
-    fn expect(&self, command: &str, text: &str) -> String {
-        wait_until(
-            &format!("{text:?} in the output of {command}"),
-            || match self.clusterctl(command).1 {
-                found if found.contains(text) => Ok(found),
-                found => Err(found),
-            },
-        )
-    }
-
-    fn metrics(&self, node: &str) -> String {
-        let mut client = self.connect(node, "127.0.0.1:9962".parse().unwrap());
-        client.ask("GET /metrics").unwrap().body
-    }
 }
 
 fn http(rules: &Value) -> Value {
@@ -165,8 +113,8 @@ fn http(rules: &Value) -> Value {
 
 /// Checks mTLS between connected clusters that another test has started, and returns them without the rule.
 pub(crate) fn mtls_works(mesh: Mesh) -> Mesh {
-    let mut scene = Scene {
-        servers: Servers::default(),
+    let mut scene = L7Scene {
+        fixture: L7Fixture::default(),
         mesh,
     };
     mtls::only_the_proxies_see_the_bytes(&mut scene);
@@ -176,7 +124,7 @@ pub(crate) fn mtls_works(mesh: Mesh) -> Mesh {
 /// For virtual machines.
 #[test]
 fn a_request_passes_both_proxies() {
-    let Some(mut scene) = Scene::start("l7guest", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("l7guest", Flags::default(), "") else {
         return;
     };
     balancing::one_connection_reaches_all_backends(&mut scene);
@@ -187,7 +135,7 @@ fn a_request_passes_both_proxies() {
 
 #[test]
 fn pods_send_only_the_requests_that_rules_allow() {
-    let Some(mut scene) = Scene::start("layer7", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("layer7", Flags::default(), "") else {
         return;
     };
     let mut from_before = scene.connect("client-a2", scene.at("web-b2"));
@@ -207,7 +155,7 @@ fn pods_send_only_the_requests_that_rules_allow() {
 }
 
 /// On one node, between nodes and between clusters, with both IP families.
-fn both_sides_decide(scene: &Scene) {
+fn both_sides_decide(scene: &L7Scene) {
     let grpc = "/grpc.health.v1.Health/Watch";
     scene.allow(
         &json!([{"method": "GET|POST", "path": "/public/.*"}, {"path": "/only-ingress"}, {"path": grpc}]),
@@ -263,7 +211,7 @@ fn both_sides_decide(scene: &Scene) {
     scene.wait_for("client-a2", scene.at("web-b2"), "GET /only-ingress", 403);
 }
 
-fn grpc_has_streams_and_a_status(scene: &Scene) {
+fn grpc_has_streams_and_a_status(scene: &L7Scene) {
     let listener = scene.listen("web-b1", PORT + 1);
     listener.set_nonblocking(true).unwrap();
     let call = async {
@@ -311,7 +259,7 @@ fn grpc_has_streams_and_a_status(scene: &Scene) {
     scene.host("client-a1").inside(run).unwrap();
 }
 
-fn users_see_the_requests(scene: &Scene) {
+fn users_see_the_requests(scene: &L7Scene) {
     let rule = "(HTTP/1.1 GET http://web/public/a), allowed by CiliumNetworkPolicy shop/web-ingress: GET|POST /public/.*";
     let flows = scene.expect(
         "observe b --protocol http --http-method get --http-path ^/public",
@@ -347,7 +295,7 @@ fn users_see_the_requests(scene: &Scene) {
         scene.status("client-a1", scene.at("web-b1"), "GET /public/");
         scene
             .clusterctl("top --requests")
-            .1
+            .text
             .contains("b/shop/web 9000 HTTP")
     });
     let why = |request: &str| {
@@ -366,10 +314,11 @@ fn users_see_the_requests(scene: &Scene) {
             "no rule allows GET /only-egress",
         ),
     ] {
-        let (found, answer) = why(request);
+        let output = why(request);
         assert!(
-            found == Some(code) && answer.contains(text),
-            "{request}: {answer}"
+            output.code == Some(code) && output.text.contains(text),
+            "{request}: {}",
+            output.text
         );
     }
     let file = scene.mesh.lab.data().join("stricter.yaml");
@@ -388,7 +337,7 @@ fn users_see_the_requests(scene: &Scene) {
     );
 }
 
-fn open_connections_follow_new_rules(scene: &Scene) {
+fn open_connections_follow_new_rules(scene: &L7Scene) {
     let [mut client, mut socket] = [(); 2].map(|()| scene.connect("client-b2", scene.at("web-b1")));
     assert_eq!(
         socket
@@ -421,13 +370,14 @@ fn open_connections_follow_new_rules(scene: &Scene) {
     becomes("GET /public/", 200);
 }
 
-fn tls_is_allowed_by_its_name(scene: &mut Scene) {
+fn tls_is_allowed_by_its_name(scene: &mut L7Scene) {
     let (dns, client) = (scene.pod("web-a2").address(), scene.host("client-a1"));
     scene
+        .fixture
         .servers
         .serve_names(&scene.host("web-a2"), dns)
         .unwrap();
-    scene.servers.serve_outside(&scene.mesh).unwrap();
+    scene.fixture.servers.serve_outside(&scene.mesh).unwrap();
     let rules = json!([
         {"toPorts": [{"ports": [{"port": "53"}], "rules": {"dns": [{"matchPattern": "*.example.com"}]}}]},
         {"toFQDNs": [{"matchName": "api.example.com"}], "toPorts": [{"ports": [{"port": "443"}], "serverNames": ["api.example.com"]}]},

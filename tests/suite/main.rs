@@ -27,6 +27,7 @@ mod layer7;
 mod monitoring;
 mod outages;
 mod proxies;
+mod scene;
 mod traffic;
 mod two_clusters;
 mod uplinks;

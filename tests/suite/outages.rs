@@ -4,70 +4,51 @@ use std::io::Read as _;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, SystemTime};
 
-use landbridge_demo::{Load, Mesh, Outage, Requests};
-use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Host, Impairment, LabName, WAIT_TIMEOUT, wait_until};
+use landbridge_demo::{Load, Outage, Requests};
+use landbridge_lab::{Host, Impairment, WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
-/// A mesh, and a client in cluster a that calls the web service all the time.
-struct Scene {
+use crate::scene::{Scene, start_connected_mesh};
+
+type OutageScene = Scene<WebClient>;
+
+/// A client in cluster a that calls the web service all the time.
+struct WebClient {
     load: Load,
-    mesh: Mesh,
     web: SocketAddr,
 }
 
-impl Scene {
+impl OutageScene {
     fn start(stem: &str) -> Option<Self> {
-        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-            return None;
-        }
-        let mesh = Mesh::start_connected(LabName::unique(stem).unwrap()).unwrap();
+        let mesh = start_connected_mesh(stem)?;
         let web = mesh.web_service("a").unwrap()[0];
         let load = mesh
             .start_load(mesh.a.pod("client-a1").unwrap().host(), web)
             .unwrap();
-        let scene = Self { load, mesh, web };
+        let scene = Self {
+            fixture: WebClient { load, web },
+            mesh,
+        };
         scene.wait_until_healthy();
         Some(scene)
     }
 
     fn client(&self) -> &Host {
-        self.mesh.a.pod("client-a1").unwrap().host()
-    }
-
-    /// Returns the exit code and the output of `clusterctl`.
-    fn run(&self, command: &str) -> (i32, String) {
-        let output = self
-            .mesh
-            .clusterctl(&command.split(' ').collect::<Vec<_>>())
-            .unwrap()
-            .output()
-            .unwrap();
-        (
-            output.status.code().unwrap(),
-            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
-        )
-    }
-
-    fn expect(&self, command: &str, code: i32, text: &str) {
-        let (found, output) = self.run(command);
-        assert!(
-            found == code && output.contains(text),
-            "{command}: exit code {found}\n{output}"
-        );
+        self.pod("client-a1").host()
     }
 
     /// Returns the next 100 requests.
     fn next_requests(&self) -> Requests {
         let begin = SystemTime::now();
         let enough = |seen: &Requests| Some(seen.since(begin)).filter(|seen| seen.sent() >= 100);
-        self.load
+        self.fixture
+            .load
             .wait_until("100 requests", WAIT_TIMEOUT, enough)
             .unwrap()
     }
 
     fn wait_until_healthy(&self) {
-        self.expect("status --wait=1m", 0, "no problems found");
+        self.assert_exit("status --wait=1m", 0, "no problems found");
         let requests = self.next_requests();
         assert!(
             requests.failed() == 0 && requests.clusters().len() == 2,
@@ -97,14 +78,15 @@ impl Scene {
         let begin = SystemTime::now();
         outage.begin(&self.mesh).unwrap();
         self.wait_for_problem(code, is_shown);
-        self.expect("status a", 3, "problem");
+        self.assert_exit("status a", 3, "problem");
         let expected = (outage != Outage::DeadNode).then_some("a");
-        self.load
+        self.fixture
+            .load
             .wait_until("no more errors", WAIT_TIMEOUT, |seen| {
                 seen.time_to_settle(begin, expected, 100)
             })
             .unwrap();
-        let requests = self.load.requests().unwrap().since(begin);
+        let requests = self.fixture.load.requests().unwrap().since(begin);
         println!("{}: {requests}", outage.text());
         requests
     }
@@ -135,7 +117,7 @@ const IN_FLIGHT: usize = 2;
 
 #[test]
 fn status_agrees_with_clients_while_backends_refuse() {
-    let Some(scene) = Scene::start("refusing") else {
+    let Some(scene) = OutageScene::start("refusing") else {
         return;
     };
     let requests = scene.compare(Outage::RefusingBackends, "M0505", |status| {
@@ -147,9 +129,9 @@ fn status_agrees_with_clients_while_backends_refuse() {
         0
     );
 
-    scene.expect("drain a --service shop/web", 6, "last healthy backends");
+    scene.assert_exit("drain a --service shop/web", 6, "last healthy backends");
     // Now only the refusing backends are left.
-    scene.expect("drain a --force", 0, "");
+    scene.assert_exit("drain a --force", 0, "");
     let web = scene.wait_for_problem("M0504", |status| {
         status["serviceHealth"][0]["failed"].as_u64() > Some(0)
     });
@@ -159,7 +141,7 @@ fn status_agrees_with_clients_while_backends_refuse() {
 
 #[test]
 fn status_agrees_with_clients_in_each_outage() {
-    let Some(scene) = Scene::start("outages") else {
+    let Some(scene) = OutageScene::start("outages") else {
         return;
     };
     scene.compare(Outage::HangingBackends, "M0505", |status| {
@@ -174,7 +156,7 @@ fn status_agrees_with_clients_in_each_outage() {
         link_to_b(status)["lossy"].as_u64() > Some(0)
     });
     assert!(
-        !scene.run("status a").1.contains("--mtu"),
+        !scene.clusterctl("status a").text.contains("--mtu"),
         "the loss has nothing to do with the size"
     );
     scene.mesh.lab.link("b").unwrap().clear().unwrap();
@@ -194,28 +176,28 @@ fn status_agrees_with_clients_in_each_outage() {
 
 #[test]
 fn a_drain_succeeds_only_if_all_clients_have_left() {
-    let Some(mut scene) = Scene::start("drains") else {
+    let Some(mut scene) = OutageScene::start("drains") else {
         return;
     };
     // A third of these go to cluster b.
     let connect = |_| {
         scene
             .client()
-            .inside(|| TcpStream::connect(scene.web))
+            .inside(|| TcpStream::connect(scene.fixture.web))
             .unwrap()
             .unwrap()
     };
     let open: Vec<TcpStream> = (0..30).map(connect).collect();
-    scene.expect("disconnect a b", 6, "shop/vault");
-    scene.expect("drain b", 6, "shop/vault");
-    scene.expect(
+    scene.assert_exit("disconnect a b", 6, "shop/vault");
+    scene.assert_exit("drain b", 6, "shop/vault");
+    scene.assert_exit(
         "drain b --force --reason upgrade --wait-idle --wait-timeout 5s",
         4,
         "shop/web",
     );
     assert_eq!(scene.next_requests().clusters(), ["a"].into());
-    scene.expect("status b", 0, "upgrade");
-    scene.expect(
+    scene.assert_exit("status b", 0, "upgrade");
+    scene.assert_exit(
         "drain b --force --wait-idle --close-after 0s --close-over 1s",
         0,
         "",
@@ -229,11 +211,16 @@ fn a_drain_succeeds_only_if_all_clients_have_left() {
             .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
     };
     assert!((1..30).contains(&open.iter().filter(|stream| is_closed(stream)).count()));
-    scene.expect("undrain b", 0, "");
+    scene.assert_exit("undrain b", 0, "");
     scene.wait_until_healthy();
 
     // Each has the other as its substitute.
-    let drain = |cluster| scene.run(&format!("drain {cluster} --service shop/web")).0;
+    let drain = |cluster| {
+        scene
+            .clusterctl(&format!("drain {cluster} --service shop/web"))
+            .code
+            .unwrap()
+    };
     let codes = std::thread::scope(|scope| {
         ["a", "b"]
             .map(|name| scope.spawn(move || drain(name)))
@@ -241,7 +228,7 @@ fn a_drain_succeeds_only_if_all_clients_have_left() {
     });
     assert!(codes.contains(&6), "{codes:?}");
     for cluster in ["a", "b"] {
-        scene.expect(&format!("undrain {cluster} --service shop/web"), 0, "");
+        scene.assert_exit(&format!("undrain {cluster} --service shop/web"), 0, "");
     }
 
     wait_until("both clusters to answer", || {
@@ -253,7 +240,7 @@ fn a_drain_succeeds_only_if_all_clients_have_left() {
     )
     .unwrap();
     rustix::process::kill_process(agent, rustix::process::Signal::KILL).unwrap();
-    scene.expect(
+    scene.assert_exit(
         "drain b --service shop/web --wait --wait-timeout 3s",
         5,
         "a/a1",
@@ -276,7 +263,7 @@ fn a_drain_succeeds_only_if_all_clients_have_left() {
     scene.mesh.a.restart_agent(0).unwrap();
     // The guard refuses until cluster b reaches a again.
     wait_until("the drain to be confirmed", || {
-        scene.run("drain b --service shop/web --wait").0 == 0
+        scene.clusterctl("drain b --service shop/web --wait").code == Some(0)
     });
     assert_eq!(scene.next_requests().clusters(), ["a"].into());
 }

@@ -12,9 +12,10 @@ use std::time::Duration;
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{
-    Capture, Flags, Host, LabName, LabSpec, PodWiring, Programs, RunningPod, WAIT_TIMEOUT, frames,
-    wait_until,
+    Capture, Flags, LabName, LabSpec, PodWiring, Programs, RunningPod, WAIT_TIMEOUT, frames,
 };
+
+use crate::scene::Scene;
 
 const PUBLIC: &[u8; 8] = b"-public-";
 pub(super) const SECRET: &[u8; 8] = b"-secret-";
@@ -76,13 +77,15 @@ impl Settings<'_> {
     }
 }
 
-pub(super) struct Scene {
-    pub(super) mesh: Mesh,
+pub(super) type EncryptionScene = Scene<EncryptionFixture>;
+
+#[derive(Default)]
+pub(super) struct EncryptionFixture {
     /// Set once a command has said that the traffic is encrypted.
     pub(super) is_secret: Arc<AtomicBool>,
 }
 
-impl Scene {
+impl EncryptionScene {
     pub(super) fn start(stem: &str, settings: &Settings<'_>) -> Option<Self> {
         met(&[
             Requirement::Namespaces,
@@ -108,67 +111,13 @@ impl Scene {
             .unwrap();
             Self {
                 mesh,
-                is_secret: Arc::default(),
+                fixture: EncryptionFixture::default(),
             }
         })
     }
 
-    pub(super) fn host(&self, name: &str) -> Host {
-        self.mesh.lab.host(name).unwrap()
-    }
-
-    pub(super) fn pod(&self, node: &str) -> &RunningPod {
-        let cluster = if node.starts_with('a') {
-            &self.mesh.a
-        } else {
-            &self.mesh.b
-        };
-        cluster.pod(&format!("pod-{node}")).unwrap()
-    }
-
-    pub(super) fn shell(&self, host: &str, script: &str) -> String {
-        self.host(host).shell(script).unwrap()
-    }
-
-    fn try_clusterctl(&self, command: &str, code: i32, text: &str) -> Result<String, String> {
-        let output = self
-            .mesh
-            .clusterctl(&command.split(' ').collect::<Vec<_>>())
-            .unwrap()
-            .output()
-            .unwrap();
-        let found = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        let found = found
-            .split(' ')
-            .filter(|word| !word.is_empty())
-            .collect::<Vec<_>>()
-            .join(" ");
-        if found.contains(text) && output.status.code() == Some(code) {
-            Ok(found)
-        } else {
-            Err(found)
-        }
-    }
-
-    /// Runs a command once, and checks its exit code and a part of its output.
-    #[track_caller]
-    pub(super) fn clusterctl(&self, command: &str, code: i32, text: &str) -> String {
-        println!("clusterctl {command}");
-        match self.try_clusterctl(command, code, text) {
-            Ok(found) => found,
-            Err(found) => panic!(
-                "{command}: expected {text:?}:\n{found}\n{}",
-                self.mesh.log_tails()
-            ),
-        }
-    }
-
-    /// The same, until it is so.
-    #[track_caller]
-    pub(super) fn expect(&self, command: &str, code: i32, text: &str) -> String {
-        wait_until(&format!("{text:?} in the output of {command}"), || {
-            self.try_clusterctl(command, code, text)
-        })
+    pub(super) fn pod_on(&self, node: &str) -> &RunningPod {
+        self.pod(&format!("pod-{node}"))
     }
 
     /// How often nodes have found other nodes unreachable.
@@ -196,7 +145,7 @@ impl Scene {
 
     /// Connects the pods of two nodes with each IP family.
     pub(super) fn traffic(&self, from: &str, to: &str) -> Traffic {
-        let pods = [self.pod(from), self.pod(to)];
+        let pods = [self.pod_on(from), self.pod_on(to)];
         let bind = |pod: &RunningPod, address: IpAddr| {
             pod.host()
                 .inside(|| UdpSocket::bind((address, 0)))
@@ -221,7 +170,7 @@ impl Scene {
         }
         let (is_done, is_secret) = (
             Arc::new(AtomicBool::new(false)),
-            Arc::clone(&self.is_secret),
+            Arc::clone(&self.fixture.is_secret),
         );
         let (done, secret) = (Arc::clone(&is_done), Arc::clone(&is_secret));
         // Datagrams do not wait for an answer, so that they also leave while nothing arrives.

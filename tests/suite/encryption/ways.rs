@@ -7,7 +7,7 @@ use std::time::Duration;
 use landbridge_demo::names::query;
 use landbridge_lab::{Host, wait_until};
 
-use super::scene::{SECRET, Scene, Settings};
+use super::scene::{EncryptionScene, SECRET, Settings};
 
 const PATIENCE: Duration = Duration::from_millis(500);
 const NAMES: &str = "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: names, namespace: shop},
@@ -48,12 +48,12 @@ fn datagram(client: &Host, target: SocketAddr, server: &Host, payload: &[u8]) ->
     receiver.recv(&mut [0]).map(drop)
 }
 
-impl Scene {
+impl EncryptionScene {
     fn assert_all_ways_work(&self, after: &str) {
         let (near, far, pod) = (
-            self.pod("a2").host(),
-            self.pod("b2").host(),
-            self.pod("b2").address(),
+            self.pod_on("a2").host(),
+            self.pod_on("b2").host(),
+            self.pod_on("b2").address(),
         );
         let at = |address: &str| address.parse().unwrap();
         let name = query("a-secret-name.example.com", true).unwrap();
@@ -72,7 +72,7 @@ impl Scene {
                 datagram(near, (pod, 7000).into(), far, &SECRET.repeat(1000))
             }),
             ("the DNS proxy", &|| {
-                datagram(self.pod("a1").host(), (pod, 53).into(), far, &name)
+                datagram(self.pod_on("a1").host(), (pod, 53).into(), far, &name)
             }),
         ];
         for (way, works) in ways {
@@ -83,7 +83,7 @@ impl Scene {
 
 #[test]
 fn every_way_is_encrypted_whatever_happens_to_a_node() {
-    let Some(mut scene) = Scene::start("ways", &Settings::default()) else {
+    let Some(mut scene) = EncryptionScene::start("ways", &Settings::default()) else {
         return;
     };
     scene.mesh.a.apply("web.yaml", &service(1)).unwrap();

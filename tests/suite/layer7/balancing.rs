@@ -18,7 +18,8 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::Scene;
+use super::L7Scene;
+use crate::scene::CommandOutput;
 
 const PODS: [&str; 4] = ["web-a1", "web-a2", "web-b1", "web-b2"];
 /// Ports of the service, and of its backends.
@@ -78,11 +79,11 @@ fn echo(stream: TcpStream) -> io::Result<()> {
     io::copy(&mut &stream, &mut &stream).map(drop)
 }
 
-impl Scene {
+impl L7Scene {
     fn serve_at(&mut self, pods: &[&str], port: u16, serve: fn(TcpStream) -> io::Result<()>) {
         for pod in pods {
             let listener = self.listen(pod, port);
-            self.servers.accept(listener, serve).unwrap();
+            self.fixture.servers.accept(listener, serve).unwrap();
         }
     }
 
@@ -181,7 +182,7 @@ impl Scene {
     }
 }
 
-pub(super) fn one_connection_reaches_all_backends(scene: &mut Scene) {
+pub(super) fn one_connection_reaches_all_backends(scene: &mut L7Scene) {
     scene.start_balanced();
     let [mut client, mut client6] = service(HTTP).map(|to| scene.connect_balanced("client-a1", to));
     for (client, own) in [&mut client, &mut client6]
@@ -212,7 +213,7 @@ pub(super) fn one_connection_reaches_all_backends(scene: &mut Scene) {
 
 #[test]
 fn failing_backends_cost_no_request() {
-    let Some(mut scene) = Scene::start("l7retry", Flags::default(), " --encryption off") else {
+    let Some(mut scene) = L7Scene::start("l7retry", Flags::default(), " --encryption off") else {
         return;
     };
     // The last one refuses connections.
@@ -340,7 +341,7 @@ fn failing_backends_cost_no_request() {
 
 #[test]
 fn a_response_before_the_end_of_an_upload_arrives() {
-    let Some(mut scene) = Scene::start("l7early", Flags::default(), " --encryption off") else {
+    let Some(mut scene) = L7Scene::start("l7early", Flags::default(), " --encryption off") else {
         return;
     };
     // It closes with unread data, which resets the connection.
@@ -365,7 +366,7 @@ fn a_response_before_the_end_of_an_upload_arrives() {
 
 #[test]
 fn keep_alive_clients_leave_a_drained_and_a_dead_cluster() {
-    let Some(mut scene) = Scene::start("l7leave", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("l7leave", Flags::default(), "") else {
         return;
     };
     scene.start_balanced();
@@ -396,10 +397,10 @@ fn keep_alive_clients_leave_a_drained_and_a_dead_cluster() {
             });
         }
         let steps = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            let (code, text) = scene.clusterctl("drain b --wait-idle --force");
+            let CommandOutput { code, text } = scene.clusterctl("drain b --wait-idle --force");
             assert_eq!(code, Some(0), "{text}");
             assert!(!uses_b());
-            assert_eq!(scene.clusterctl("undrain b").0, Some(0));
+            assert_eq!(scene.clusterctl("undrain b").code, Some(0));
             wait_until("cluster b to return", uses_b);
             // Its packets are lost, and no connection ends.
             Outage::DeadCluster.begin(&scene.mesh).unwrap();
@@ -418,7 +419,7 @@ fn keep_alive_clients_leave_a_drained_and_a_dead_cluster() {
 }
 
 /// The backends of cluster b say that they do not serve. One of them then shuts down with a GOAWAY.
-fn grpc_calls_share_one_connection(scene: &Scene) {
+fn grpc_calls_share_one_connection(scene: &L7Scene) {
     let listeners = PODS.map(|pod| (pod, scene.listen(pod, GRPC)));
     let calls = async {
         let mut stops = Vec::new();
@@ -490,7 +491,7 @@ fn policies_and_other_protocols_work_as_before() {
         ("l7same", &[][..]),
         ("l7samed", &["--host-sockets-only", "--routing", "direct"]),
     ] {
-        let Some(mut scene) = Scene::start(
+        let Some(mut scene) = L7Scene::start(
             stem,
             Flags {
                 agents,

@@ -7,8 +7,9 @@ use landbridge_demo::layer7::{Client, start_successor};
 use landbridge_lab::{Flags, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::Scene;
+use super::L7Scene;
 use super::gateway::gateway;
+use crate::scene::CommandOutput;
 
 const AGENT: &str = "landbridge-agent";
 const PROXY: &str = "landbridge-proxy";
@@ -25,14 +26,7 @@ fn send_signal(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
 }
 
-impl Scene {
-    pub(super) fn pid_of(&self, node: &str, program: &str) -> u32 {
-        let host = self.host(node);
-        wait_until(&format!("{program} on {node}"), || {
-            host.find_process(program)
-        })
-    }
-
+impl L7Scene {
     fn wait_for_exit(&self, node: &str, pid: u32) {
         let host = self.host(node);
         wait_until(&format!("process {pid} to end"), || {
@@ -88,7 +82,7 @@ impl Scene {
     #[track_caller]
     pub(super) fn wait_until_status_lacks(&self, text: &str) {
         wait_until(&format!("status without {text:?}"), || {
-            let (code, output) = self.clusterctl("status a");
+            let CommandOutput { code, text: output } = self.clusterctl("status a");
             let has_responded = matches!(code, Some(0 | 3));
             if has_responded && !output.contains(text) {
                 Ok(())
@@ -105,7 +99,7 @@ fn status_counts_crashes_but_not_upgrades_and_clean_stops() {
         agents: &["--wireguard=user-space"],
         ..Flags::default()
     };
-    let Some(mut scene) = Scene::start("crashes", flags, "") else {
+    let Some(mut scene) = L7Scene::start("crashes", flags, "") else {
         return;
     };
     scene.open_gateway(&[]);
@@ -165,7 +159,7 @@ fn an_agent_replaces_hanging_programs_that_it_has_not_started() {
         agents: &["--wireguard=user-space"],
         ..Flags::default()
     };
-    let Some(mut scene) = Scene::start("hangs", flags, "") else {
+    let Some(mut scene) = L7Scene::start("hangs", flags, "") else {
         return;
     };
     scene.open_gateway(&[]);
@@ -184,7 +178,7 @@ fn an_agent_replaces_hanging_programs_that_it_has_not_started() {
 
 #[test]
 fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
-    let Some(mut scene) = Scene::start("gwdead", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("gwdead", Flags::default(), "") else {
         return;
     };
     scene.open_gateway(&[]);

@@ -15,7 +15,7 @@ use landbridge_lab::{Flags, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use serde_json::{Value, json};
 
-use super::{PORT, Scene, http};
+use super::{L7Scene, PORT, http};
 
 /// A client outside of the mesh.
 const OUTSIDE: &str = "wan";
@@ -44,7 +44,7 @@ fn route(kind: &str, listener: &str, mut rule: Value) -> String {
     )
 }
 
-impl Scene {
+impl L7Scene {
     /// Declares a Gateway in cluster a, with a route from port 80 to the global service `mirror`, and waits for it.
     pub(super) fn open_gateway(&self, more_listeners: &[Value]) {
         let ports = ["TCP", "UDP"].map(
@@ -102,7 +102,7 @@ impl Scene {
     }
 }
 
-pub(super) fn requests_reach_both_clusters(scene: &Scene) {
+pub(super) fn requests_reach_both_clusters(scene: &L7Scene) {
     scene.open_gateway(&[]);
 
     // The addresses of a new Gateway move until all nodes serve it, which resets external connections. So an exchange is repeated
@@ -162,7 +162,7 @@ pub(super) fn requests_reach_both_clusters(scene: &Scene) {
 
 #[test]
 fn policies_see_the_identity_of_a_gateway() {
-    let Some(scene) = Scene::start("gwpolicy", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("gwpolicy", Flags::default(), "") else {
         return;
     };
     scene.open_gateway(&[]);
@@ -231,7 +231,7 @@ fn policies_see_the_identity_of_a_gateway() {
 }
 
 /// Opens the Gateways `door` and `hatch`. Each is the backend of the other: for `/loop`, TCP port 7000 and UDP port 7001.
-fn open_loop(scene: &Scene) {
+fn open_loop(scene: &L7Scene) {
     let routes = [
         ("HTTP", 80, "TCP"),
         ("TCP", 7000, "TCP"),
@@ -284,7 +284,7 @@ fn open_loop(scene: &Scene) {
 
 #[test]
 fn a_loop_between_gateways_ends_and_spares_the_proxy() {
-    let Some(scene) = Scene::start("gwloop", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("gwloop", Flags::default(), "") else {
         return;
     };
     open_loop(&scene);
@@ -358,7 +358,7 @@ fn a_loop_between_gateways_ends_and_spares_the_proxy() {
 
 #[test]
 fn tls_tcp_and_udp_follow_their_routes() {
-    let Some(scene) = Scene::start("gwtls", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("gwtls", Flags::default(), "") else {
         return;
     };
     let apply_secret = |key: Option<&str>, last_year| {
@@ -474,14 +474,14 @@ fn tls_tcp_and_udp_follow_their_routes() {
 
 /// A Gateway with a UDP route. Each backend replies with its name and with the source address that it has seen.
 struct UdpGateway {
-    scene: Scene,
+    scene: L7Scene,
     /// The backend with this name does not reply.
     hanging_backend: Arc<OnceLock<String>>,
 }
 
 impl UdpGateway {
     fn start(lab: &str) -> Option<Self> {
-        let scene = Scene::start(lab, Flags::default(), "")?;
+        let scene = L7Scene::start(lab, Flags::default(), "")?;
         let udp_route = route("UDPRoute", "udp", json!({}));
         scene.mesh.a.apply("routes.yaml", &udp_route).unwrap();
         scene.open_gateway(&[json!({"name": "udp", "port": 53, "protocol": "UDP"})]);
@@ -597,7 +597,7 @@ fn the_only_udp_client_leaves_a_hanging_backend() {
 
 #[test]
 fn a_gateway_outlives_agent_proxy_and_a_cluster() {
-    let Some(mut scene) = Scene::start("gwfaults", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("gwfaults", Flags::default(), "") else {
         return;
     };
     scene.open_gateway(&[]);

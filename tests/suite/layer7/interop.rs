@@ -11,7 +11,7 @@ use landbridge_lab::{Flags, Host, Process, wait_until};
 use serde_json::json;
 use tonic::transport::server::{Server, TcpIncoming};
 
-use super::Scene;
+use super::L7Scene;
 use super::gateway::gateway;
 use super::mtls::required;
 
@@ -57,7 +57,7 @@ struct Path {
     target: SocketAddr,
 }
 
-impl Scene {
+impl L7Scene {
     /// Puts the proxy in front of the server in one mode only, and waits until the nodes use it.
     fn switch_to(&self, mode: Mode) -> Path {
         let port = json!([{"port": SERVER_PORT.to_string()}]);
@@ -200,11 +200,11 @@ impl Scene {
     }
 }
 
-fn start(stem: &str) -> Option<Scene> {
+fn start(stem: &str) -> Option<L7Scene> {
     if !met(&[Requirement::Interop]) {
         return None;
     }
-    Scene::start(stem, Flags::default(), "")
+    L7Scene::start(stem, Flags::default(), "")
 }
 
 /// h2spec needs a body in each response. Its cases about open streams also need a server that waits for the whole request.

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use landbridge_demo::layer7::{Client, policy_with};
 use landbridge_lab::requirement::{Requirement, met, spiffe};
 use landbridge_lab::{Flags, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{PORT, Scene, balancing, gateway, http};
+use super::{L7Scene, PORT, balancing, gateway, http};
+use crate::scene::CommandOutput;
 
 /// "Authentication required" among the drop reasons.
 const AUTHENTICATION_REQUIRED: u64 = 189;
@@ -56,13 +57,13 @@ fn id(cluster: &str) -> String {
     format!("spiffe://{cluster}.landbridge.local/ns/shop/sa/default")
 }
 
-impl Scene {
+impl L7Scene {
     /// Waits until the nodes of both ends use mTLS, or until none does.
     #[track_caller]
     pub(super) fn wait_for_mtls(&self, from: &str, (to, port): (&str, u16), is_used: bool) {
         let name = |pod: &str| format!("{}/shop/{pod}", &pod[pod.len() - 2..][..1]);
         wait_until(&format!("mTLS from {from} to {to} to be {is_used}"), || {
-            let (code, answer) =
+            let CommandOutput { code, text: answer } =
                 self.clusterctl(&format!("why {} {}:{port}", name(from), name(to)));
             let steps = answer.matches("the proxy presents").count();
             if code == Some(0) && steps == 2 * usize::from(is_used) {
@@ -125,16 +126,11 @@ impl Scene {
                 .cloned()
         })
     }
-
-    fn signal_agent(&self, node: &str, signal: Signal) {
-        let agent = self.host(node).find_process("landbridge-agent").unwrap();
-        kill_process(Pid::from_raw(agent.try_into().unwrap()).unwrap(), signal).unwrap();
-    }
 }
 
-pub(super) fn only_the_proxies_see_the_bytes(scene: &mut Scene) {
+pub(super) fn only_the_proxies_see_the_bytes(scene: &mut L7Scene) {
     let listener = scene.listen("web-b1", GREETER);
-    scene.servers.accept(listener, greeter).unwrap();
+    scene.fixture.servers.accept(listener, greeter).unwrap();
     let at = |pod: &str, family: usize| (scene.pod(pod).addresses()[family], GREETER).into();
     let is_readable =
         || scene.is_readable("b1", |text| scene.greet("client-b2", at("web-b1", 0), text));
@@ -173,7 +169,7 @@ fn every_way_to_a_pod_has_mtls_or_is_dropped() {
         ("mtlsways", &[][..], " --encryption off"),
         ("mtlsdirect", &["--routing", "direct"], ""),
     ] {
-        let Some(mut scene) = Scene::start(
+        let Some(mut scene) = L7Scene::start(
             stem,
             Flags {
                 agents,
@@ -252,7 +248,7 @@ fn every_way_to_a_pod_has_mtls_or_is_dropped() {
         assert_eq!(
             scene
                 .clusterctl("why a/shop/client-a1 b/shop/web-b1:8080")
-                .0,
+                .code,
             Some(3),
             "ports stay closed"
         );
@@ -277,7 +273,7 @@ fn every_way_to_a_pod_has_mtls_or_is_dropped() {
     }
 }
 
-fn expect_drop(scene: &Scene, from: &str, (cluster, to): (&str, &str)) {
+fn expect_drop(scene: &L7Scene, from: &str, (cluster, to): (&str, &str)) {
     let (before, server) = (
         scene
             .mesh
@@ -303,13 +299,13 @@ fn expect_drop(scene: &Scene, from: &str, (cluster, to): (&str, &str)) {
 #[test]
 fn go_spiffe_is_accepted_only_with_the_certificate_of_its_pod() {
     let Some(scene) = met(&[Requirement::Spiffe])
-        .then(|| Scene::start("mtlsgo", Flags::default(), ""))
+        .then(|| L7Scene::start("mtlsgo", Flags::default(), ""))
         .flatten()
     else {
         return;
     };
     // This node never learns the rule, so its pods can send what they like.
-    scene.signal_agent("a1", Signal::STOP);
+    scene.signal("a1", "landbridge-agent", Signal::STOP);
     scene
         .mesh
         .b
@@ -358,13 +354,13 @@ fn go_spiffe_is_accepted_only_with_the_certificate_of_its_pod() {
             &format!("no mTLS: {reason}"),
         );
     }
-    scene.signal_agent("a1", Signal::CONT);
+    scene.signal("a1", "landbridge-agent", Signal::CONT);
     scene.wait_for("client-a1", scene.at("web-b1"), "GET /", 200);
 }
 
 #[test]
 fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
-    let Some(mut scene) = Scene::start("mtlslife", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("mtlslife", Flags::default(), "") else {
         return;
     };
     let policy = required("web", "ingress", &port(PORT));
@@ -372,7 +368,7 @@ fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
     scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
     let (server, first) = (scene.at("web-b1"), scene.svid("client-a1"));
     let mut open = scene.connect("client-a1", server);
-    let mut both_work = |scene: &Scene| {
+    let mut both_work = |scene: &L7Scene| {
         assert_eq!(open.ask("GET /").unwrap().status(), 200);
         scene.wait_for("client-a1", server, "GET /", 200);
     };
@@ -397,7 +393,7 @@ fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
     scene.mesh.b.apply("mtls.yaml", &policy).unwrap();
     scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
     let before = scene.svid("client-a1");
-    let (code, text) = scene.clusterctl("replace-ca a");
+    let CommandOutput { code, text } = scene.clusterctl("replace-ca a");
     assert_eq!(code, Some(0), "{text}");
     wait_until("a certificate of the new CA", || {
         scene.svid("client-a1")["key"] != before["key"]
@@ -409,7 +405,7 @@ fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
 
     let mut open = scene.connect("client-a1", server);
     assert_eq!(open.ask("GET /").unwrap().status(), 200);
-    let (code, text) = scene.clusterctl("disconnect a b --force");
+    let CommandOutput { code, text } = scene.clusterctl("disconnect a b --force");
     assert_eq!(code, Some(0), "{text}");
     assert_eq!(
         open.read().unwrap_err().kind(),

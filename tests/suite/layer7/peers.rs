@@ -9,10 +9,10 @@ use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Flags, wait_until};
 use serde_json::{Value, json};
 
-use super::{PORT, Scene, http};
+use super::{L7Scene, PORT, http};
 
-fn start(stem: &str, requirement: Requirement) -> Option<Scene> {
-    met(&[requirement]).then(|| Scene::start(stem, Flags::default(), ""))?
+fn start(stem: &str, requirement: Requirement) -> Option<L7Scene> {
+    met(&[requirement]).then(|| L7Scene::start(stem, Flags::default(), ""))?
 }
 
 #[track_caller]

@@ -9,7 +9,7 @@ use landbridge_lab::{Flags, Host, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
-use super::{Scene, http};
+use super::{L7Scene, http};
 
 /// Sends a request from a process of the pod, to which the socket programs apply. Returns the response.
 fn request(pod: &Host, to: SocketAddr) -> String {
@@ -29,11 +29,12 @@ fn answer(mut stream: TcpStream, text: &str) -> io::Result<()> {
     stream.read_to_end(&mut Vec::new()).map(drop)
 }
 
-impl Scene {
+impl L7Scene {
     /// Creates the Service `bank/db`, whose two ports lead to one such server. Returns its first frontend.
     fn start_database(&mut self) -> SocketAddr {
         let listener = self.listen("web-a2", 3306);
-        self.servers
+        self.fixture
+            .servers
             .accept(listener, |stream| answer(stream, "database"))
             .unwrap();
 
@@ -70,7 +71,7 @@ impl Scene {
 
 #[test]
 fn a_consumer_route_changes_only_the_connections_of_its_namespace() {
-    let Some(mut scene) = Scene::start("consumers", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("consumers", Flags::default(), "") else {
         return;
     };
     let first_port = scene.start_database();
@@ -107,7 +108,7 @@ fn the_rules_of_a_sidecar_see_the_address_of_the_service() {
     if !met(&[Requirement::Firewall]) {
         return;
     }
-    let Some(mut scene) = Scene::start("sidecars", Flags::default(), "") else {
+    let Some(mut scene) = L7Scene::start("sidecars", Flags::default(), "") else {
         return;
     };
     let frontend = scene.start_database();
@@ -125,6 +126,7 @@ fn the_rules_of_a_sidecar_see_the_address_of_the_service() {
     ] {
         let listener = scene.listen(pod, 7777);
         scene
+            .fixture
             .servers
             .accept(listener, |stream| answer(stream, "sidecar"))
             .unwrap();
@@ -138,7 +140,7 @@ fn the_rules_of_a_sidecar_see_the_address_of_the_service() {
 
 #[test]
 fn status_names_the_pod_or_namespace_that_exhausts_a_proxy_quota() {
-    let Some(scene) = Scene::start("quota", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("quota", Flags::default(), "") else {
         return;
     };
     let server = scene.at("web-a2");

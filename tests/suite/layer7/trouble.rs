@@ -12,7 +12,7 @@ use landbridge_lab::{Flags, WAIT_TIMEOUT, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use serde_json::json;
 
-use super::{PORT, Scene, http};
+use super::{L7Scene, PORT, http};
 
 /// "Proxy of the node does not run" among the drop reasons.
 const NO_PROXY: u64 = 252;
@@ -29,7 +29,7 @@ fn every_way_to_a_pod_passes_its_rules() {
         ("l7direct", &["--routing", "direct"]),
     ];
     for (stem, agents) in modes {
-        let Some(scene) = Scene::start(
+        let Some(scene) = L7Scene::start(
             stem,
             Flags {
                 agents,
@@ -104,7 +104,7 @@ fn every_way_to_a_pod_passes_its_rules() {
 
 #[test]
 fn no_request_fails_while_agent_and_proxy_are_replaced() {
-    let Some(mut scene) = Scene::start("l7drain", Flags::default(), " --encryption off") else {
+    let Some(mut scene) = L7Scene::start("l7drain", Flags::default(), " --encryption off") else {
         return;
     };
     scene.allow(&json!([{"path": "/public"}]));
@@ -210,7 +210,7 @@ fn a_late_answer_to_the_first_try_does_not_disturb_the_winner() {
         read
         for fd in {10..25}; do printf 'GET /public HTTP/1.1\r\nHost: web\r\n\r\n' >&$fd; head -n 1 <&$fd; done";
 
-    let Some(scene) = Scene::start("l7late", Flags::default(), " --encryption off") else {
+    let Some(scene) = L7Scene::start("l7late", Flags::default(), " --encryption off") else {
         return;
     };
     let rules = policy("client", "egress", &http(&json!([{"path": "/public"}])));
@@ -256,7 +256,7 @@ fn a_late_answer_to_the_first_try_does_not_disturb_the_winner() {
 /// On one node, these connections have passed only the rules of the server.
 #[test]
 fn the_first_rule_of_a_client_ends_its_open_connections() {
-    let Some(scene) = Scene::start("l7first", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("l7first", Flags::default(), "") else {
         return;
     };
     scene.allow(&json!([{"path": "/public|/other"}]));
@@ -294,7 +294,7 @@ fn idle_connections_follow_the_identity_of_their_remote_peer() {
     // Shorter than the time until the first regular keep-alive probe, which would also reveal the identity.
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    let Some(scene) = Scene::start("l7idle", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("l7idle", Flags::default(), "") else {
         return;
     };
 
@@ -340,7 +340,7 @@ fn idle_connections_follow_the_identity_of_their_remote_peer() {
 
 #[test]
 fn audit_mode_and_open_ports_only_report() {
-    let Some(scene) = Scene::start(
+    let Some(scene) = L7Scene::start(
         "l7audit",
         Flags {
             agents: &["--policy-audit-mode"],
@@ -386,12 +386,12 @@ fn audit_mode_and_open_ports_only_report() {
             );
             scene
                 .clusterctl(&format!("observe {cluster} --protocol http"))
-                .1
+                .text
                 .contains(&format!("http-request {verdict}"))
         });
     }
     wait_until("the violations to be counted", || {
-        let status = scene.clusterctl("status b").1;
+        let status = scene.clusterctl("status b").text;
         status
             .lines()
             .any(|line| {
@@ -405,7 +405,7 @@ fn audit_mode_and_open_ports_only_report() {
 /// The numbers are those of issues in Cilium's repository.
 #[test]
 fn bad_clients_hurt_no_others() {
-    let Some(scene) = Scene::start("l7bad", Flags::default(), "") else {
+    let Some(scene) = L7Scene::start("l7bad", Flags::default(), "") else {
         return;
     };
     scene.allow(&json!([{"path": "/public"}]));
@@ -511,7 +511,7 @@ fn bad_clients_hurt_no_others() {
     a_syn_flood_is_limited_for_its_sender_only(&scene, server);
 }
 
-fn a_syn_flood_is_limited_for_its_sender_only(scene: &Scene, server: SocketAddr) {
+fn a_syn_flood_is_limited_for_its_sender_only(scene: &L7Scene, server: SocketAddr) {
     let flood = || {
         for _ in 0..10_000 {
             let _ = std::net::TcpStream::connect_timeout(&server, Duration::from_nanos(1));
