@@ -72,6 +72,8 @@ use self::socket::Listeners;
 pub use self::traffic::publish_client_views;
 pub(crate) use self::traffic::unix_millis;
 
+use landbridge_pki::Pki;
+
 use crate::agents::AgentConnections;
 use crate::agents::relay::Relay;
 use crate::backup::BackupState;
@@ -79,7 +81,6 @@ use crate::config::{Config, ObjectSource};
 use crate::objects::LatestObjects;
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
-use crate::pki::Pki;
 use crate::store::{LocalRecords, StoreMembers, StoreSpace};
 
 /// How long running calls may take to finish when the apiserver stops.

@@ -18,11 +18,11 @@ use std::time::SystemTime;
 
 use landbridge_api::certificates::hubble_names;
 use landbridge_kvstore_schema::{AddressType, ClusterName, Node, NodeAddress, ObjectName};
+use landbridge_pki::Pki;
 use tonic::transport::Channel;
 
 use self::credentials::AgentCredentials;
-use crate::pki::Pki;
-use crate::pki::mutual_tls;
+use crate::mutual_tls;
 use crate::store::RecordView;
 
 /// Port of agents for Hubble Relay and apiservers.

@@ -30,5 +30,5 @@ pub mod identities;
 pub mod source;
 pub mod store;
 
+mod mutual_tls;
 pub mod objects;
-pub mod pki;

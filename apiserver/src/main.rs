@@ -8,8 +8,6 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 use landbridge_apiserver::config::{Config, DEFAULT_DATA_DIR, ServeArgs, parse_validity};
-use landbridge_apiserver::pki::user::User;
-use landbridge_apiserver::pki::{Certificate, Pki, store_name};
 use landbridge_apiserver::serve::Apiserver;
 use landbridge_apiserver::source;
 use landbridge_apiserver::store::client_files;
@@ -19,6 +17,8 @@ use landbridge_daemon::{LogArgs, shutdown_signal};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_kvstore_server::raise_open_files;
+use landbridge_pki::user::User;
+use landbridge_pki::{Certificate, Pki, store_name};
 use tracing::info;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,13 +12,13 @@ use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::{ClientTraffic, Drains, Ramp, Validity};
+use landbridge_pki::Pki;
 use tokio::sync::watch;
 
 use crate::admin::unix_millis;
 use crate::backup::BackupState;
 use crate::peers::PeerStates;
 use crate::peers::key_files::KeyFiles;
-use crate::pki::Pki;
 use crate::publish::PublisherState;
 use crate::store::{RecordView, StoreMembers, StoreSpace};
 use landbridge_kvstore_peers::state::PeerState;

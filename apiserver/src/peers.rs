@@ -51,7 +51,6 @@ use self::shared_records::RecordCopier;
 use self::staleness::Staleness;
 use crate::objects::LatestObjects;
 use crate::objects::addresses::{ClusterCidrs, local_addresses};
-use crate::pki::store_name;
 use crate::store::{LocalRecords, Records, client_files, wait_for_records};
 use landbridge_kvstore_peers::addresses::AddressesByCluster;
 use landbridge_kvstore_peers::admission::AdmissionRules;
@@ -64,6 +63,7 @@ use landbridge_kvstore_peers::state::{PeerState, Phase};
 use landbridge_kvstore_peers::watcher::PeerWatcher;
 pub(crate) use landbridge_kvstore_peers::watcher::mirrored_config;
 use landbridge_kvstore_schema::Addresses;
+use landbridge_pki::store_name;
 
 /// Timeout of one request to a peer's store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,6 +19,7 @@ use landbridge_daemon::metrics::registry;
 use landbridge_daemon::mutual_tls::ServerFiles;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Fence, KvClient};
+use landbridge_pki::Pki;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{MissedTickBehavior, interval};
@@ -40,7 +41,6 @@ use crate::metrics::{ApiserverMetrics, MetricSources};
 use crate::peers::key_files::KeyFiles;
 use crate::peers::shared_keys::SharedKeys;
 use crate::peers::{self, PeerStates, PeersContext};
-use crate::pki::Pki;
 use crate::publish::{Publisher, PublisherState, Timing};
 use crate::source::brake::follow_prune_requests;
 use crate::source::{

@@ -54,6 +54,9 @@ pub use isolation::{ISOLATION, Isolation};
 pub use records::{RecordView, Records, has_record, wait_for_records};
 pub use space::StoreSpace;
 
+use landbridge_pki::private_files::read_text;
+use landbridge_pki::{Certificate, CertificateFiles};
+
 use self::age::skip_lost_revisions;
 use self::cluster::{
     Members, check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped,
@@ -63,8 +66,6 @@ use self::isolation::follow_isolation;
 use self::records::spawn_view;
 use self::replicas::Replica;
 use self::space::{HISTORY, keep_space};
-use crate::pki::private_files::read_text;
-use crate::pki::{Certificate, CertificateFiles};
 use crate::store::users::{Admission, access_rules, rules_at_start};
 
 /// Timeout of one request to the local store.

@@ -21,6 +21,8 @@ use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
     ObjectName, Peer, TunnelProtocol, used_ca_key,
 };
+use landbridge_pki::user::User;
+use landbridge_pki::{Certificate, Pki};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
@@ -35,8 +37,6 @@ use crate::peers::compatibility::{
     ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict,
 };
 use crate::peers::{copied_nodes, mirrored_clusters};
-use crate::pki::user::User;
-use crate::pki::{Certificate, Pki};
 use crate::store::revocation;
 use landbridge_kvstore_schema::Addresses;
 

@@ -7,13 +7,13 @@ use landbridge_kvstore_client::ClientError;
 use landbridge_kvstore_schema::{
     ClusterName, InvalidClusterName, InvalidPrefix, IpPrefix, NamespacedName, RecordError,
 };
+use landbridge_pki::private_files::FileError;
+use landbridge_pki::{PkiError, RequestError};
 use tonic::{Code, Status};
 
 use crate::peers::compatibility::{Conflict, InvalidDescription};
 use crate::peers::key_files::KeyFilesError;
 use crate::peers::shared_keys::SharedKeysError;
-use crate::pki::private_files::FileError;
-use crate::pki::{PkiError, RequestError};
 use crate::store::ca_replacement::CaError;
 
 /// Why an admin API call failed.

@@ -1,4 +1,5 @@
-//! Replaces the CA of the cluster without an interruption. `pki/authority.rs` describes the steps.
+//! Replaces the CA of the cluster without an interruption.
+//! `apiserver/pki/src/authority.rs` describes the steps.
 //!
 //! ```text
 //! StartCaReplacement   ─► a new CA signs clients; agents, peers and replicas learn it
@@ -11,12 +12,12 @@ use futures_util::future::join_all;
 use landbridge_api::admin::FinishCaReplacementRequest;
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::{ClusterName, Peer, used_ca_key};
+use landbridge_pki::{CertificateFiles, store_name};
 use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
 use super::status::collect::reports;
-use crate::pki::{CertificateFiles, store_name};
 use crate::store::ca_replacement::{receive, share};
 use crate::store::client_files;
 

@@ -41,8 +41,9 @@ use tracing::{info, warn};
 pub(crate) use self::renewal::renew_agent_certificates;
 pub(crate) use self::workloads::WorkloadIssuer;
 
+use landbridge_pki::{AGENT_VALIDITY, Pki};
+
 use crate::agents::token_review;
-use crate::pki::{AGENT_VALIDITY, Pki};
 
 /// The service account of the agents.
 const SERVICE_ACCOUNT: &str = "landbridge-agent";

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
+use landbridge_pki::user::User;
+use landbridge_pki::{Certificate, Pki};
 use rustls::ClientConfig;
 
-use crate::pki::mutual_tls::client_config;
-use crate::pki::user::User;
-use crate::pki::{Certificate, Pki};
+use crate::mutual_tls::client_config;
 
 #[derive(Debug)]
 pub(super) struct AgentCredentials {

@@ -29,6 +29,8 @@ use landbridge_api::hubble::observer::observer_server::ObserverServer;
 use landbridge_api::traffic::traffic_server::TrafficServer;
 use landbridge_daemon::mutual_tls::{ServerFiles, accept, until_revoked};
 use landbridge_kvstore_schema::{ClientKey, ClusterName};
+use landbridge_pki::Pki;
+use landbridge_pki::user::User;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -45,8 +47,6 @@ use self::peers::PeerRelays;
 use self::servers::Servers;
 use crate::agents::AgentConnections;
 use crate::peers::key_files::KeyFiles;
-use crate::pki::Pki;
-use crate::pki::user::User;
 use crate::store::LocalRecords;
 
 /// The name by which Hubble's clients ask for the health of the observer.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use landbridge_kvstore_schema::ObjectName;
+use landbridge_pki::user::User;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -14,7 +15,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::*;
-use crate::pki::user::User;
 use crate::store::Records;
 
 type Nodes = watch::Sender<Option<Arc<Records<ObjectName, Node>>>>;

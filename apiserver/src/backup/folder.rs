@@ -10,11 +10,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use landbridge_pki::checksum::sha256;
+use landbridge_pki::private_files::{FileError, create_private_dir, write_private};
 use serde::{Deserialize, Serialize};
 
 use super::documents::Document;
-use crate::pki::checksum::sha256;
-use crate::pki::private_files::{FileError, create_private_dir, write_private};
 
 const EXTENSION: &str = "json";
 

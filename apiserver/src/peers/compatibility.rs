@@ -17,8 +17,8 @@ use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
 use crate::objects::addresses::{comma_separated, overlap, url_host};
-use crate::pki::Certificate;
 use landbridge_kvstore_schema::Addresses;
+use landbridge_pki::Certificate;
 
 /// This cluster, with everything that must not conflict with a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]

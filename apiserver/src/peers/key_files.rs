@@ -14,16 +14,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use landbridge_kvstore_schema::ClusterName;
+use landbridge_pki::private_files::{
+    FileError, create_private_dir, read_text, remove_dir, write_private,
+};
+use landbridge_pki::{
+    Certificate, CertificateError, CertificateFiles, KeyRequest, blocks, request_for,
+};
 use rcgen::KeyPair;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
-
-use crate::pki::private_files::{
-    FileError, create_private_dir, read_text, remove_dir, write_private,
-};
-use crate::pki::{
-    Certificate, CertificateError, CertificateFiles, KeyRequest, blocks, request_for,
-};
 
 const KEY: &str = "key.pem";
 const NEW_KEY: &str = "key.pem.new";
@@ -398,8 +397,9 @@ pub enum KeyFilesError {
 
 #[cfg(test)]
 mod tests {
+    use landbridge_pki::Pki;
+
     use super::*;
-    use crate::pki::Pki;
 
     /// An old copy of the store has the keys from before the peer replaced its CA.
     #[test]

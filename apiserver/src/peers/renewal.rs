@@ -19,14 +19,14 @@ use landbridge_kvstore_schema::{
     ClusterName, Grantee, LandbridgeKey, certificate_request_key, signed_certificate_key,
     used_ca_key,
 };
+use landbridge_pki::user::User;
+use landbridge_pki::{Certificate, RequestError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::key_files::KeyFilesError;
 use super::shared_keys::{SharedKeys, SharedKeysError};
-use crate::pki::user::User;
-use crate::pki::{Certificate, RequestError};
 use crate::store::RecordView;
 use crate::store::revocation;
 use landbridge_kvstore_peers::pace::{CHECK_INTERVAL, Pace};

@@ -16,10 +16,10 @@ use landbridge_kvstore_client::{ClientError, FeedEvent, KeyValue, KvClient};
 use landbridge_kvstore_schema::{
     ClusterName, LandbridgeKey, Peer, peer_key_key, peer_keys_prefix, requested_peer_key_key,
 };
+use landbridge_pki::{Certificate, Pki, SealError};
 use tracing::{info, warn};
 
 use super::key_files::{KeyFiles, KeyFilesError, PeerKey};
-use crate::pki::{Certificate, Pki, SealError};
 use crate::store::{RecordView, wait_for_records};
 
 /// How long a new key is kept while it waits for its certificate.
@@ -221,8 +221,8 @@ pub enum SharedKeysError {
     Sealed(#[from] SealError),
 }
 
-impl From<crate::pki::private_files::FileError> for SharedKeysError {
-    fn from(error: crate::pki::private_files::FileError) -> Self {
+impl From<landbridge_pki::private_files::FileError> for SharedKeysError {
+    fn from(error: landbridge_pki::private_files::FileError) -> Self {
         Self::Files(error.into())
     }
 }

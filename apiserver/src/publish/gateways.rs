@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
+use landbridge_pki::unix_seconds;
 use serde_json::Value;
 
 use super::ClusterFacts;
 use crate::objects::addresses::Ipam;
 use crate::objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
 use crate::objects::{Node, Objects, Pod, Service};
-use crate::pki::unix_seconds;
 
 /// Maximum number of reported problems. Tenants can cause any number of problems.
 const MAX_PROBLEMS: usize = 20;

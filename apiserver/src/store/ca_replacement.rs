@@ -9,10 +9,9 @@ use std::time::SystemTime;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, FeedEvent, KvClient};
 use landbridge_kvstore_schema::certificate_authority_key;
+use landbridge_pki::{AuthorityFiles, Pki, PkiError, SealError};
 use tokio::time::sleep;
 use tracing::{error, info};
-
-use crate::pki::{AuthorityFiles, Pki, PkiError, SealError};
 
 /// Why a replica cannot use a new CA.
 #[derive(Debug, thiserror::Error)]

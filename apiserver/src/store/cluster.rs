@@ -23,12 +23,12 @@ use landbridge_kvstore_server::{
     ServerTls, TlsVersions,
 };
 use landbridge_kvstore_store::{KeyRange, RangeRequest};
+use landbridge_pki::{CertificateFiles, replica_user};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::isolation::{ISOLATION, Isolation};
-use crate::pki::{CertificateFiles, replica_user};
 use crate::store::replicas::{Replica, Replicas};
 
 /// How often a replica that is the only Raft member checks whether the other replicas have formed a

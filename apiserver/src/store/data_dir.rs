@@ -16,11 +16,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, Origin};
-use serde::{Deserialize, Serialize};
-
-use crate::pki::private_files::{
+use landbridge_pki::private_files::{
     create_private_dir, read_text, remove_dir, remove_file, write_private,
 };
+use serde::{Deserialize, Serialize};
 
 /// File with the ID of the store's data, see `backup/kubernetes/secrets.rs`.
 pub(crate) const ID: &str = "id";

@@ -17,14 +17,14 @@ use landbridge_kvstore_client::{ClientError, Creation, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{Area, ClusterName, LandbridgeKey};
 use landbridge_kvstore_server::engine::ClusterMember;
 use landbridge_kvstore_server::{EtcdHealth, ProxyMembers};
+use landbridge_pki::blocks;
+use landbridge_pki::private_files::read_text;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::replicas::Replica;
 use super::space::{ETCD_IS_FULL, StoreSpace};
-use crate::pki::blocks;
-use crate::pki::private_files::read_text;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

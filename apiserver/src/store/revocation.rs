@@ -9,8 +9,7 @@
 
 use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::ClientKey;
-
-use crate::pki::user::User;
+use landbridge_pki::user::User;
 
 /// Revokes a key of `user` for good. For an agent, also all keys that it has requested a certificate for.
 ///

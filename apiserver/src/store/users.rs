@@ -26,8 +26,7 @@ use landbridge_kvstore_schema::{
 };
 use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
-
-use crate::pki::user::User;
+use landbridge_pki::user::User;
 
 /// Which users the store admits. A reader that lists an incomplete store would delete what is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,7 +8,6 @@ use kube::CustomResourceExt;
 use landbridge_apiserver::backup::{
     Backup, BackupState, Copies, KubernetesObjects, MeshPeer, Writers,
 };
-use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::store::data_dir::DataDir;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
@@ -17,6 +16,7 @@ use landbridge_kvstore_schema::{
     Origin, Peer,
 };
 use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
+use landbridge_pki::Pki;
 use serde_json::json;
 use tokio::sync::watch;
 

@@ -11,11 +11,11 @@ use landbridge_kvstore_schema::{
     Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport,
     ObjectName, Peer, TrafficRecords,
 };
+use landbridge_pki::unix_seconds;
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
 use super::{PeerSnapshot, StatusSnapshot, response};
-use crate::pki::unix_seconds;
 use crate::publish::problems_key;
 
 impl AdminContext {

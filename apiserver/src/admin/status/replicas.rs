@@ -7,10 +7,10 @@ use landbridge_api::admin::ReplicaStatus;
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::PUBLISHER_LOCK;
 use landbridge_kvstore_server::engine::ClusterMember;
+use landbridge_pki::{CertificateFiles, store_name};
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
-use crate::pki::{CertificateFiles, store_name};
 use crate::store::client_files;
 
 /// A replica that does not answer within this time counts as unresponsive.

@@ -7,11 +7,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::ensure;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{LandbridgeRecord, NodeReport, ObjectName, agent_certificate_key};
+use landbridge_pki::{ADMIN_VALIDITY, Certificate, Pki};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-use crate::pki::{ADMIN_VALIDITY, Certificate, Pki};
 use crate::store::LocalRecords;
 use crate::store::revocation;
 

@@ -16,11 +16,10 @@ use landbridge_kvstore_schema::{
     Origin, RecordName, SpiffeId, TrustBundle, WorkloadCertificates, WorkloadRequest,
     WorkloadRequests,
 };
+use landbridge_pki::Pki;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, warn};
-
-use crate::pki::Pki;
 
 /// How long the response to a certificate request stays in the store. Agents retry their requests
 /// sooner than that.

@@ -2,9 +2,9 @@
 
 use landbridge_daemon::mutual_tls;
 use landbridge_kvstore_schema::{ClusterName, Grantee};
+use landbridge_pki::user::User;
 use tonic::{Extensions, Status};
 
-use crate::pki::user::User;
 use crate::store::RecordView;
 
 /// How the relay authorizes its clients.

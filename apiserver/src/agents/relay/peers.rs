@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::{ClusterName, Peer};
+use landbridge_pki::private_files::read_text;
+use landbridge_pki::{Credentials, store_name};
 use tonic::transport::Channel;
 
 use super::peer_response;
+use crate::mutual_tls;
 use crate::objects::addresses::{url_host, url_port};
 use crate::peers::key_files::KeyFiles;
-use crate::pki::mutual_tls;
-use crate::pki::private_files::read_text;
-use crate::pki::{Credentials, store_name};
 use crate::store::RecordView;
 
 pub(super) struct PeerRelays {

@@ -21,11 +21,11 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
 use landbridge_kvstore_schema::{ClusterName, Origin};
+use landbridge_pki::AuthorityFiles;
+use landbridge_pki::private_files::{create_private_dir, write_private};
 use tracing::{info, warn};
 
 use super::{KubernetesObjects, apply};
-use crate::pki::AuthorityFiles;
-use crate::pki::private_files::{create_private_dir, write_private};
 use crate::store::data_dir::{ID, check_copy, put_aside, renew_id};
 
 const CA_SECRET: &str = "landbridge-ca";

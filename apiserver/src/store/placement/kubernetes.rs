@@ -11,13 +11,13 @@ use k8s_openapi::api::core::v1 as core;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Error};
 use landbridge_kvstore_server::engine::Engine;
+use landbridge_pki::private_files::{create_private_dir, write_private};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::{Member, Members, Pod, Situation, Step};
-use crate::pki::private_files::{create_private_dir, write_private};
 use crate::store::StoreMembers;
 use crate::store::data_dir::{GENERATION, put_aside};
 use crate::store::replicas::{Replica, Replicas};

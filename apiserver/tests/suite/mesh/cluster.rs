@@ -10,12 +10,12 @@ use landbridge_api::admin::{
     GetStatusRequest, GetStatusResponse, RequestCertificateRequest, SignCertificateRequest,
 };
 use landbridge_apiserver::config::{Config, ServeArgs};
-use landbridge_apiserver::pki::Pki;
-use landbridge_apiserver::pki::user::User;
 use landbridge_apiserver::serve::Apiserver;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{ClusterName, Epoch};
 use landbridge_lab::{unused_port, wait_until_async};
+use landbridge_pki::Pki;
+use landbridge_pki::user::User;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

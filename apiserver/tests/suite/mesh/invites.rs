@@ -11,8 +11,8 @@ use landbridge_api::admin::{
 use landbridge_api::invites::invites_client::InvitesClient;
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_api::invites::{CreateRequest, ListRequest, RevokeRequest};
-use landbridge_apiserver::pki::KeyRequest;
 use landbridge_lab::wait_until_async;
+use landbridge_pki::KeyRequest;
 use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};

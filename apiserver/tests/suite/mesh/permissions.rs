@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
-use landbridge_apiserver::pki::Pki;
-use landbridge_apiserver::pki::user::User;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::ClusterName;
+use landbridge_pki::Pki;
+use landbridge_pki::user::User;
 
 use landbridge_lab::wait_until_async;
 

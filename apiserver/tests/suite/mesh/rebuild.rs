@@ -6,12 +6,12 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use landbridge_apiserver::config::Config;
-use landbridge_apiserver::pki::Pki;
 use landbridge_apiserver::serve::Apiserver;
 use landbridge_apiserver::store::{LocalStore, StoreOptions};
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{ClusterName, PUBLISHER_LOCK, StalePeer};
 use landbridge_lab::wait_until_async;
+use landbridge_pki::Pki;
 use tokio::sync::mpsc;
 
 use super::cluster::{Cluster, connect, is_epoch};

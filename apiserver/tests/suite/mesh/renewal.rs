@@ -5,8 +5,6 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{FinishCaReplacementRequest, StartCaReplacementRequest};
 use landbridge_apiserver::peers::key_files::KeyFiles;
-use landbridge_apiserver::pki::user::User;
-use landbridge_apiserver::pki::{Certificate, CertificateFiles, KeyRequest, Pki};
 use landbridge_apiserver::store::revocation::revoke;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{
@@ -15,6 +13,8 @@ use landbridge_kvstore_schema::{
     WorkloadRequests,
 };
 use landbridge_lab::wait_until_async;
+use landbridge_pki::user::User;
+use landbridge_pki::{Certificate, CertificateFiles, KeyRequest, Pki};
 
 use super::cluster::{Cluster, connect};
 

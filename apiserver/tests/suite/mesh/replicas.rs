@@ -13,9 +13,9 @@ use landbridge_api::admin::{
 };
 use landbridge_api::faults::faults_client::FaultsClient;
 use landbridge_api::faults::{Fault, InjectRequest, RemoveRequest, StoreLeader, fault::Target};
-use landbridge_apiserver::pki::Pki;
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_lab::{unused_port, wait_until_async};
+use landbridge_pki::Pki;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 

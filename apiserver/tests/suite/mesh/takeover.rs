@@ -9,13 +9,13 @@ use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::peers::shared_keys::SharedKeys;
 use landbridge_apiserver::peers::{PeersContext, run};
-use landbridge_apiserver::pki::{Certificate, Pki};
 use landbridge_apiserver::store::users::Admission;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
 };
+use landbridge_pki::{Certificate, Pki};
 use tokio::sync::watch;
 
 use landbridge_lab::wait_until_async;

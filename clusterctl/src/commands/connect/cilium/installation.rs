@@ -11,8 +11,8 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use kube::ResourceExt as _;
 use landbridge_api::admin::{DescribeClusterResponse, GetStatusResponse, NodeStatus};
-use landbridge_apiserver::pki::{Certificate, CertificateError};
 use landbridge_kvstore_schema::{ClusterName, IpPrefix, TunnelProtocol};
+use landbridge_pki::{Certificate, CertificateError};
 use serde_json::Value;
 
 use crate::commands::install::from_cilium::setting;

@@ -10,7 +10,7 @@ use rcgen::{
     IsCa, KeyUsagePurpose, SerialNumber,
 };
 
-use crate::pki::user::User;
+use crate::user::User;
 
 const DAY: Duration = Duration::from_hours(24);
 

@@ -14,16 +14,18 @@
 //! - A renewed certificate has the same key. A client that reads both files during a renewal gets a valid
 //!   pair.
 //! - Files are written atomically, under the lock of the directory, so that two processes use one CA.
-//! - The CA can be replaced (`pki/authority.rs`). The store and its clients read their files for each connection.
-//! - Workloads have a CA of their own (`pki/workloads.rs`).
+//! - The CA can be replaced (`authority.rs`). The store and its clients read their files for each connection.
+//! - Workloads have a CA of their own (`workloads.rs`).
 //! - The CA chooses subject and extensions. It takes only the public key from a request.
 //! - Callers pass in the current time.
 
 mod authority;
 mod certificate;
+pub mod checksum;
 mod foreign_ca;
 mod issue;
 mod manual;
+pub mod private_files;
 mod request;
 mod seal;
 pub mod user;
@@ -37,21 +39,18 @@ use landbridge_kvstore_schema::{ClusterName, ObjectName};
 use rcgen::{CertificateParams, KeyPair};
 use tokio::sync::watch;
 
-pub(crate) use authority::blocks;
-pub use authority::{Authority, AuthorityFiles};
-pub(crate) use certificate::unix_seconds;
-pub use certificate::{Certificate, CertificateError};
+pub use authority::{Authority, AuthorityFiles, blocks};
+pub use certificate::{Certificate, CertificateError, unix_seconds};
 pub use foreign_ca::sign_with_foreign_ca;
 pub use issue::{ADMIN_VALIDITY, AGENT_VALIDITY, PEER_VALIDITY, replica_user};
 pub use landbridge_kvstore_schema::store_name;
-pub(crate) use request::request_for;
-pub use request::{KeyRequest, RequestError};
+pub use request::{KeyRequest, RequestError, request_for};
 pub use seal::SealError;
 
-use crate::pki::private_files::{
+use crate::private_files::{
     FileError, create_private_dir, lock, read_text, remove_file, write_private,
 };
-use crate::pki::user::User;
+use crate::user::User;
 use authority::Signer;
 
 /// The CA of a cluster, with its private key.
@@ -219,7 +218,7 @@ impl Pki {
     }
 
     /// Returns the certificates of this apiserver that exist, and those that were issued by hand, by name.
-    pub(crate) fn certificates(&self) -> Vec<(String, Certificate)> {
+    pub fn certificates(&self) -> Vec<(String, Certificate)> {
         let read = |name: &str| {
             let text = read_text(&self.dir.join(format!("{name}.crt"))).ok()?;
             Some((name.to_owned(), Certificate::from_pem(&text).ok()?))
@@ -505,8 +504,5 @@ pub enum PkiError {
     Issuing(#[from] rcgen::Error),
 }
 
-pub(crate) mod checksum;
-pub(crate) mod mutual_tls;
-pub(crate) mod private_files;
 #[cfg(test)]
 mod tests;

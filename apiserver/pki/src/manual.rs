@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 
 use super::{Certificate, Pki, PkiError};
-use crate::pki::private_files::{create_private_dir, read_text, remove_file, write_private};
-use crate::pki::user::User;
+use crate::private_files::{create_private_dir, read_text, remove_file, write_private};
+use crate::user::User;
 
 const FOLDER: &str = "manual";
 

@@ -13,7 +13,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
 use super::request::{RequestError, public_key};
-use crate::pki::checksum::sha256;
+use crate::checksum::sha256;
 
 /// Maximum size of a certificate or a request, in bytes.
 pub(super) const MAX_PEM_BYTES: usize = 16 << 10;
@@ -107,7 +107,7 @@ impl Certificate {
     }
 
     /// Whether the certificate is for `key`.
-    pub(crate) fn has_key(&self, key: &impl PublicKeyData) -> bool {
+    pub fn has_key(&self, key: &impl PublicKeyData) -> bool {
         self.parsed().public_key().raw == key.subject_public_key_info()
     }
 
@@ -239,7 +239,8 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-pub(crate) fn unix_seconds(time: SystemTime) -> i64 {
+/// Converts a time to seconds since the Unix epoch.
+pub fn unix_seconds(time: SystemTime) -> i64 {
     let since = time
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();

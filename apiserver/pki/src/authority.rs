@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::seal::SealingKey;
 use super::workloads::WorkloadCa;
 use super::{Certificate, CertificateError, PkiError, issue};
-use crate::pki::private_files::{FileError, read_text, write_private};
+use crate::private_files::{FileError, read_text, write_private};
 
 const CERTIFICATES: &str = "ca.crt";
 const KEYS: &str = "ca.key";
@@ -247,7 +247,7 @@ pub(super) fn create(
 }
 
 /// Splits PEM text into its individual blocks.
-pub(crate) fn blocks(text: &str) -> impl Iterator<Item = &str> {
+pub fn blocks(text: &str) -> impl Iterator<Item = &str> {
     let begins = |text: &str| text.find("-----BEGIN ");
     let mut rest = begins(text).map(|begin| &text[begin..]);
     std::iter::from_fn(move || {

@@ -16,11 +16,11 @@ pub struct FileError {
 }
 
 impl FileError {
-    pub(crate) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         self.source.kind() == io::ErrorKind::NotFound
     }
 
-    pub(crate) fn new(action: &'static str, path: &Path, source: io::Error) -> Self {
+    pub fn new(action: &'static str, path: &Path, source: io::Error) -> Self {
         Self {
             action,
             path: path.to_owned(),
@@ -34,7 +34,10 @@ fn failed<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) ->
 }
 
 /// Creates a directory with mode 0700, and its parents. An existing one gets this mode.
-pub(crate) fn create_private_dir(path: &Path) -> Result<(), FileError> {
+///
+/// # Errors
+/// If the directory cannot be created, or its mode cannot be set.
+pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -45,7 +48,10 @@ pub(crate) fn create_private_dir(path: &Path) -> Result<(), FileError> {
 }
 
 /// Deletes a directory recursively. A missing directory is not an error.
-pub(crate) fn remove_dir(path: &Path) -> Result<(), FileError> {
+///
+/// # Errors
+/// If the directory exists and cannot be deleted.
+pub fn remove_dir(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::new("cannot remove", path, error))
@@ -55,7 +61,10 @@ pub(crate) fn remove_dir(path: &Path) -> Result<(), FileError> {
 }
 
 /// Deletes a file. A missing file is not an error.
-pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
+///
+/// # Errors
+/// If the file exists and cannot be deleted.
+pub fn remove_file(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::new("cannot remove", path, error))
@@ -65,7 +74,10 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
 }
 
 /// Waits for the lock of `dir`. It is released when the file is dropped or the process ends.
-pub(crate) fn lock(dir: &Path) -> Result<File, FileError> {
+///
+/// # Errors
+/// If the lock file cannot be opened or locked.
+pub fn lock(dir: &Path) -> Result<File, FileError> {
     let path = dir.join(".lock");
     let open = || {
         OpenOptions::new()
@@ -80,12 +92,19 @@ pub(crate) fn lock(dir: &Path) -> Result<File, FileError> {
     Ok(file)
 }
 
-pub(crate) fn read_text(path: &Path) -> Result<String, FileError> {
+/// Reads a text file.
+///
+/// # Errors
+/// If the file cannot be read or is not valid UTF-8.
+pub fn read_text(path: &Path) -> Result<String, FileError> {
     std::fs::read_to_string(path).map_err(failed("cannot read", path))
 }
 
 /// Writes a file with mode 0600. After a crash it has either the old or the new content.
-pub(crate) fn write_private(path: &Path, content: &[u8]) -> Result<(), FileError> {
+///
+/// # Errors
+/// If the file cannot be written or synced.
+pub fn write_private(path: &Path, content: &[u8]) -> Result<(), FileError> {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unique = COUNTER.fetch_add(1, Ordering::Relaxed);

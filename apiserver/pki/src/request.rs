@@ -40,7 +40,10 @@ impl std::fmt::Debug for KeyRequest {
 }
 
 /// Returns a request for a certificate of `key`, in PEM format.
-pub(crate) fn request_for(key: &KeyPair) -> Result<String, rcgen::Error> {
+///
+/// # Errors
+/// If the key cannot sign the request.
+pub fn request_for(key: &KeyPair) -> Result<String, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.serialize_request(key)?.pem()
