@@ -31,8 +31,7 @@ mod load;
 mod manifests;
 mod maps;
 mod node_cidrs;
-pub mod policies;
-pub mod policy_lint;
+mod policies;
 mod port;
 mod replace_ca;
 mod service;
@@ -72,13 +71,13 @@ use self::socket::Listeners;
 pub use self::traffic::publish_client_views;
 pub(crate) use self::traffic::unix_millis;
 
+use landbridge_objects::LatestObjects;
 use landbridge_pki::Pki;
 
 use crate::agents::AgentConnections;
 use crate::agents::relay::Relay;
 use crate::backup::BackupState;
 use crate::config::{Config, ObjectSource};
-use crate::objects::LatestObjects;
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
 use crate::store::{LocalRecords, StoreMembers, StoreSpace};

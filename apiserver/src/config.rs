@@ -12,13 +12,13 @@ use landbridge_kvstore_schema::{
     AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters,
     NodePortRange, Origin,
 };
-
-use crate::identities::LabelFilter;
-use crate::objects::addresses::{
+use landbridge_objects::addresses::{
     ClusterCidrs, is_host_address_range, is_host_range, overlap, url_host,
 };
-use crate::objects::addresses::{ExternalIps, Ipam};
-use crate::objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::addresses::{ExternalIps, Ipam};
+use landbridge_objects::identities::LabelFilter;
+use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+
 use crate::publish::ClusterFacts;
 use crate::store::replicas::Replicas;
 use landbridge_kvstore_server::{EtcdOptions, TlsFiles};

@@ -26,9 +26,6 @@ pub mod controllers;
 pub mod peers;
 pub mod publish;
 
-pub mod identities;
-pub mod source;
 pub mod store;
 
 mod mutual_tls;
-pub mod objects;

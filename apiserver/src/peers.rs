@@ -49,8 +49,6 @@ use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::shared_records::RecordCopier;
 use self::staleness::Staleness;
-use crate::objects::LatestObjects;
-use crate::objects::addresses::{ClusterCidrs, local_addresses};
 use crate::store::{LocalRecords, Records, client_files, wait_for_records};
 use landbridge_kvstore_peers::addresses::AddressesByCluster;
 use landbridge_kvstore_peers::admission::AdmissionRules;
@@ -63,6 +61,8 @@ use landbridge_kvstore_peers::state::{PeerState, Phase};
 use landbridge_kvstore_peers::watcher::PeerWatcher;
 pub(crate) use landbridge_kvstore_peers::watcher::mirrored_config;
 use landbridge_kvstore_schema::Addresses;
+use landbridge_objects::LatestObjects;
+use landbridge_objects::addresses::{ClusterCidrs, local_addresses};
 use landbridge_pki::store_name;
 
 /// Timeout of one request to a peer's store.

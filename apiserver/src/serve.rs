@@ -19,6 +19,9 @@ use landbridge_daemon::metrics::registry;
 use landbridge_daemon::mutual_tls::ServerFiles;
 use landbridge_daemon::{Readiness, ReadinessCheck, StatusServer, Tasks, chain};
 use landbridge_kvstore_client::{Fence, KvClient};
+use landbridge_objects::source::{
+    Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses,
+};
 use landbridge_pki::Pki;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
@@ -42,14 +45,11 @@ use crate::peers::key_files::KeyFiles;
 use crate::peers::shared_keys::SharedKeys;
 use crate::peers::{self, PeerStates, PeersContext};
 use crate::publish::{Publisher, PublisherState, Timing};
-use crate::source::brake::follow_prune_requests;
-use crate::source::{
-    Problems, Source, check_availability, connect_kubernetes, kubernetes_addresses,
-};
 use crate::store::ca_replacement;
 use crate::store::data_dir::DataDir;
 use crate::store::external::lock_start;
 use crate::store::placement::Placement;
+use crate::store::prune::follow_prune_requests;
 use crate::store::replicas::{Replica, Replicas};
 use crate::store::users::Admission;
 use crate::store::{LocalRecords, LocalStore, Removed, ReplicaOptions, StoreMembers, StoreOptions};

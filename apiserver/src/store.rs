@@ -19,6 +19,7 @@ mod isolation;
 mod metrics;
 mod peer_exports;
 pub(crate) mod placement;
+pub(crate) mod prune;
 mod record_feed;
 mod records;
 pub mod replicas;

@@ -51,7 +51,7 @@ fn generated_documents_are_current() {
         ),
         (
             "reference/annotations.md",
-            reference::annotations(&read("apiserver/src/objects/annotations.rs")),
+            reference::annotations(&read("apiserver/objects/src/model/annotations.rs")),
         ),
         ("guarantees.md", landbridge_demo::matrix::document()),
         (

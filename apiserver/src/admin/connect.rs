@@ -21,6 +21,7 @@ use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
     ObjectName, Peer, TunnelProtocol, used_ca_key,
 };
+use landbridge_objects::addresses::{Ipam, local_addresses, url_host};
 use landbridge_pki::user::User;
 use landbridge_pki::{Certificate, Pki};
 use tokio::time::{Instant, sleep};
@@ -32,7 +33,6 @@ use super::node_cidrs::Trust;
 use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::config::ObjectSource;
-use crate::objects::addresses::{Ipam, local_addresses, url_host};
 use crate::peers::compatibility::{
     ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict,
 };

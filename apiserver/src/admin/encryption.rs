@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::{RotateKeysRequest, RotateKeysResponse, SetEncryptionRequest};
 use landbridge_kvstore_schema::{EncryptionMode, LandbridgeRecord, Peer, RetiredKeys};
+use landbridge_objects::addresses::comma_separated;
 use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::objects::addresses::comma_separated;
 
 /// Maximum number of nodes listed in an error message.
 const MAX_LISTED_NODES: usize = 10;

@@ -21,6 +21,7 @@ use landbridge_kvstore_schema::{
     ClusterName, Keyspace, Kind, LocalService, NamespacedName, ObjectName, RecordName,
     stopped_fault_key,
 };
+use landbridge_objects::addresses::comma_separated;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -28,7 +29,6 @@ use tracing::debug;
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::objects::addresses::comma_separated;
 
 const STORE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long after a fault was stopped the apiserver refuses to inject it again.

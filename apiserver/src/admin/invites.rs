@@ -19,6 +19,7 @@ use landbridge_api::invites::{
     RevokeRequest, RevokeResponse, invites_server::Invites,
 };
 use landbridge_kvstore_schema::{ClusterName, Invite, LandbridgeRecord, ObjectName};
+use landbridge_objects::addresses::url_host;
 use landbridge_pki::checksum::sha256;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -31,7 +32,6 @@ use super::connect::deadline;
 use super::error::AdminError;
 use super::store_endpoints::url_of;
 use super::{AdminContext, node_cidrs};
-use crate::objects::addresses::url_host;
 use crate::store::has_record;
 use landbridge_kvstore_peers::node_cidrs::merged;
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use landbridge_api::manifests::manifests_server::Manifests;
 use landbridge_api::manifests::{AnnotateRequest, AnnotateResponse};
 use landbridge_daemon::chain;
+use landbridge_objects::ObjectId;
+use landbridge_objects::source::{AnnotatedFile, AnnotationError, annotate};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use crate::config::ObjectSource;
-use crate::objects::ObjectId;
-use crate::source::{AnnotatedFile, AnnotationError, annotate};
 
 pub(super) struct ManifestService(pub(super) Arc<AdminContext>);
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use landbridge_api::admin::{ChangeNodeCidrsRequest, ChangeNodeCidrsResponse};
 use landbridge_kvstore_schema::{IpPrefix, LandbridgeRecord, Node, NodeReport, ObjectName, Peer};
+use landbridge_objects::addresses::comma_separated;
 use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::objects::addresses::comma_separated;
 use crate::peers::compatibility::ClusterDescription;
 use landbridge_kvstore_peers::node_cidrs::{
     MAX_INVITED_CIDRS, allows, default_cidr, is_private, merged, needed_addresses,

@@ -6,31 +6,23 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use landbridge_api::checks;
 use landbridge_api::policies::policies_server::Policies;
-use landbridge_api::policies::{
-    File, Finding, LintRequest, LintResponse, PreviewRequest, PreviewResponse,
-};
+use landbridge_api::policies::{File, LintRequest, LintResponse, PreviewRequest, PreviewResponse};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, Identity, IpPrefix, Keyspace, Kind, Origin, Peer, RecordName,
 };
+use landbridge_objects::policy_lint::{Facts, Workload, Workloads, lint_manifests};
+use landbridge_objects::source::{PolicyManifest, PolicyManifests, connect_kubernetes};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::admin::policy_lint::{self, Facts, Workload, Workloads, lint};
 use crate::config::ObjectSource;
-use crate::identities::LabelFilter;
-use crate::source::{
-    PolicyManifest, PolicyManifests, Position, UnreadableManifest, connect_kubernetes,
-};
 
 /// Request size limit. Larger sets of policy files can be checked in several requests.
 pub(super) const MAX_REQUEST_BYTES: usize = 64 << 20;
-/// Maximum number of findings in a response. Further findings are only counted.
-const MAX_FINDINGS: usize = 1000;
 
 pub(super) struct PolicyService(pub(super) Arc<AdminContext>);
 
@@ -60,7 +52,7 @@ impl Policies for PolicyService {
                 workloads,
                 pod_cidrs,
             };
-            Ok(response(&manifests, &others, &facts))
+            Ok(lint_manifests(&manifests, &others, &facts))
         });
         let checked: Result<LintResponse, String> = checked
             .await
@@ -79,28 +71,6 @@ impl Policies for PolicyService {
     }
 }
 
-/// Finds the mistakes in files that do not depend on a cluster. `clusterctl` calls it directly.
-#[expect(clippy::missing_panics_doc, reason = "the name is valid")]
-pub fn lint_files(files: &[File]) -> LintResponse {
-    let cluster = ClusterName::new("own").expect("a valid name");
-    let filter = LabelFilter::default();
-    let facts = Facts {
-        cluster: &cluster,
-        identity_labels: &filter,
-        workloads: Workloads::unknown(),
-        pod_cidrs: Vec::new(),
-    };
-    response(&read(files), &[], &facts)
-}
-
-fn read(files: &[File]) -> PolicyManifests {
-    let mut manifests = PolicyManifests::default();
-    for File { name, text } in files {
-        manifests.add_file(name, text);
-    }
-    manifests
-}
-
 /// Returns the policies to check, and the other policies of the cluster.
 fn select(
     files: &[File],
@@ -110,7 +80,7 @@ fn select(
         return Ok((cluster_policies?, Vec::new()));
     }
 
-    let manifests = read(files);
+    let manifests = PolicyManifests::of_files(files);
     // A policy in a file replaces the cluster's policy of the same name.
     let replaced: BTreeSet<_> = manifests
         .policies
@@ -120,80 +90,6 @@ fn select(
     let mut others = cluster_policies?.policies;
     others.retain(|other| !replaced.contains(&other.id));
     Ok((manifests, others))
-}
-
-fn response(
-    manifests: &PolicyManifests,
-    others: &[PolicyManifest],
-    facts: &Facts<'_>,
-) -> LintResponse {
-    let PolicyManifests {
-        policies,
-        unreadable,
-    } = manifests;
-    let mut policy_findings: Vec<(usize, Finding)> = lint(policies, others, facts)
-        .iter()
-        .map(|finding| (finding.policy, message(&policies[finding.policy], finding)))
-        .collect();
-    policy_findings.sort_by_key(|(policy, finding)| (*policy, finding.line, finding.column));
-    let policy_findings = policy_findings.into_iter().map(|(_, finding)| finding);
-
-    let mut findings: Vec<_> = unreadable
-        .iter()
-        .map(unreadable_finding)
-        .chain(policy_findings)
-        .collect();
-    let omitted = findings.len().saturating_sub(MAX_FINDINGS);
-    findings.truncate(MAX_FINDINGS);
-    LintResponse {
-        findings,
-        omitted: count(omitted),
-        policies: count(policies.len()),
-    }
-}
-
-fn message(policy: &PolicyManifest, finding: &policy_lint::Finding) -> Finding {
-    let (file, position) = policy.position(&finding.path).unwrap_or_default();
-    let (line, column) = line_and_column(position);
-    Finding {
-        code: finding.check.code.to_owned(),
-        policy: policy.id.to_string(),
-        field: finding.path.to_string(),
-        file: file.to_owned(),
-        line,
-        column,
-        message: finding.message.clone(),
-    }
-}
-
-fn unreadable_finding(part: &UnreadableManifest) -> Finding {
-    let UnreadableManifest {
-        file,
-        position,
-        id,
-        message,
-    } = part;
-    let (line, column) = line_and_column(*position);
-    Finding {
-        code: checks::POLICY_READABLE.code.to_owned(),
-        policy: id.as_ref().map(ToString::to_string).unwrap_or_default(),
-        field: String::new(),
-        file: file.clone(),
-        line,
-        column,
-        message: message.clone(),
-    }
-}
-
-fn line_and_column(position: Option<Position>) -> (u32, u32) {
-    let number = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-    position.map_or((0, 0), |Position { line, column }| {
-        (number(line), number(column))
-    })
-}
-
-fn count(number: usize) -> u32 {
-    u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 impl AdminContext {

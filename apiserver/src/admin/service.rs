@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use super::AdminContext;
 use super::error::AdminError;
 use super::node_cidrs::Trust;
-use crate::source::brake::request_prune;
+use crate::store::prune::request_prune;
 
 pub(super) struct AdminService(pub(super) Arc<AdminContext>);
 

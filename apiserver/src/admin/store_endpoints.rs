@@ -3,8 +3,7 @@
 use std::net::SocketAddr;
 
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};
-
-use crate::objects::{Node, Objects};
+use landbridge_objects::{Node, Objects};
 
 /// The Service of the store and the flow relay in the Helm chart.
 const SERVICE: &str = "landbridge-store";
@@ -58,10 +57,10 @@ pub(super) fn url_of(host: &str, port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
+    use landbridge_objects::{Object, Service};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::objects::{Object, Service};
 
     fn endpoints(spec: &Value, status: &Value) -> Vec<String> {
         let metadata = json!({"name": SERVICE, "namespace": "landbridge-system"});

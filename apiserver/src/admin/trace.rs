@@ -10,11 +10,11 @@ use landbridge_api::trace::{
 use landbridge_kvstore_schema::{
     Gateway, LandbridgeRecord, LocalPod, LocalService, NamespacedName, ObjectName,
 };
+use landbridge_objects::{Objects, Readiness};
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::objects::{self, Objects, Readiness};
 
 pub(super) struct TraceService(pub(super) Arc<AdminContext>);
 
@@ -152,7 +152,7 @@ pub(super) fn find(objects: &Objects, name: &str) -> FindResponse {
     }
 }
 
-fn state(pod: &objects::Pod) -> Pod {
+fn state(pod: &landbridge_objects::Pod) -> Pod {
     let Readiness {
         ready,
         terminating,

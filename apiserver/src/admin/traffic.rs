@@ -433,7 +433,7 @@ impl AdminContext {
             None => Err(AdminError::NoNode {
                 name: request.node.clone(),
                 cluster: self.config.cluster().clone(),
-                nodes: crate::objects::addresses::comma_separated(nodes.records.keys()),
+                nodes: landbridge_objects::addresses::comma_separated(nodes.records.keys()),
             }),
         }
     }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{ClusterName, Peer};
+use landbridge_objects::addresses::comma_separated;
+use landbridge_objects::source::brake::HOLD_TIME;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::objects::addresses::comma_separated;
 use crate::peers::PeerStates;
 use crate::publish::published_key;
-use crate::source::brake::HOLD_TIME;
 use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
 

@@ -22,12 +22,12 @@ use landbridge_kvstore_schema::{
     LandbridgeKey, LandbridgeRecord, NumericIdentity, Origin, Peer, RecordName, cluster_config_key,
     lost_cache_key,
 };
+use landbridge_objects::addresses::comma_separated;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::documents::Document;
-use crate::objects::addresses::comma_separated;
 use crate::peers::mirrored_config;
 use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};

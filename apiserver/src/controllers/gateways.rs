@@ -10,13 +10,13 @@ use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Error};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{NamespacedName, ObjectName, rfc3339};
+use landbridge_objects::gateway::{CONTROLLER, DEFAULT_CLASS, Status};
+use landbridge_objects::{Kind, ObjectId, Service};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::objects::gateway::{CONTROLLER, DEFAULT_CLASS, Status};
-use crate::objects::{Kind, ObjectId, Service};
 use crate::publish::{GatewayObjects, PublisherState};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -19,13 +19,13 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::OptionFuture;
 use kube::Client;
 use landbridge_kvstore_client::KvClient;
+use landbridge_objects::LatestObjects;
+use landbridge_objects::service_import::imports;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::endpoints::EndpointFeeds;
 use self::writer::Writer;
-use crate::objects::LatestObjects;
-use crate::objects::service_import::imports;
 use crate::publish::ClusterFacts;
 use crate::store::PeerExports;
 

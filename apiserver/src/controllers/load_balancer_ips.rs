@@ -15,16 +15,15 @@ use kube::{Api, Client, Resource};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, KvClient};
 use landbridge_kvstore_schema::{LandbridgeRecord as _, NamespacedName, ReuseRecord, rfc3339};
+use landbridge_objects::control_plane::{
+    AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
+};
+use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::{AddressCondition, LatestObjects, LoadBalancer, Objects, Service};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
-
-use crate::objects::control_plane::{
-    AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
-};
-use crate::objects::load_balancer_pool::LoadBalancerPool;
-use crate::objects::{AddressCondition, LatestObjects, LoadBalancer, Objects, Service};
 
 /// Wait for more changes of objects, because a rollout changes many at once.
 const DEBOUNCE_TIME: Duration = Duration::from_millis(50);

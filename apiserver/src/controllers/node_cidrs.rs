@@ -11,14 +11,13 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::ObjectName;
+use landbridge_objects::addresses::{ClusterCidrs, Ipam};
+use landbridge_objects::control_plane::assign_pod_cidrs;
+use landbridge_objects::{LatestObjects, Objects, annotations};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-
-use crate::objects::addresses::{ClusterCidrs, Ipam};
-use crate::objects::control_plane::assign_pod_cidrs;
-use crate::objects::{LatestObjects, Objects, annotations};
 
 /// How long to wait for Kubernetes to assign a pod CIDR to a new node by itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);

@@ -7,16 +7,15 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
 use landbridge_daemon::chain;
+use landbridge_objects::label_keys::IMPORT_LABEL;
+use landbridge_objects::{
+    GlobalServicePolicy, GlobalServicePolicyStatus, LatestObjects, Objects, PolicyCondition,
+    ServicePolicy, Warnings, in_namespace,
+};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, warn};
-
-use crate::objects::label_keys::IMPORT_LABEL;
-use crate::objects::{
-    GlobalServicePolicy, GlobalServicePolicyStatus, LatestObjects, Objects, PolicyCondition,
-    ServicePolicy, Warnings, in_namespace,
-};
 
 /// How often the status of each `GlobalServicePolicy` is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,13 +8,13 @@ use kube::{Api, Client, ResourceExt as _};
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::Backoff;
 use landbridge_kvstore_schema::rfc3339;
+use landbridge_objects::budgets::{OVER_BUDGET, OverBudget};
+use landbridge_objects::{Kind, PolicyKind, PolicyName};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::objects::budgets::{OVER_BUDGET, OverBudget};
-use crate::objects::{Kind, PolicyKind, PolicyName};
 use crate::publish::PublisherState;
 
 /// Shortest time between two lists of all policies.

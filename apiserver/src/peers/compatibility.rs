@@ -16,8 +16,8 @@ use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
-use crate::objects::addresses::{comma_separated, overlap, url_host};
 use landbridge_kvstore_schema::Addresses;
+use landbridge_objects::addresses::{comma_separated, overlap, url_host};
 use landbridge_pki::Certificate;
 
 /// This cluster, with everything that must not conflict with a peer.

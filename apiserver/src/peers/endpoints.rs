@@ -6,13 +6,13 @@ use std::time::SystemTime;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Peer, StoreEndpoints};
+use landbridge_objects::addresses::{comma_separated, url_host};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::REQUEST_TIMEOUT;
 use super::shared_keys::{SharedKeys, SharedKeysError};
-use crate::objects::addresses::{comma_separated, url_host};
 use crate::store::RecordView;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};

@@ -1,4 +1,4 @@
-//! Refuses the policies and services that exceed a [budget](crate::objects::budgets) of their namespace. Pure.
+//! Refuses the policies and services that exceed a [budget](landbridge_objects::budgets) of their namespace. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,9 +7,8 @@ use imbl::ordmap::DiffItem;
 use landbridge_kvstore_schema::{
     HttpRule, LandbridgeRecord as _, Layer7Rules, NamespacedName, Policy, PolicyRule,
 };
-
-use crate::objects::budgets::{Budgets, Cost, OverBudget, Resource};
-use crate::objects::{NamedPolicy, ObjectMap, Objects, PolicyName};
+use landbridge_objects::budgets::{Budgets, Cost, OverBudget, Resource};
+use landbridge_objects::{NamedPolicy, ObjectMap, Objects, PolicyName};
 
 /// Size limit of the restrictive policy that replaces an over-budget policy. If its selectors make
 /// it larger, it applies to all pods of the namespace instead.

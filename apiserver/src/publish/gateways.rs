@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
+use landbridge_objects::addresses::Ipam;
+use landbridge_objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
+use landbridge_objects::{Node, Objects, Pod, Service};
 use landbridge_pki::unix_seconds;
 use serde_json::Value;
 
 use super::ClusterFacts;
-use crate::objects::addresses::Ipam;
-use crate::objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
-use crate::objects::{Node, Objects, Pod, Service};
 
 /// Maximum number of reported problems. Tenants can cause any number of problems.
 const MAX_PROBLEMS: usize = 20;
@@ -162,7 +162,7 @@ impl Gateways {
                 && name
                     .name
                     .as_str()
-                    .starts_with(crate::objects::gateway::SERVICE_PREFIX)
+                    .starts_with(landbridge_objects::gateway::SERVICE_PREFIX)
             {
                 services
                     .entry(name.clone())

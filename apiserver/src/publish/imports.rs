@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::NamespacedName;
+use landbridge_objects::service_import::{Exports, imports};
+use landbridge_objects::{Objects, Service};
 
 use super::ClusterFacts;
-use crate::objects::service_import::{Exports, imports};
-use crate::objects::{Objects, Service};
 
 /// The services for imports. They are computed again only if their inputs have changed.
 #[derive(Default)]

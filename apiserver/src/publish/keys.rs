@@ -11,9 +11,9 @@ use landbridge_kvstore_schema::{
     TrustBundle, WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix,
     node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
 };
+use landbridge_objects::{Objects, PolicyName};
 
 use super::policies::policy_of_record;
-use crate::objects::{Objects, PolicyName};
 
 /// Records that must not be deleted, although no known object needs them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

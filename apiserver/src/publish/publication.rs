@@ -28,26 +28,25 @@ use landbridge_kvstore_schema::{
     LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys, NumericIdentity,
     ObjectName, Origin, Policy, PrefilterRecord, RecordName, ReuseRecord,
 };
+use landbridge_objects::addresses::service_cidrs;
+use landbridge_objects::budgets::{OverBudget, Resource};
+use landbridge_objects::control_plane::Allocations;
+use landbridge_objects::gateway::Plan;
+use landbridge_objects::identities::{IdentityAllocator, identity_labels, labels_with};
+use landbridge_objects::label_keys::NAMESPACE_LABEL;
+use landbridge_objects::selectors::labels_besides_identities;
+use landbridge_objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
 use self::stored_records::StoredRecords;
 use super::cilium_peers::CiliumPeers;
 use super::keys::{ProtectedRecords, in_order};
-use super::policies::{
-    isolating_record, labels_besides_identities, policy_records, published_records,
-};
+use super::policies::{isolating_record, policy_records, published_records};
 use super::records::{
     ClusterFacts, MAX_RECORD_BYTES, Records, allocation_records, canaries, cluster_records,
 };
 use super::services::ServiceBackends;
-use crate::identities::{IdentityAllocator, identity_labels, labels_with};
-use crate::objects::addresses::service_cidrs;
-use crate::objects::budgets::{OverBudget, Resource};
-use crate::objects::control_plane::Allocations;
-use crate::objects::gateway::Plan;
-use crate::objects::label_keys::NAMESPACE_LABEL;
-use crate::objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
 
 /// Maximum total size of a pod's labels in bytes, because the backup of 256 identities has to fit
 /// into one Kubernetes object.

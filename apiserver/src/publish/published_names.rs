@@ -7,11 +7,11 @@ use landbridge_kvstore_schema::{
     ClusterName, Gateway, KeyPrefix, Keyspace, Kind, LocalPod, LocalService, NamespacedName,
     ObjectName, Policy,
 };
+use landbridge_objects::Objects;
+use landbridge_objects::gateway::SERVICE_PREFIX;
+use landbridge_objects::source::brake::Removal;
 
 use super::policies::policy_records;
-use crate::objects::Objects;
-use crate::objects::gateway::SERVICE_PREFIX;
-use crate::source::brake::Removal;
 
 /// The names of the objects that an earlier publisher has written to the store.
 pub(super) struct PublishedNames {

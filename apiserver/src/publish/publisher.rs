@@ -5,6 +5,7 @@ use std::time::Duration;
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
 use landbridge_kvstore_client::{ClientError, Fence, KvClient};
+use landbridge_objects::LatestObjects;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,6 @@ use super::lock::{Lock, is_better_elsewhere};
 use super::records::ClusterFacts;
 use super::session::Session;
 use super::state::PublisherState;
-use crate::objects::LatestObjects;
 
 /// Intervals and timeouts of the publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,12 +11,11 @@ use landbridge_kvstore_schema::{
     NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, cluster_config_key,
     load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339, service_address_key,
 };
-
-use crate::identities::LabelFilter;
-use crate::objects::addresses::ExternalIps;
-use crate::objects::addresses::{ClusterCidrs, Ipam, comma_separated, service_cidrs};
-use crate::objects::control_plane::{Allocations, ReleasedAllocations};
-use crate::objects::{Node, Objects, Pod};
+use landbridge_objects::addresses::ExternalIps;
+use landbridge_objects::addresses::{ClusterCidrs, Ipam, comma_separated, service_cidrs};
+use landbridge_objects::control_plane::{Allocations, ReleasedAllocations};
+use landbridge_objects::identities::LabelFilter;
+use landbridge_objects::{Node, Objects, Pod};
 
 /// Properties of the cluster that do not depend on its objects.
 #[derive(Clone, Debug, PartialEq, Eq)]

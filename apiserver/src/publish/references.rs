@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use landbridge_kvstore_schema::{
     IpPrefix, PeerReference, Policy, PolicyPeer, PolicyRule, ServiceName,
 };
-
-use crate::objects::{CidrGroup, Objects, selects};
+use landbridge_objects::{CidrGroup, Objects, selects};
 
 pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference> {
     policy

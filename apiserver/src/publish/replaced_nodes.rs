@@ -15,8 +15,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{AddressType, ObjectName};
-
-use crate::objects::{Node, ObjectMap, Objects};
+use landbridge_objects::{Node, ObjectMap, Objects};
 
 #[derive(Default)]
 pub(super) struct ReplacedNodes {

@@ -8,11 +8,11 @@ use landbridge_kvstore_schema::{
     Affinity, Backend, ClusterService, LoadBalancing, LocalBackend, LocalBackendPort, LocalPort,
     LocalService, Protocol, ServicePort, Zone, count_backends,
 };
+use landbridge_objects::addresses::ExternalIps;
+use landbridge_objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 
 use super::cilium_peers::CiliumPeers;
 use super::records::ClusterFacts;
-use crate::objects::addresses::ExternalIps;
-use crate::objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 
 /// A service with the backends of all its endpoint slices.
 pub(super) struct ServiceBackends<'a> {
@@ -157,7 +157,7 @@ impl<'a> ServiceBackends<'a> {
             external,
             ..
         } = self.service;
-        let port = |port: &crate::objects::ServicePort| LocalPort {
+        let port = |port: &landbridge_objects::ServicePort| LocalPort {
             name: port.name.clone(),
             protocol: port.protocol,
             port: port.port,

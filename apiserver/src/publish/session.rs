@@ -20,6 +20,9 @@ use landbridge_kvstore_schema::{
     ObjectName, RecordName, ReuseRecord, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
     pod_cidr_prefix, rfc3339, service_address_prefix,
 };
+use landbridge_objects::control_plane::{Allocations, ReleasedAllocations, complete};
+use landbridge_objects::source::brake::{Brake, HOLD_TIME};
+use landbridge_objects::{LatestObjects, Objects};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
@@ -37,9 +40,6 @@ use super::publisher::Timing;
 use super::records::ClusterFacts;
 use super::replaced_nodes::ReplacedNodes;
 use super::state::PublisherState;
-use crate::objects::control_plane::{Allocations, ReleasedAllocations, complete};
-use crate::objects::{LatestObjects, Objects};
-use crate::source::brake::{Brake, HOLD_TIME};
 use crate::store::{PeerExports, RecordFeed};
 
 /// Key that each publisher writes when it has compared all records with the objects.

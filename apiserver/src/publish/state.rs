@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use landbridge_objects::PolicyName;
+use landbridge_objects::budgets::OverBudget;
+
 use super::GatewayObjects;
-use crate::objects::PolicyName;
-use crate::objects::budgets::OverBudget;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublisherState {

@@ -8,9 +8,9 @@ use landbridge_kvstore_schema::{
     ClusterName, ExportedService, Keyspace, Kind, LandbridgeRecord, Layout, Peer, RecordName,
     SYNCED_PREFIX,
 };
+use landbridge_objects::service_import::Exports;
 
 use super::RecordFeed;
-use crate::objects::service_import::Exports;
 
 pub(crate) struct PeerExports {
     peers: RecordFeed<(ClusterName, Peer)>,

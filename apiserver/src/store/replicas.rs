@@ -4,10 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use landbridge_objects::addresses::{comma_separated, url_host, url_port};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::objects::addresses::{comma_separated, url_host, url_port};
 
 /// A replica on the same network accepts a connection within this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

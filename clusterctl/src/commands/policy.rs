@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use landbridge_api::policies::policies_client::PoliciesClient;
 use landbridge_api::policies::{File, Finding, LintRequest, LintResponse};
-use landbridge_apiserver::admin::policies::lint_files;
+use landbridge_objects::policy_lint::lint_files;
 use landbridge_output::{Format, Listing, Mark, Tone, escaped, print_line};
 use serde_json::json;
 

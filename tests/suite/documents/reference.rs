@@ -113,12 +113,12 @@ pub(super) fn chart_values(values: &str) -> String {
 
 /// A table of the constants in `annotations.rs`.
 pub(super) fn annotations(source: &str) -> String {
-    let mut page = header("Annotations", "apiserver/src/objects/annotations.rs");
+    let mut page = header("Annotations", "apiserver/objects/src/model/annotations.rs");
     page.push_str(
         "\n[Global services](../global-services.md) and [failover](../failover.md) have examples. Further names in a row mean \
          the same.\n\n| of | annotation | meaning |\n|---|---|---|\n",
     );
-    let constant = Regex::new(r"/// (\w+): (.*)\npub\(crate\) const [^=]+=([^;]+);").unwrap();
+    let constant = Regex::new(r"/// (\w+): (.*)\npub const [^=]+=([^;]+);").unwrap();
     let constants: Vec<_> = constant.captures_iter(source).collect();
     assert_eq!(
         constants.len(),

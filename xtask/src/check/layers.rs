@@ -11,10 +11,11 @@ use proc_macro2::{Delimiter, Ident, TokenStream, TokenTree};
 use super::rust_files;
 
 /// The root source files of the crates whose modules must form layers.
-const ROOTS: [&str; 6] = [
+const ROOTS: [&str; 7] = [
     "agent/mesh/src/lib.rs",
     "agent/proxy/src/lib.rs",
     "agent/src/lib.rs",
+    "apiserver/objects/src/lib.rs",
     "apiserver/src/lib.rs",
     "bpf/programs/src/main.rs",
     "clusterctl/src/main.rs",

@@ -11,6 +11,7 @@ use landbridge_api::admin::{
 };
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_api::invites::join_server::Join;
+use landbridge_objects::addresses::{url_host, url_port};
 use landbridge_pki::store_name;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -19,7 +20,6 @@ use tonic::{Code, Request, Response, Status};
 use super::{TOKEN, header};
 use crate::admin::invites::Token;
 use crate::mutual_tls;
-use crate::objects::addresses::{url_host, url_port};
 
 /// Forwards `Join` calls to the inviting cluster. Caches the most recent connection, so that the
 /// calls of one `clusterctl join` share it.

@@ -8,13 +8,13 @@ use landbridge_api::policies::{
     Change, NodePreviewRequest, PolicyRecord, PreviewRequest, PreviewResponse,
 };
 use landbridge_kvstore_schema::LandbridgeRecord as _;
+use landbridge_objects::source::PolicyManifests;
+use landbridge_objects::{Objects, Warnings};
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
-use super::{count, read};
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
-use crate::objects::{Objects, Warnings};
 use crate::publish::{ClusterFacts, policy_records, published_records};
 
 /// Maximum number of concurrent calls to agents.
@@ -61,7 +61,7 @@ fn changed_records(
     objects: &Objects,
     facts: &ClusterFacts,
 ) -> Result<(NodePreviewRequest, Vec<String>), String> {
-    let manifests = read(&request.files);
+    let manifests = PolicyManifests::of_files(&request.files);
     if let Some(part) = manifests.unreadable.first() {
         return Err(format!("{}: {}", part.file, part.message));
     }
@@ -173,7 +173,7 @@ fn merged(
     }
 
     total.missing_nodes.sort();
-    let omitted = count(changes.len().saturating_sub(MAX_CHANGES));
+    let omitted = u32::try_from(changes.len().saturating_sub(MAX_CHANGES)).unwrap_or(u32::MAX);
     PreviewResponse {
         changes: changes.into_values().take(MAX_CHANGES).collect(),
         omitted,

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use landbridge_api::admin::EncryptedPaths;
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
+use landbridge_objects::addresses::comma_separated;
 
 use super::StatusSnapshot;
 use super::problem_list::{Problems, nodes};
-use crate::objects::addresses::comma_separated;
 
 /// How long a new node may take to establish its WireGuard sessions.
 const HANDSHAKE_SECONDS: u32 = 5;

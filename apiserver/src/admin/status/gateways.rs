@@ -2,10 +2,10 @@
 
 use landbridge_api::checks;
 use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
+use landbridge_objects::gateway::SERVICE_PREFIX;
 
 use super::StatusSnapshot;
 use super::problem_list::Problems;
-use crate::objects::gateway::SERVICE_PREFIX;
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
     for (name, service) in &snapshot.services {

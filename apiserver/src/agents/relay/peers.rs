@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::{ClusterName, Peer};
+use landbridge_objects::addresses::{url_host, url_port};
 use landbridge_pki::private_files::read_text;
 use landbridge_pki::{Credentials, store_name};
 use tonic::transport::Channel;
 
 use super::peer_response;
 use crate::mutual_tls;
-use crate::objects::addresses::{url_host, url_port};
 use crate::peers::key_files::KeyFiles;
 use crate::store::RecordView;
 

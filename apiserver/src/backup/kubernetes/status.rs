@@ -9,6 +9,7 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Resource, ResourceExt};
 use landbridge_kvstore_schema::ClusterName;
+use landbridge_objects::source::event_note;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
@@ -16,7 +17,6 @@ use tracing::debug;
 
 use super::{FIELD_MANAGER, KubernetesObjects, MeshPeer, MeshPeerStatus, PeerCondition};
 use crate::peers::{PeerStates, interval_for};
-use crate::source::event_note;
 use landbridge_kvstore_peers::state::PeerState;
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -8,12 +8,12 @@ use landbridge_kvstore_schema::{
     ClusterEndpointSlice, ClusterName, ExportedService, IpFamily, NamespacedName,
     SERVICE_NAME_LABEL, SliceEndpoint,
 };
-use serde_json::{Value, json};
-
-use crate::objects::label_keys::{
+use landbridge_objects::label_keys::{
     HEADLESS_LABEL, IMPORT_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL,
 };
-use crate::objects::{InvalidExport, Objects, ServiceImport};
+use landbridge_objects::{InvalidExport, Objects, ServiceImport};
+use serde_json::{Value, json};
+
 use crate::publish::ClusterFacts;
 
 /// Label and value of the objects that this controller deletes if they are not needed.

@@ -2,11 +2,11 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{Backend, ClusterName, ClusterService, Drains, Ramp};
+use landbridge_objects::{Object, Objects, Service};
 use serde_json::{Value, json};
 
 use super::desired::slice_users;
 use super::endpoints::EndpointRecords;
-use crate::objects::{Object, Objects, Service};
 use crate::store::backends;
 
 #[test]

@@ -9,12 +9,12 @@ use kube::api::{ApiResource, DeleteParams, DynamicObject, ListParams, Patch, Pat
 use kube::{Api, Client, Error};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{NamespacedName, rfc3339};
+use landbridge_objects::Kind;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::desired::{Content, Desired, MANAGED_BY, Written};
-use crate::objects::Kind;
 
 /// How often objects are listed, to detect and undo changes that other clients have made.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);

@@ -6,9 +6,9 @@ use std::time::SystemTime;
 
 use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
+use landbridge_objects::addresses::{is_host_range, url_host};
 use landbridge_pki::{Certificate, CertificateError};
 
-use crate::objects::addresses::{is_host_range, url_host};
 use landbridge_kvstore_peers::node_cidrs::{default_cidr, merged, min_len};
 use landbridge_kvstore_schema::Addresses;
 

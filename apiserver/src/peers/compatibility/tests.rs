@@ -2,12 +2,12 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{EncryptionMode, MaxClusters};
+use landbridge_objects::addresses::contains;
 use landbridge_pki::Pki;
 use proptest::prelude::*;
 
 use super::description::MAX_ITEMS;
 use super::*;
-use crate::objects::addresses::contains;
 
 fn now() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000)

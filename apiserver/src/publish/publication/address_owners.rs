@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::NamespacedName;
-
-use crate::objects::Pod;
+use landbridge_objects::Pod;
 
 /// Pods by address. Several pods have the same address for a short time after one of them ended.
 #[derive(Default)]

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use landbridge_kvstore_schema::{NamespacedName, ObjectName, PeerReference};
+use landbridge_objects::{Node, Objects, in_namespace};
 
 use super::Subject;
-use crate::objects::{Node, Objects, in_namespace};
 use crate::publish::references::references;
 
 /// Returns the object before and after a change.

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{AuthenticationRule, AuthenticationRules, Selector};
+use landbridge_objects::{NamedPolicy, Objects, PolicyName};
 
 use super::{Publication, Subject, affected};
-use crate::objects::{NamedPolicy, Objects, PolicyName};
 use crate::publish::policies::published_records;
 use crate::publish::records::{MAX_RECORD_BYTES, Records};
 

@@ -10,12 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_schema::{LandbridgeRecord, WantedLabels};
+use landbridge_objects::selectors::{labels_besides_identities, labels_of_other_clusters};
+use landbridge_objects::{Objects, Pod};
 
 use super::{Publication, Subject, affected};
-use crate::objects::{Objects, Pod};
-use crate::publish::policies::{
-    labels_besides_identities, labels_of_other_clusters, policy_records,
-};
+use crate::publish::policies::policy_records;
 use crate::publish::records::Records;
 
 impl Publication {

@@ -47,7 +47,7 @@ impl Cluster {
             cluster: name.to_owned(),
             cluster_id: id.into(),
             max_clusters: 255,
-            ipam: landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            ipam: landbridge_objects::addresses::Ipam::Kubernetes,
             node_port_range: "30000-32767".parse().unwrap(),
             data_dir: dir.path().join("data"),
             manifests: Some(dir.path().join("manifests")),

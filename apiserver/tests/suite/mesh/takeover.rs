@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use landbridge_api::admin::SignCertificateRequest;
-use landbridge_apiserver::objects::addresses::ClusterCidrs;
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::peers::shared_keys::SharedKeys;
 use landbridge_apiserver::peers::{PeersContext, run};
@@ -15,6 +14,7 @@ use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
 };
+use landbridge_objects::addresses::ClusterCidrs;
 use landbridge_pki::{Certificate, Pki};
 use tokio::sync::watch;
 

@@ -1,9 +1,9 @@
 //! For each budget, a namespace that exceeds it loses only the object that does not fit.
 
-use landbridge_apiserver::objects::budgets::{OVER_BUDGET, Resource};
-use landbridge_apiserver::objects::gateway::Plan;
 use landbridge_apiserver::publish::Admission;
-use landbridge_apiserver::source::validate;
+use landbridge_objects::budgets::{OVER_BUDGET, Resource};
+use landbridge_objects::gateway::Plan;
+use landbridge_objects::source::validate;
 use serde_json::{Value, json};
 
 use super::support::objects;

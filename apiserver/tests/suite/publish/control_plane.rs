@@ -6,15 +6,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use landbridge_apiserver::objects::addresses::ClusterCidrs;
-use landbridge_apiserver::objects::control_plane::{Allocations, Completed, complete};
-use landbridge_apiserver::objects::{
-    ClusterIps, FailoverSettings, Node, Object, Objects, RequestedAddress, RequestedNodePort,
-    Service, ServicePort, TargetPort, TrafficDistribution,
-};
 use landbridge_kvstore_schema::{
     Affinity, ExternalAccess, IpPrefix, Ipv4Prefix, LoadBalancing, NamespacedName, ObjectName,
     Protocol, TrafficPolicy,
+};
+use landbridge_objects::addresses::ClusterCidrs;
+use landbridge_objects::control_plane::{Allocations, Completed, complete};
+use landbridge_objects::{
+    ClusterIps, FailoverSettings, Node, Object, Objects, RequestedAddress, RequestedNodePort,
+    Service, ServicePort, TargetPort, TrafficDistribution,
 };
 use proptest::prelude::*;
 
@@ -71,7 +71,7 @@ fn node(name: &str, pod_cidr: Option<&str>) -> Node {
 
 #[test]
 fn a_migration_assigns_only_ranges_that_the_former_cni_does_not_use() {
-    use landbridge_apiserver::objects::addresses::Ipam;
+    use landbridge_objects::addresses::Ipam;
     let (mut objects, mut node) = (Objects::default(), node("n1", Some("10.244.1.0/24")));
     node.ignore_declared_cidrs();
     objects.nodes.insert(node.name.clone(), node.into());
@@ -86,7 +86,7 @@ fn a_migration_assigns_only_ranges_that_the_former_cni_does_not_use() {
             ..cidrs()
         };
         let (assigned, problems) =
-            landbridge_apiserver::objects::control_plane::assign_pod_cidrs(&objects, &cidrs);
+            landbridge_objects::control_plane::assign_pod_cidrs(&objects, &cidrs);
         assigned
             .values()
             .flatten()

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-use landbridge_apiserver::identities::{IdentityAllocator, RELEASE_AFTER};
-use landbridge_apiserver::objects::budgets::Resource;
 use landbridge_kvstore_schema::{ClusterId, Label, Labels, MaxClusters, NumericIdentity};
+use landbridge_objects::budgets::Resource;
+use landbridge_objects::identities::{IdentityAllocator, RELEASE_AFTER};
 use proptest::prelude::*;
 
 fn cluster() -> ClusterId {

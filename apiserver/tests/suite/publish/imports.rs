@@ -5,14 +5,14 @@ use std::hash::RandomState;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use landbridge_apiserver::objects::Objects;
-use landbridge_apiserver::objects::control_plane::{Allocations, complete};
-use landbridge_apiserver::objects::service_import::Exports;
 use landbridge_apiserver::publish::{CiliumPeers, ClusterFacts, ImportedServices, Publication};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     ClusterService, Drains, ExportedService, Keyspace, NamespacedName, Ramp,
 };
+use landbridge_objects::Objects;
+use landbridge_objects::control_plane::{Allocations, complete};
+use landbridge_objects::service_import::Exports;
 use serde_json::{Value, json};
 
 use super::support::{facts, objects};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use landbridge_apiserver::objects::control_plane::{
+use landbridge_objects::control_plane::{
     AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
 };
-use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
-use landbridge_apiserver::objects::{ClusterIps, LoadBalancer, Objects, RequestedAddress, Service};
+use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::{ClusterIps, LoadBalancer, Objects, RequestedAddress, Service};
 use proptest::prelude::*;
 
 use super::control_plane::{services, with_address};

@@ -5,15 +5,15 @@ use std::hash::RandomState;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use landbridge_apiserver::objects::control_plane::Allocations;
-use landbridge_apiserver::objects::{
-    EndpointSlice, Namespace, Node, Object, Objects, Pod, PolicyKind, PolicyName, Service, Warnings,
-};
 use landbridge_apiserver::publish::{Publication, publisher_keys};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     ClusterName, Identity, Keyspace, LocalService, NamespacedName, NumericIdentity, ObjectName,
     Policy, RecordName,
+};
+use landbridge_objects::control_plane::Allocations;
+use landbridge_objects::{
+    EndpointSlice, Namespace, Node, Object, Objects, Pod, PolicyKind, PolicyName, Service, Warnings,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -62,7 +62,7 @@ fn restarted(content: &Content) -> Publication {
 
 fn parse<K: serde::de::DeserializeOwned, T>(
     object: Value,
-    convert: fn(K, &mut Warnings) -> Result<Option<T>, landbridge_apiserver::objects::FieldError>,
+    convert: fn(K, &mut Warnings) -> Result<Option<T>, landbridge_objects::FieldError>,
 ) -> Arc<T> {
     Arc::new(
         convert(

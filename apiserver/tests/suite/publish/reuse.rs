@@ -1,8 +1,8 @@
 //! Every allocator gives out a released value only when it has no other.
 
-use landbridge_apiserver::objects::control_plane::{Allocations, ReleasedAllocations, complete};
-use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_kvstore_schema::LandbridgeRecord as _;
+use landbridge_objects::control_plane::{Allocations, ReleasedAllocations, complete};
+use landbridge_objects::load_balancer_pool::LoadBalancerPool;
 
 use super::support::{facts, objects};
 

@@ -6,17 +6,17 @@ use std::hash::RandomState;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use landbridge_apiserver::identities::LabelFilter;
-use landbridge_apiserver::objects::Objects;
-use landbridge_apiserver::objects::addresses::ClusterCidrs;
-use landbridge_apiserver::objects::addresses::ExternalIps;
-use landbridge_apiserver::objects::control_plane::{Allocations, complete};
 use landbridge_apiserver::publish::{ClusterFacts, Publication};
-use landbridge_apiserver::source::validate;
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, Origin,
 };
+use landbridge_objects::Objects;
+use landbridge_objects::addresses::ClusterCidrs;
+use landbridge_objects::addresses::ExternalIps;
+use landbridge_objects::control_plane::{Allocations, complete};
+use landbridge_objects::identities::LabelFilter;
+use landbridge_objects::source::validate;
 
 pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
     ClusterFacts {

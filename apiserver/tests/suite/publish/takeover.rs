@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use landbridge_apiserver::objects::{Object, Objects};
 use landbridge_apiserver::publish::{Publisher, PublisherHandle, PublisherState, Timing};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::{HEARTBEAT, NodeReport, PUBLISHER_LOCK};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Etcd, wait_until_async};
+use landbridge_objects::{Object, Objects};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use landbridge_apiserver::objects::{ClusterIps, RequestedAddress, RequestedNodePort, TargetPort};
 use landbridge_kvstore_schema::{
     AddressType, Affinity, BalanceAlgorithm, LoadBalancing, NamespacedName, ObjectName, Protocol,
     RateLimits, TrafficPolicy,
 };
+use landbridge_objects::{ClusterIps, RequestedAddress, RequestedNodePort, TargetPort};
 
 use super::support::{check, demo, objects, pod_names, problems};
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use kube::CustomResourceExt;
 use landbridge_apiserver::controllers::report_service_policies;
-use landbridge_apiserver::objects::{GlobalServicePolicy, LatestObjects, Objects};
-use landbridge_apiserver::source::{PolicyManifests, Problems, Source, connect_kubernetes};
 use landbridge_lab::{ApiFault, SimulatedKubernetesApi, WAIT_TIMEOUT, wait_until_async};
+use landbridge_objects::source::{PolicyManifests, Problems, Source, connect_kubernetes};
+use landbridge_objects::{GlobalServicePolicy, LatestObjects, Objects};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -36,7 +36,7 @@ impl WatchedApi {
         let stop = CancellationToken::new();
         let source = Source::watch_kubernetes(
             client,
-            landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            landbridge_objects::addresses::Ipam::Kubernetes,
             false,
             stop.clone(),
         );

@@ -1,9 +1,9 @@
 //! Addresses of load balancers in the status of services of a Kubernetes API.
 
 use landbridge_apiserver::controllers::LoadBalancerAssigner;
-use landbridge_apiserver::objects::load_balancer_pool::LoadBalancerPool;
-use landbridge_apiserver::source::{Source, connect_kubernetes};
 use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
+use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::source::{Source, connect_kubernetes};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,7 @@ impl Cluster {
         let stop = CancellationToken::new();
         let source = Source::watch_kubernetes(
             client.clone(),
-            landbridge_apiserver::objects::addresses::Ipam::Kubernetes,
+            landbridge_objects::addresses::Ipam::Kubernetes,
             false,
             stop.clone(),
         );

@@ -1,7 +1,8 @@
 //! Problems of manifests, with file, line and column.
 
+use landbridge_objects::source::validate;
+
 use super::support::{check, demo, pod, pod_names, problem, problems, write};
-use landbridge_apiserver::source::validate;
 
 #[test]
 fn an_invalid_field_is_reported_with_its_position() {

@@ -1,8 +1,6 @@
 //! Objects as a Kubernetes control plane and its users make them. None of them affects another object.
 
-use landbridge_apiserver::objects::{
-    EndpointSlice, Namespace, Node, Pod, Service, ServiceCidr, Warnings,
-};
+use landbridge_objects::{EndpointSlice, Namespace, Node, Pod, Service, ServiceCidr, Warnings};
 use serde_json::json;
 
 use super::support::{check, objects, pod, pod_names, problems};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use landbridge_apiserver::objects::Objects;
-use landbridge_apiserver::source::{Validated, validate};
+use landbridge_objects::Objects;
+use landbridge_objects::source::{Validated, validate};
 use tempfile::TempDir;
 
 pub(crate) fn write(dir: &TempDir, file: &str, text: &str) {

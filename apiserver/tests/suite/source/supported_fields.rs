@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::{
     core::v1 as core, discovery::v1 as discovery, networking::v1 as networking,
 };
-use landbridge_apiserver::objects::{FieldError, NamedPolicy, Warnings, endpoint_slice, service};
+use landbridge_objects::{FieldError, NamedPolicy, Warnings, endpoint_slice, service};
 use serde::de::{
     DeserializeOwned, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor, value,
 };

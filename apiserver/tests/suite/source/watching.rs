@@ -4,9 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landbridge_apiserver::objects::{LatestObjects, Objects};
-use landbridge_apiserver::source::{Problem, Source};
 use landbridge_kvstore_schema::ObjectName;
+use landbridge_objects::source::{Problem, Source};
+use landbridge_objects::{LatestObjects, Objects};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -8,8 +8,8 @@ use kube::ResourceExt as _;
 use kube::api::DynamicObject;
 use landbridge_api::checks;
 use landbridge_api::policies::File;
-use landbridge_apiserver::admin::policies::lint_files;
 use landbridge_kvstore_schema::IpPrefix;
+use landbridge_objects::policy_lint::lint_files;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -1,0 +1,186 @@
+//! Stands in for the Kubernetes control plane in standalone clusters.
+//!
+//! ```text
+//! declared objects ──────────┐              ┌─► objects with cluster IPs, node ports, pod CIDRs and slices
+//!                            ├── complete ──┤
+//! allocations from the store ┘              └─► allocations for the store
+//! ```
+//!
+//! - An allocation stays for as long as its object is declared. [`Allocations`] are in the store, so that
+//!   they survive a restart and the next publisher continues with them.
+//! - No two services get the same cluster IP or node port, and no two nodes get overlapping pod CIDRs. Values
+//!   that an object requests are reserved first. If a value cannot be assigned, a problem says why.
+
+mod allocator;
+mod cluster_ips;
+mod endpoint_slices;
+mod load_balancer_ips;
+mod node_ports;
+mod pod_cidrs;
+mod released;
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{IpPrefix, NamespacedName, ObjectName};
+
+use super::{Objects, update_all};
+use crate::model::addresses::{ClusterCidrs, Ipam, overlap};
+
+pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
+pub use released::{Released, ReleasedAllocations};
+
+/// The automatically allocated addresses, node ports and pod CIDRs. Values that an object
+/// explicitly requests are not included.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Allocations {
+    pub cluster_ips: BTreeMap<NamespacedName, Ipv4Addr>,
+    pub cluster_ips6: BTreeMap<NamespacedName, Ipv6Addr>,
+    pub load_balancer_ips: LoadBalancerIps,
+    /// Node ports, keyed by service name and service port number.
+    pub node_ports: BTreeMap<(NamespacedName, NonZeroU16), NonZeroU16>,
+    pub pod_cidrs: BTreeMap<ObjectName, IpPrefix>,
+    pub released: ReleasedAllocations,
+}
+
+/// Assigns a pod CIDR of each family to the nodes that have no pod CIDR. Returns the new CIDRs by
+/// node, and messages that explain failed assignments.
+///
+/// This is for clusters whose control plane assigns no pod CIDRs, or assigns them for another CNI.
+pub fn assign_pod_cidrs(
+    objects: &Objects,
+    cidrs: &ClusterCidrs,
+) -> (BTreeMap<ObjectName, Vec<IpPrefix>>, Vec<String>) {
+    let mut former_cidrs = objects.nodes.values().flat_map(|node| &node.ignored_cidrs);
+    if cidrs.ipam == Ipam::Migration
+        && let Some(former) =
+            former_cidrs.find(|former| cidrs.pods.iter().any(|pods| overlap(pods, former)))
+    {
+        let problem = format!(
+            "no node gets a pod CIDR, because the former CNI uses {former}; set a second range in --pod-cidr"
+        );
+        return (BTreeMap::new(), vec![problem]);
+    }
+
+    let assign = |pods: &[IpPrefix], problems: &mut _| {
+        pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, problems)
+    };
+    let ipv6_ranges: Vec<_> = cidrs
+        .pods
+        .iter()
+        .copied()
+        .filter(|pods| pods.network().is_ipv6())
+        .collect();
+    let mut problems = Vec::new();
+    let primary_cidrs = assign(&cidrs.pods, &mut problems);
+    let ipv6_cidrs = assign(&ipv6_ranges, &mut Vec::new());
+
+    let mut cidrs_by_node = BTreeMap::new();
+    for (node, primary_cidr) in primary_cidrs {
+        let mut node_cidrs = vec![primary_cidr];
+        // In an IPv6-only cluster, the primary assignment and the IPv6 assignment yield the same
+        // CIDR.
+        if let Some(&ipv6_cidr) = ipv6_cidrs.get(&node)
+            && ipv6_cidr != primary_cidr
+        {
+            node_cidrs.push(ipv6_cidr);
+        }
+        cidrs_by_node.insert(node, node_cidrs);
+    }
+    (cidrs_by_node, problems)
+}
+
+/// The result of [`complete`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Completed {
+    pub objects: Objects,
+    /// The allocations, which must be written to the store before `objects` are published.
+    pub allocations: Allocations,
+    /// Values that could not be assigned, one sentence each.
+    pub problems: Vec<String>,
+}
+
+/// Adds cluster IPs, load balancer IPs, node ports, pod CIDRs and endpoint slices to the declared
+/// objects. Earlier allocations are kept where possible.
+pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs) -> Completed {
+    let mut objects = declared.clone();
+    let mut released = earlier.released.clone();
+    let mut problems = Vec::new();
+
+    if cidrs.services.is_none() {
+        update_all(&mut objects.services, |_, service| {
+            service.cluster_ips = service.cluster_ips.in_ipv6_cluster();
+        });
+    }
+    let cluster_ips = cluster_ips::assign(
+        &mut objects,
+        |ips| &mut ips.ipv4,
+        &earlier.cluster_ips,
+        &mut released.cluster_ips,
+        cidrs.services,
+        &mut problems,
+    );
+    let cluster_ips6 = cluster_ips::assign(
+        &mut objects,
+        |ips| &mut ips.ipv6,
+        &earlier.cluster_ips6,
+        &mut released.cluster_ips6,
+        cidrs.services6,
+        &mut problems,
+    );
+    update_all(&mut objects.services, |name, service| {
+        let cluster_ips = service.cluster_ips;
+        let external = &mut service.external.addresses;
+        for address in external.extract_if(.., |address| !cluster_ips.has_family_of(address)) {
+            problems.push(format!(
+                "service {name} does not use its address {address}, because the cluster has no service CIDR \
+                 of this family; add one with --service-cidr"
+            ));
+        }
+    });
+
+    let assigned = assign_load_balancer_ips(
+        &objects,
+        &earlier.load_balancer_ips,
+        &mut released.load_balancer_ips,
+        &cidrs.load_balancers,
+    );
+    update_all(&mut objects.services, |name, service| {
+        if let Some(ips) = assigned.ips.get(name) {
+            service.set_load_balancer_ips(ips);
+        }
+    });
+    problems.extend(assigned.problems.into_values());
+    let load_balancer_ips = assigned.ips;
+
+    let node_ports = node_ports::assign(
+        &mut objects,
+        &earlier.node_ports,
+        &mut released.node_ports,
+        cidrs.node_ports,
+        &mut problems,
+    );
+    let pod_cidrs = pod_cidrs::assign(&mut objects, &earlier.pod_cidrs, &cidrs.pods, &mut problems);
+
+    for slice in endpoint_slices::generate(&objects) {
+        objects
+            .endpoint_slices
+            .insert(slice.name.clone(), Arc::new(slice));
+    }
+
+    let allocations = Allocations {
+        cluster_ips,
+        cluster_ips6,
+        load_balancer_ips,
+        node_ports,
+        pod_cidrs,
+        released,
+    };
+    Completed {
+        objects,
+        allocations,
+        problems,
+    }
+}

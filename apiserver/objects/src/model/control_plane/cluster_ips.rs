@@ -1,0 +1,148 @@
+//! Assigns cluster IPs of one address family to services.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{Family, NamespacedName, Prefix};
+
+use super::allocator::{Allocator, Item};
+use super::released::Released;
+use crate::model::{ClusterIps, Objects, RequestedAddress, Service, update_all};
+
+/// Assigns a cluster IP to each service that needs one. Returns the automatically allocated IPs.
+///
+/// `field` returns the address of this family in a service.
+pub(super) fn assign<A: Family + Item>(
+    objects: &mut Objects,
+    field: fn(&mut ClusterIps) -> &mut RequestedAddress<A>,
+    earlier: &BTreeMap<NamespacedName, A>,
+    released: &mut Released<A>,
+    cidr: Option<Prefix<A>>,
+    problems: &mut Vec<String>,
+) -> BTreeMap<NamespacedName, A> {
+    let request = |service: &Service| *field(&mut service.cluster_ips.clone());
+    let requests: BTreeMap<NamespacedName, RequestedAddress<A>> = objects
+        .services
+        .iter()
+        .map(|(name, service)| (name.clone(), request(service)))
+        .collect();
+    let needs_any = |request: &RequestedAddress<A>| match request {
+        RequestedAddress::Any => true,
+        RequestedAddress::AnyIfPossible => cidr.is_some(),
+        RequestedAddress::Given(_) | RequestedAddress::None | RequestedAddress::Headless => false,
+    };
+
+    let mut allocator = Allocator::new();
+    let mut allocated_ips = allocator.keep(
+        earlier,
+        |name| name,
+        |name, address| {
+            // If the objects are incomplete, a missing service may still exist.
+            let may_exist = !objects.is_complete
+                || (!objects.has_all_imports && name.exported_name().is_some());
+            requests.get(name).map_or(may_exist, needs_any)
+                && cidr.is_some_and(|cidr| cidr.contains(address))
+        },
+    );
+
+    let mut requested_ips = BTreeMap::new();
+    for (name, request) in &requests {
+        let RequestedAddress::Given(address) = *request else {
+            continue;
+        };
+        match reserve(&mut allocator, name, address, cidr) {
+            Ok(()) => drop(requested_ips.insert(name, address)),
+            Err(reason) => {
+                problems.push(format!(
+                    "service {name} requests clusterIP {address}, {reason}"
+                ));
+            }
+        }
+    }
+
+    released.add(earlier.values(), allocated_ips.values());
+    let mut pool = released.last_in(cidr.into_iter().flat_map(usable_addresses));
+    for (name, request) in &requests {
+        if !needs_any(request) || allocated_ips.contains_key(name) {
+            continue;
+        }
+        if let Some(address) = allocator.assign(&mut pool, name) {
+            allocated_ips.insert(name.clone(), address);
+        } else {
+            let family = A::NAME;
+            problems.push(match cidr {
+                Some(cidr) => format!(
+                    "service {name} has no {family} clusterIP, because the service CIDR {cidr} has no free \
+                     address; use a larger --service-cidr"
+                ),
+                None => format!(
+                    "service {name} has no {family} clusterIP, because the cluster has no {family} service \
+                     CIDR; add one with --service-cidr"
+                ),
+            });
+        }
+    }
+
+    update_all(&mut objects.services, |name, service| {
+        let address = field(&mut service.cluster_ips);
+        let assigned = requested_ips.get(name).or_else(|| allocated_ips.get(name));
+        *address = match (*address, assigned) {
+            (_, Some(assigned)) => RequestedAddress::Given(*assigned),
+            (RequestedAddress::Given(_), None) => RequestedAddress::Any,
+            (RequestedAddress::AnyIfPossible, None) => RequestedAddress::None,
+            (request, None) => request,
+        };
+    });
+    allocated_ips
+}
+
+/// Reserves the address that a service requests, or returns why it is not available.
+fn reserve<A: Family + Item>(
+    allocator: &mut Allocator<A, NamespacedName>,
+    service: &NamespacedName,
+    address: A,
+    cidr: Option<Prefix<A>>,
+) -> Result<(), String> {
+    let family = A::NAME;
+    let Some(cidr) = cidr else {
+        return Err(format!(
+            "but the cluster has no {family} service CIDR; add one with --service-cidr, or omit clusterIP"
+        ));
+    };
+    if !is_usable(cidr, address) {
+        return Err(format!(
+            "which is not an address of the service CIDR {cidr}; use one of these addresses, or omit \
+             clusterIP"
+        ));
+    }
+
+    let reserved = allocator.reserve(address, service);
+    reserved.map_err(|(_, owner)| {
+        format!("which service {owner} has; use another one, or omit clusterIP")
+    })
+}
+
+/// Returns the usable addresses of `cidr` in the order of assignment.
+///
+/// The lower part comes last, because users choose static addresses from it: 1/16 of the CIDR, but 16 to 256
+/// addresses (KEP-3070).
+fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
+    let first = cidr.network().number();
+    let size = cidr.last_host().saturating_add(1);
+    let static_size = (size / 16).clamp(16, 256).min(size);
+
+    let address = move |host: u128| A::from_number(first.checked_add(host)?);
+    let hosts = (static_size..size).chain(0..static_size);
+    hosts
+        .filter_map(address)
+        .filter(move |address| is_usable(cidr, *address))
+}
+
+/// Whether `address` is in `cidr` and is neither its network address nor its IPv4 broadcast address.
+/// In a CIDR of one or two addresses, every address is usable.
+fn is_usable<A: Family>(cidr: Prefix<A>, address: A) -> bool {
+    let last = cidr.last_host();
+    let host = address.number() & last;
+    let has_broadcast = matches!(address.into(), IpAddr::V4(_));
+    cidr.contains(address) && (last <= 1 || (host != 0 && !(has_broadcast && host == last)))
+}

@@ -1,0 +1,247 @@
+//! Assigns addresses of the pool to services of type `LoadBalancer`: one for each address family of the service.
+//!
+//! - A service keeps its addresses for as long as it asks for them.
+//! - No two services share an address. A service never gets a node IP or an address that another
+//!   load balancer has assigned.
+//! - Addresses in `externalIPs` are not reserved, because any tenant can set that field.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::NamespacedName;
+
+use super::allocator::Allocator;
+use super::released::Released;
+use crate::model::load_balancer_pool::LoadBalancerPool;
+use crate::model::{LoadBalancer, Objects, Service};
+
+/// The load balancer IPs of each service.
+pub type LoadBalancerIps = BTreeMap<NamespacedName, BTreeSet<IpAddr>>;
+
+/// The result of [`assign`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AssignedIps {
+    pub ips: LoadBalancerIps,
+    /// For each service that lacks an address it needs, a message that explains why.
+    pub problems: BTreeMap<NamespacedName, String>,
+}
+
+/// A service that needs load balancer IPs from the pool.
+struct Client<'a> {
+    service: &'a Service,
+    load_balancer: &'a LoadBalancer,
+}
+
+impl Client<'_> {
+    fn request(&self, is_ipv4: bool) -> Option<IpAddr> {
+        self.load_balancer
+            .requested
+            .iter()
+            .copied()
+            .find(|address| address.is_ipv4() == is_ipv4)
+    }
+
+    /// Whether the service wants an address that it had before.
+    fn may_keep(&self, address: IpAddr) -> bool {
+        self.has_family(address.is_ipv4())
+            && self
+                .request(address.is_ipv4())
+                .is_none_or(|requested| requested == address)
+    }
+
+    fn has_family(&self, is_ipv4: bool) -> bool {
+        self.service
+            .cluster_ips
+            .given()
+            .any(|address| address.is_ipv4() == is_ipv4)
+    }
+}
+
+/// Assigns addresses to all services that `pool` serves. `earlier` holds their previous addresses.
+pub fn assign(
+    objects: &Objects,
+    earlier: &LoadBalancerIps,
+    released: &mut Released<IpAddr>,
+    pool: &LoadBalancerPool,
+) -> AssignedIps {
+    let mut assigned = AssignedIps::default();
+    if pool.ranges.is_empty() {
+        return assigned;
+    }
+
+    let mut clients: BTreeMap<&NamespacedName, Client<'_>> = BTreeMap::new();
+    for (name, service) in &objects.services {
+        if let Some(load_balancer) = service.load_balancer.as_deref()
+            && pool.serves(load_balancer)
+        {
+            let client = Client {
+                service,
+                load_balancer,
+            };
+            clients.insert(name, client);
+        }
+    }
+
+    // Each step can only take addresses that the preceding steps have left free.
+    let mut allocator = Allocator::new();
+    reserve_node_ips(objects, pool, &mut allocator);
+    keep_earlier(
+        objects,
+        earlier,
+        &clients,
+        pool,
+        &mut allocator,
+        &mut assigned,
+    );
+    reserve_foreign_ips(objects, pool, &mut allocator);
+    released.add(earlier.values().flatten(), assigned.ips.values().flatten());
+    assign_requested(&clients, pool, &mut allocator, &mut assigned);
+    assign_free(&clients, pool, released, &mut allocator, &mut assigned);
+    assigned
+}
+
+/// Reserves the node IPs that lie within the pool.
+fn reserve_node_ips(
+    objects: &Objects,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+) {
+    for node in objects.nodes.values() {
+        let owner = format!("node {}", node.name);
+        for address in node
+            .addresses
+            .iter()
+            .filter(|address| pool.contains(address.ip))
+        {
+            // Two nodes with the same address are reported elsewhere.
+            allocator.reserve(address.ip, &owner).ok();
+        }
+    }
+}
+
+/// Gives services their previous addresses again, if they still want them.
+fn keep_earlier(
+    objects: &Objects,
+    earlier: &LoadBalancerIps,
+    clients: &BTreeMap<&NamespacedName, Client<'_>>,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+    assigned: &mut AssignedIps,
+) {
+    for (name, addresses) in earlier {
+        let may_keep = |address: &IpAddr| match clients.get(name) {
+            Some(client) => client.may_keep(*address),
+            // If the objects are incomplete, a missing service may still exist.
+            None => !objects.is_complete && !objects.services.contains_key(name),
+        };
+        let owner = owner(name);
+        for address in addresses
+            .iter()
+            .filter(|address| pool.contains(**address) && may_keep(address))
+        {
+            if allocator.reserve(*address, &owner).is_ok() {
+                assigned
+                    .ips
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(*address);
+            }
+        }
+    }
+}
+
+/// Reserves the addresses within the pool that other load balancers have assigned.
+fn reserve_foreign_ips(
+    objects: &Objects,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+) {
+    for (name, service) in &objects.services {
+        for address in &service.external.addresses {
+            // The external addresses of a service also include the addresses from this pool.
+            let is_from_pool = service
+                .load_balancer
+                .as_ref()
+                .is_some_and(|load_balancer| load_balancer.assigned.contains(address));
+            if !is_from_pool && pool.contains(*address) && !service.external_ips.contains(address) {
+                allocator.reserve(*address, &owner(name)).ok();
+            }
+        }
+    }
+}
+
+fn owner(service: &NamespacedName) -> String {
+    format!("service {service}")
+}
+
+/// Assigns the addresses that services explicitly request.
+fn assign_requested(
+    clients: &BTreeMap<&NamespacedName, Client<'_>>,
+    pool: &LoadBalancerPool,
+    allocator: &mut Allocator<IpAddr, String>,
+    assigned: &mut AssignedIps,
+) {
+    for (name, client) in clients {
+        for address in &client.load_balancer.requested {
+            let service_ips = assigned.ips.entry((*name).clone()).or_default();
+            if service_ips.contains(address) || !client.has_family(address.is_ipv4()) {
+                continue;
+            }
+
+            let problem = if !pool.contains(*address) {
+                format!(
+                    "which is not in the pool {pool}; use one of these addresses, or omit the request"
+                )
+            } else if let Err((_, other)) = allocator.reserve(*address, &owner(name)) {
+                format!("which {other} has; use another one, or omit the request")
+            } else {
+                service_ips.insert(*address);
+                continue;
+            };
+            let problem =
+                format!("service {name} requests the load balancer address {address}, {problem}");
+            assigned.problems.entry((*name).clone()).or_insert(problem);
+        }
+    }
+    assigned.ips.retain(|_, addresses| !addresses.is_empty());
+}
+
+/// Assigns a free address for each family in which a service neither has nor requests an address.
+fn assign_free(
+    clients: &BTreeMap<&NamespacedName, Client<'_>>,
+    pool: &LoadBalancerPool,
+    released: &Released<IpAddr>,
+    allocator: &mut Allocator<IpAddr, String>,
+    assigned: &mut AssignedIps,
+) {
+    for is_ipv4 in [true, false] {
+        let family = if is_ipv4 { "IPv4" } else { "IPv6" };
+        let mut free_ips = released.last_in(pool.addresses(is_ipv4)).peekable();
+        let pool_has_family = free_ips.peek().is_some();
+        for (name, client) in clients {
+            let has_address = assigned
+                .ips
+                .get(*name)
+                .is_some_and(|ips| ips.iter().any(|address| address.is_ipv4() == is_ipv4));
+            if has_address || !client.has_family(is_ipv4) || client.request(is_ipv4).is_some() {
+                continue;
+            }
+
+            // It is not a problem for a dual-stack service if the pool lacks one of the families.
+            let needs_family = pool_has_family || !client.has_family(!is_ipv4);
+            if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
+                assigned
+                    .ips
+                    .entry((*name).clone())
+                    .or_default()
+                    .insert(address);
+            } else if needs_family {
+                let problem = format!(
+                    "service {name} has no {family} load balancer address, because the pool {pool} has no free one; add a \
+                     range to --load-balancer-pool, or to loadBalancer.pool of the chart"
+                );
+                assigned.problems.entry((*name).clone()).or_insert(problem);
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The certificates in Secrets and ConfigMaps. Nothing else of these objects is kept, and no error quotes their data.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use landbridge_kvstore_schema::{Certificates, NamespacedName, Validity};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use rustls::{Error, InconsistentKeys, RootCertStore};
+use serde_json::Value;
+use x509_parser::parse_x509_certificate;
+
+use crate::model::fields::{FieldError, FieldPath, Warnings, namespaced_name};
+use crate::model::policy::parse;
+
+/// The size limit for PEM certificates. It is large enough for a bundle of all public CAs.
+const MAX_BYTES: usize = 512 << 10;
+/// The size limit for a PEM private key.
+const MAX_KEY_BYTES: usize = MAX_BYTES / 8;
+/// The status warns this long before a certificate expires, but only once its renewal is overdue.
+const WARNING_SECONDS: i64 = 7 * 24 * 3600;
+/// The allowed clock skew between an issuer and the apiserver.
+const CLOCK_SKEW_SECONDS: i64 = 300;
+
+/// A Secret or a ConfigMap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateSource {
+    pub name: NamespacedName,
+    /// The certificates, or a phrase that says what is wrong with the object ("has no certificate").
+    /// The error is only reported if another object refers to this object.
+    pub(super) content: Result<Certificates, &'static str>,
+    /// The validity period of the first certificate. It is only set for Secrets.
+    pub(super) validity: Option<Validity>,
+}
+
+impl CertificateSource {
+    /// # Errors
+    /// [`FieldError`] if the object's name is invalid.
+    pub fn from_secret(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
+        let content = key_pair(object);
+        Ok(Self {
+            name: name(object)?,
+            validity: content.as_ref().ok().and_then(validity),
+            content,
+        })
+    }
+
+    /// # Errors
+    /// [`FieldError`] if the object's name is invalid.
+    pub fn from_config_map(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
+        Ok(Self {
+            name: name(object)?,
+            content: authorities(object),
+            validity: None,
+        })
+    }
+}
+
+/// Returns a phrase such as "has expired" if clients reject the certificate or soon will. `now` is
+/// in seconds since the Unix epoch.
+pub(super) fn validity_warning(validity: Validity, now: i64) -> Option<&'static str> {
+    if now > validity.until {
+        Some("has expired, so clients reject it; renew it")
+    } else if now + CLOCK_SKEW_SECONDS < validity.from {
+        Some(
+            "is not valid yet, so clients reject it; check the clocks of its issuer and of the apiserver",
+        )
+    } else {
+        (validity.until - now < WARNING_SECONDS && validity.is_overdue(now))
+            .then_some("expires within a week; renew it")
+    }
+}
+
+fn validity(pair: &Certificates) -> Option<Validity> {
+    let first = CertificateDer::from_pem_slice(pair.chain.as_bytes()).ok()?;
+    let (_, parsed) = parse_x509_certificate(&first).ok()?;
+    let validity = parsed.validity();
+    Some(Validity {
+        from: validity.not_before.timestamp(),
+        until: validity.not_after.timestamp(),
+    })
+}
+
+fn name(object: &Value) -> Result<NamespacedName, FieldError> {
+    namespaced_name(&parse::<ObjectMeta>(
+        &FieldPath::of(&["metadata"]),
+        &object["metadata"],
+    )?)
+}
+
+fn chain(text: &str) -> Option<Vec<CertificateDer<'static>>> {
+    let chain = CertificateDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .ok()?;
+    if chain.is_empty() || text.len() > MAX_BYTES {
+        return None;
+    }
+    Some(chain)
+}
+
+fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
+    // On Kubernetes, the apiserver only watches Secrets of this type. Manifests get the same rule.
+    if secret["type"] != "kubernetes.io/tls" {
+        return Err("needs the type kubernetes.io/tls");
+    }
+
+    let text = |key: &str| {
+        let encoded = || {
+            secret["data"][key]
+                .as_str()
+                .map(|text| text.replace(['\n', '\r'], ""))
+        };
+        let decoded = || String::from_utf8(BASE64_STANDARD.decode(encoded()?).ok()?).ok();
+        secret["stringData"][key]
+            .as_str()
+            .map(str::to_owned)
+            .or_else(decoded)
+            .unwrap_or_default()
+    };
+    let pem = Certificates {
+        chain: text("tls.crt"),
+        key: text("tls.key"),
+    };
+
+    let chain = chain(&pem.chain)
+        .ok_or("has no certificate as PEM in tls.crt, or more than 512 KiB of them")?;
+    let key = match PrivateKeyDer::from_pem_slice(pem.key.as_bytes()) {
+        Ok(key) if pem.key.len() <= MAX_KEY_BYTES => key,
+        _ => return Err("has no unencrypted private key as PEM in tls.key"),
+    };
+
+    match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
+        Ok(_) => Ok(pem),
+        Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
+            Err("has a tls.key that does not belong to its first certificate")
+        }
+        Err(Error::InvalidCertificate(_)) => {
+            Err("has an invalid certificate in tls.crt; use X.509 version 3")
+        }
+        Err(_) => Err(
+            "has an unsupported tls.key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519",
+        ),
+    }
+}
+
+fn authorities(config_map: &Value) -> Result<Certificates, &'static str> {
+    let text = config_map["data"]["ca.crt"].as_str().unwrap_or_default();
+    let (usable_count, _) =
+        RootCertStore::empty().add_parsable_certificates(chain(text).unwrap_or_default());
+    if usable_count == 0 {
+        return Err("has no certificate as PEM in ca.crt, or more than 512 KiB of them");
+    }
+
+    Ok(Certificates {
+        chain: text.to_owned(),
+        key: String::new(),
+    })
+}

@@ -1,0 +1,550 @@
+//! Translates the rules of a route, with their matches, filters and backends.
+
+use std::collections::BTreeSet;
+
+use http::uri::PathAndQuery;
+use http::{HeaderName, HeaderValue};
+use landbridge_kvstore_schema::{
+    BackendPort, Filters, HeaderChanges, MatchKind, Mirror, NamespacedName, PathChange, PathMatch,
+    Protocol, Redirect, RouteBackend, RouteMatch, RouteParent, RouteRule, ValueMatch,
+};
+
+use super::backend_tls::BackendPolicies;
+use super::listeners::is_hostname;
+use super::references::{QualifiedKind, References, Referrer};
+use super::status::Fault;
+use super::types::{Filter, Match, Method, Reference, RequestMirror, Route, Rule};
+use crate::model::{ClusterIps, Kind};
+
+const UNSUPPORTED: &str = "UnsupportedValue";
+/// Rule fields from the experimental channel. They are ignored because a rule works without them.
+const IGNORED: [&str; 2] = ["retry", "sessionPersistence"];
+/// Headers that filters must not change, because that would allow request smuggling.
+const FRAMING_HEADERS: [&str; 4] = [
+    "connection",
+    "content-length",
+    "transfer-encoding",
+    "upgrade",
+];
+const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
+/// The limits of the CRD. They are checked here because manifests bypass CRD validation.
+const MAX_RULES: usize = 16;
+const MAX_MATCHES: usize = 128;
+
+/// Translates the rules of one route, and collects the problems for the route's status.
+pub(super) struct Translation<'a, 'o> {
+    kind: Kind,
+    route: &'a Route,
+    /// The Gateways that have accepted the route.
+    gateways: BTreeSet<NamespacedName>,
+    /// Whether the route applies only to clients in its own namespace. Such a route needs no
+    /// `ReferenceGrant`, because these clients could call each backend directly.
+    is_consumer_route: bool,
+    policies: &'a mut BackendPolicies,
+    references: &'a mut References<'o>,
+    /// The error for the first backend reference that could not be resolved.
+    pub(super) resolved: Result<(), Fault>,
+    /// The error for the first rule that is dropped or that responds with status 500.
+    pub(super) invalid: Option<Fault>,
+    /// The warning for the last field that was ignored.
+    pub(super) ignored: Option<Fault>,
+}
+
+impl<'a, 'o> Translation<'a, 'o> {
+    pub(super) fn new(
+        kind: Kind,
+        route: &'a Route,
+        parents: &[RouteParent],
+        policies: &'a mut BackendPolicies,
+        references: &'a mut References<'o>,
+    ) -> Self {
+        let gateways = parents.iter().filter_map(|parent| match parent {
+            RouteParent::Listener { gateway, .. } => Some(gateway.clone()),
+            RouteParent::Service { .. } => None,
+        });
+        let gateways: BTreeSet<_> = gateways.collect();
+        let is_consumer_route = !parents.is_empty()
+            && parents.iter().all(|parent| {
+                matches!(
+                    parent,
+                    RouteParent::Service {
+                        clients: Some(_),
+                        ..
+                    }
+                )
+            });
+
+        Self {
+            kind,
+            route,
+            gateways,
+            is_consumer_route,
+            policies,
+            references,
+            resolved: Ok(()),
+            invalid: None,
+            ignored: None,
+        }
+    }
+
+    /// Translates all rules. A rule with invalid matches is dropped. A rule that is invalid in
+    /// another way keeps its matches but has no backends, so its requests fail.
+    ///
+    /// # Errors
+    /// If the route has unknown fields, exceeds the size limits, or has no rule left.
+    pub(super) fn rules(&mut self) -> Result<Vec<RouteRule>, Fault> {
+        let spec = &self.route.spec;
+        Fault::check_fields(UNSUPPORTED, "spec", &spec.unknown)?;
+        let match_count: usize = spec.rules.iter().map(|rule| rule.matches.len()).sum();
+        if spec.rules.len() > MAX_RULES || match_count > MAX_MATCHES {
+            return Err(Fault::new(
+                UNSUPPORTED,
+                format!("use at most {MAX_RULES} rules with {MAX_MATCHES} matches in a route"),
+            ));
+        }
+
+        let default_rules = [Rule::default()];
+        let declared_rules = if spec.rules.is_empty() {
+            &default_rules[..]
+        } else {
+            &spec.rules
+        };
+
+        let mut rules = Vec::new();
+        for (index, rule) in declared_rules.iter().enumerate() {
+            let matches = match self.matches(rule) {
+                Ok(matches) => matches,
+                Err(defect) => {
+                    self.report_invalid_rule(format!("Dropped Rule {index}: {defect}"));
+                    continue;
+                }
+            };
+            let translated_rule = self.rule(rule, &matches).unwrap_or_else(|defect| {
+                self.report_invalid_rule(format!(
+                    "Dropped Rule {index}, whose requests fail: {defect}"
+                ));
+                RouteRule::default()
+            });
+            rules.push(RouteRule {
+                matches,
+                ..translated_rule
+            });
+        }
+
+        if rules.is_empty()
+            && let Some(fault) = &self.invalid
+        {
+            return Err(fault.clone());
+        }
+        Ok(rules)
+    }
+
+    fn report_invalid_rule(&mut self, message: String) {
+        if self.invalid.is_none() {
+            self.invalid = Some(Fault::new(UNSUPPORTED, message));
+        }
+    }
+
+    fn matches(&mut self, rule: &Rule) -> Result<Vec<RouteMatch>, String> {
+        for field in rule.unknown.keys() {
+            if !IGNORED.contains(&field.as_str()) {
+                return Err(format!("the field {field} is not supported"));
+            }
+            self.ignored = Some(Fault::new(
+                UNSUPPORTED,
+                format!("the field {field} has no effect; see the annotations of services"),
+            ));
+        }
+
+        if rule.matches.is_empty() {
+            return Ok(vec![RouteMatch::default()]);
+        }
+        if !matches!(self.kind, Kind::HttpRoute | Kind::GrpcRoute) {
+            return Err(format!("a {} has no matches", self.kind.name()));
+        }
+        rule.matches.iter().map(translate_match).collect()
+    }
+
+    /// Translates the backends, filters and timeouts of a rule. The caller adds the matches.
+    fn rule(&mut self, rule: &Rule, matches: &[RouteMatch]) -> Result<RouteRule, String> {
+        let only_prefix_matches = matches
+            .iter()
+            .all(|route_match| route_match.path.kind == MatchKind::PathPrefix);
+
+        let mut backends = Vec::new();
+        for backend_ref in rule
+            .backend_refs
+            .iter()
+            .filter(|backend| backend.weight != Some(0))
+        {
+            let weight = backend_ref.weight.unwrap_or(1);
+            let filters = self.filters(&backend_ref.filters, only_prefix_matches)?;
+            backends.push(RouteBackend {
+                weight,
+                filters,
+                ..self.backend(&backend_ref.reference)
+            });
+        }
+
+        let parse_millis = |text: &String| match humantime::parse_duration(text) {
+            Ok(duration) => Ok(u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)),
+            Err(_) => Err(format!("invalid timeout {text:?}; use one such as 10s")),
+        };
+        let timeouts = rule
+            .timeouts
+            .request
+            .iter()
+            .chain(&rule.timeouts.backend_request)
+            .map(parse_millis)
+            .collect::<Result<Vec<_>, _>>()?;
+        // The shorter timeout applies. Zero means no timeout, so it sorts last.
+        let timeout_millis = timeouts
+            .into_iter()
+            .min_by_key(|millis| (*millis == 0, *millis));
+
+        Ok(RouteRule {
+            matches: Vec::new(),
+            filters: self.filters(&rule.filters, only_prefix_matches)?,
+            backends,
+            timeout_millis,
+        })
+    }
+
+    /// Merges and validates the filters of a rule or backend. Returns `None` if they have no effect.
+    fn filters(
+        &mut self,
+        declared: &[Filter],
+        only_prefix_matches: bool,
+    ) -> Result<Option<Box<Filters>>, String> {
+        let mut filters = Filters::default();
+        for (index, filter) in declared.iter().enumerate() {
+            let kind = filter.kind.as_str();
+            let missing = || format!("the filter {kind} lacks its settings");
+            match kind {
+                "RequestMirror" => {
+                    filters
+                        .mirrors
+                        .extend(self.mirror(filter.request_mirror.as_ref().ok_or_else(missing)?));
+                }
+                _ if declared[..index].iter().any(|other| other.kind == kind) => {
+                    return Err(format!("it has the filter {kind} twice"));
+                }
+                "RequestHeaderModifier" => {
+                    filters.request_headers =
+                        filter.request_header_modifier.clone().ok_or_else(missing)?;
+                }
+                "ResponseHeaderModifier" => {
+                    filters.response_headers = filter
+                        .response_header_modifier
+                        .clone()
+                        .ok_or_else(missing)?;
+                }
+                "RequestRedirect" => {
+                    filters.redirect = Some(filter.request_redirect.clone().ok_or_else(missing)?);
+                }
+                "URLRewrite" => filters.rewrite = filter.url_rewrite.clone().ok_or_else(missing)?,
+                "CORS" => filters.cors = Some(filter.cors.clone().ok_or_else(missing)?),
+                _ => return Err(format!("the filter {kind} is not supported")),
+            }
+        }
+
+        check_filters(&filters, only_prefix_matches)?;
+        Ok((filters != Filters::default()).then(|| Box::new(filters)))
+    }
+
+    /// Translates a mirror filter. Returns `None` if its backend is invalid.
+    fn mirror(&mut self, mirror: &RequestMirror) -> Option<Mirror> {
+        let fraction = match &mirror.fraction {
+            Some(fraction) => [fraction.numerator, fraction.denominator.unwrap_or(100)],
+            None => [mirror.percent.unwrap_or(100), 100],
+        };
+        let backend = self.backend(&mirror.backend_ref);
+        let is_resolved = backend.port.is_some();
+        is_resolved.then_some(Mirror { backend, fraction })
+    }
+
+    /// Resolves a backend reference. On failure, records the error and returns a backend without a port.
+    fn backend(&mut self, reference: &Reference) -> RouteBackend {
+        self.find_backend(reference).unwrap_or_else(|fault| {
+            if self.resolved.is_ok() {
+                self.resolved = Err(fault);
+            }
+            RouteBackend::default()
+        })
+    }
+
+    fn find_backend(&mut self, reference: &Reference) -> Result<RouteBackend, Fault> {
+        let namespace = &self.route.name.namespace;
+        let backend_kind = reference.kind_or(QualifiedKind::SERVICE);
+        let is_import = backend_kind == QualifiedKind::SERVICE_IMPORT;
+        if backend_kind != QualifiedKind::SERVICE && !is_import {
+            return Err(Fault::new(
+                "InvalidKind",
+                format!(
+                    "the kind {} of group {:?} is no backend; use a Service or a ServiceImport",
+                    backend_kind.kind, backend_kind.group
+                ),
+            ));
+        }
+
+        let not_found = |defect: &str| {
+            Fault::new(
+                "BackendNotFound",
+                format!("{} {} {defect}", backend_kind.kind, reference.name),
+            )
+        };
+        let target = reference
+            .target(namespace)
+            .filter(|name| name.exported_name().is_none())
+            .ok_or_else(|| not_found("does not exist"))?;
+        if !self.is_consumer_route {
+            let referrer = Referrer {
+                kind: self.kind,
+                namespace,
+            };
+            self.references
+                .check_grant(referrer, backend_kind, &target)?;
+        }
+
+        let name = if is_import {
+            target.import_name()
+        } else {
+            Some(target)
+        };
+        let service = name
+            .and_then(|name| self.references.objects.services.get(&name))
+            .ok_or_else(|| not_found("does not exist"))?;
+        if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
+            return Err(not_found(
+                "has the type ExternalName, which is not supported",
+            ));
+        }
+
+        let protocol = if self.kind == Kind::UdpRoute {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
+        let number = reference.port.unwrap_or_default();
+        let port = service
+            .properties
+            .ports
+            .iter()
+            .find(|port| port.protocol == protocol && port.port.get() == number);
+        let port = port.ok_or_else(|| not_found(&format!("has no {protocol} port {number}")))?;
+
+        let tls = if protocol == Protocol::Tcp {
+            self.policies
+                .find(&service.name, &port.name, &self.gateways, self.references)
+        } else {
+            None
+        };
+        let has_http2 = port
+            .app_protocol
+            .as_ref()
+            .is_some_and(|name| HTTP2_PROTOCOLS.contains(&name.to_lowercase().as_str()));
+
+        Ok(RouteBackend {
+            weight: 1,
+            port: Some(BackendPort {
+                service: service.name.clone(),
+                port: number,
+                is_udp: protocol == Protocol::Udp,
+            }),
+            filters: None,
+            is_http2: self.kind == Kind::GrpcRoute || (self.kind == Kind::HttpRoute && has_http2),
+            tls: tls.map(Box::new),
+        })
+    }
+}
+
+fn translate_match(
+    Match {
+        path,
+        method,
+        headers,
+        query_params,
+        unknown,
+    }: &Match,
+) -> Result<RouteMatch, String> {
+    Fault::check_fields(UNSUPPORTED, "matches", unknown).map_err(|fault| fault.message)?;
+
+    let (path, method) = match method {
+        Some(Method::Grpc {
+            kind,
+            service,
+            method,
+        }) => (
+            grpc_path(kind.as_deref(), service.as_deref(), method.as_deref()),
+            None,
+        ),
+        Some(Method::Http(method)) => (path.clone(), Some(method.clone())),
+        None => (path.clone(), None),
+    };
+
+    let headers = first_match_per_name(headers, str::to_ascii_lowercase);
+    let query_params = first_match_per_name(query_params, str::to_owned);
+
+    if path.kind != MatchKind::RegularExpression && !path.value.starts_with('/') {
+        return Err(format!("the path {:?} does not begin with /", path.value));
+    }
+    let values = headers
+        .iter()
+        .chain(&query_params)
+        .map(|value_match| (value_match.kind, &value_match.value));
+    for (_, text) in values
+        .chain([(path.kind, &path.value)])
+        .filter(|(kind, _)| *kind == MatchKind::RegularExpression)
+    {
+        RouteMatch::pattern(text).map_err(|_| {
+            format!(
+                "the regular expression {text:?} is invalid or too large; use the syntax of RE2"
+            )
+        })?;
+    }
+
+    Ok(RouteMatch {
+        path,
+        method,
+        headers,
+        query_params,
+    })
+}
+
+/// Normalizes the names of header or query matches. If a name occurs several times, only its first
+/// match is kept.
+fn first_match_per_name(matches: &[ValueMatch], normalize: fn(&str) -> String) -> Vec<ValueMatch> {
+    let mut seen_names = BTreeSet::new();
+    let mut unique_matches = Vec::new();
+    for value_match in matches {
+        let name = normalize(&value_match.name);
+        if seen_names.insert(name.clone()) {
+            unique_matches.push(ValueMatch {
+                name,
+                ..value_match.clone()
+            });
+        }
+    }
+    unique_matches
+}
+
+/// Converts a gRPC method match into a match on the path `/<service>/<method>`.
+fn grpc_path(kind: Option<&str>, service: Option<&str>, method: Option<&str>) -> PathMatch {
+    let (kind, value) = match (kind == Some("RegularExpression"), service, method) {
+        (true, ..) => (
+            MatchKind::RegularExpression,
+            format!(
+                "/(?:{})/(?:{})",
+                service.unwrap_or("[^/]+"),
+                method.unwrap_or("[^/]+")
+            ),
+        ),
+        (false, Some(service), Some(method)) => (MatchKind::Exact, format!("/{service}/{method}")),
+        (false, None, Some(method)) => (
+            MatchKind::RegularExpression,
+            format!("/[^/]+/{}", regex::escape(method)),
+        ),
+        (false, service, None) => (
+            MatchKind::PathPrefix,
+            format!("/{}", service.unwrap_or_default()),
+        ),
+    };
+    PathMatch { kind, value }
+}
+
+fn check_filters(filters: &Filters, only_prefix_matches: bool) -> Result<(), String> {
+    check_headers(&filters.request_headers)?;
+    check_headers(&filters.response_headers)?;
+    check_target(
+        filters.rewrite.hostname.as_deref(),
+        filters.rewrite.path.as_ref(),
+        only_prefix_matches,
+    )?;
+    if let Some(redirect) = &filters.redirect {
+        check_redirect(redirect, only_prefix_matches)?;
+    }
+    Ok(())
+}
+
+fn check_redirect(redirect: &Redirect, only_prefix_matches: bool) -> Result<(), String> {
+    check_target(
+        redirect.hostname.as_deref(),
+        redirect.path.as_ref(),
+        only_prefix_matches,
+    )?;
+
+    let has_valid_scheme = matches!(redirect.scheme.as_deref(), None | Some("http" | "https"));
+    let has_valid_status = matches!(redirect.status_code, None | Some(301..=303 | 307 | 308));
+    if !has_valid_scheme || !has_valid_status {
+        return Err(
+            "a redirect needs the scheme http or https, and the status 301, 302, 303, 307 or 308"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
+fn check_headers(HeaderChanges { set, add, remove }: &HeaderChanges) -> Result<(), String> {
+    let values = set
+        .iter()
+        .chain(add)
+        .map(|header| (&header.name, header.value.as_str()));
+    for (name, value) in values.chain(remove.iter().map(|name| (name, ""))) {
+        let is_allowed_name =
+            HeaderName::try_from(name).is_ok_and(|name| !FRAMING_HEADERS.contains(&name.as_str()));
+        if !is_allowed_name || HeaderValue::try_from(value).is_err() {
+            return Err(format!(
+                "the header {name:?} is invalid, or cannot be changed"
+            ));
+        }
+    }
+
+    let is_host = |name: &String| name.eq_ignore_ascii_case("host");
+    let breaks_host = add
+        .iter()
+        .map(|header| &header.name)
+        .chain(remove)
+        .any(is_host);
+    if breaks_host {
+        Err("a request has one Host; change it with URLRewrite".to_owned())
+    } else {
+        Ok(())
+    }
+}
+
+/// Validates the new hostname and path of a rewrite or redirect.
+fn check_target(
+    hostname: Option<&str>,
+    path: Option<&PathChange>,
+    only_prefix_matches: bool,
+) -> Result<(), String> {
+    if let Some(invalid) = hostname.filter(|name| !is_hostname(name) || name.starts_with('*')) {
+        return Err(format!("invalid hostname {invalid:?}"));
+    }
+
+    let path = match path {
+        None => return Ok(()),
+        Some(PathChange::ReplacePrefixMatch { .. }) if !only_prefix_matches => {
+            return Err("ReplacePrefixMatch needs a PathPrefix".to_owned());
+        }
+        Some(
+            PathChange::ReplacePrefixMatch {
+                replace_prefix_match: path,
+            }
+            | PathChange::ReplaceFullPath {
+                replace_full_path: path,
+            },
+        ) => path,
+    };
+
+    let is_valid = path.is_empty()
+        || path.starts_with('/')
+            && PathAndQuery::try_from(path).is_ok_and(|parsed| parsed.path() == path);
+    if is_valid {
+        Ok(())
+    } else {
+        Err(format!(
+            "invalid path {path:?}; begin with /, and leave out the query"
+        ))
+    }
+}

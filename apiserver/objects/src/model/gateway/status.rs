@@ -1,0 +1,207 @@
+//! Builds the status of Gateway API objects as JSON.
+
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::ObjectName;
+use serde_json::{Value, json};
+
+use super::CONTROLLER;
+use super::types::{Declared, Revision, Unknown};
+use crate::model::budgets::{OVER_BUDGET, OverBudget};
+use crate::model::{Kind, ObjectId};
+
+/// The status lists to which several controllers add entries.
+const SHARED_LISTS: [&str; 2] = ["parents", "ancestors"];
+/// Conditions that are true if something is wrong.
+const NEGATIVE: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
+/// The length limit for condition messages, which can quote text that tenants control.
+const MAX_MESSAGE_CHARS: usize = 400;
+
+/// The status that an object should have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Status {
+    pub kind: Kind,
+    pub namespace: Option<ObjectName>,
+    pub name: ObjectName,
+    pub revision: Arc<Revision>,
+    /// The desired status, without timestamps, generations and the entries of other controllers.
+    pub(super) wanted: Value,
+}
+
+/// Why a condition does not hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
+    /// The machine-readable `reason` of the condition.
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+impl From<OverBudget> for Fault {
+    fn from(error: OverBudget) -> Self {
+        Self::new(OVER_BUDGET, error.to_string())
+    }
+}
+
+impl Fault {
+    pub(super) fn new(reason: &'static str, message: impl AsRef<str>) -> Self {
+        Self {
+            reason,
+            message: message.as_ref().chars().take(MAX_MESSAGE_CHARS).collect(),
+        }
+    }
+
+    /// Rejects unknown fields. `place` is the path of the object that contains them.
+    ///
+    /// # Errors
+    /// If `unknown` is not empty. The error names the first field.
+    pub(super) fn check_fields(
+        reason: &'static str,
+        place: &str,
+        unknown: &Unknown,
+    ) -> Result<(), Self> {
+        match unknown.keys().next() {
+            Some(field) => Err(Self::new(
+                reason,
+                format!("{place}.{field} is not supported; remove it"),
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+pub(super) fn condition(name: &str, result: &Result<(), Fault>) -> Value {
+    match result {
+        Ok(()) => json!({"type": name, "status": "True", "reason": name, "message": ""}),
+        Err(fault) => with_reason(name, false, fault),
+    }
+}
+
+pub(super) fn with_reason(name: &str, is_true: bool, Fault { reason, message }: &Fault) -> Value {
+    let status = if is_true { "True" } else { "False" };
+    json!({"type": name, "status": status, "reason": reason, "message": message})
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+impl Status {
+    pub(super) fn new<S>(
+        kind: Kind,
+        Declared { name, revision, .. }: &Declared<S>,
+        wanted: Value,
+    ) -> Self {
+        Self {
+            kind,
+            namespace: Some(name.namespace.clone()),
+            name: name.name.clone(),
+            revision: Arc::clone(revision),
+            wanted,
+        }
+    }
+
+    pub fn id(&self) -> ObjectId {
+        ObjectId::new(
+            self.kind.name(),
+            self.namespace.as_ref().map(ObjectName::as_str),
+            self.name.as_str(),
+        )
+    }
+
+    /// Returns one sentence for each distinct problem that the conditions report.
+    pub fn problems(&self) -> Vec<String> {
+        let parts = ["listeners"]
+            .iter()
+            .chain(&SHARED_LISTS)
+            .flat_map(|list| items(&self.wanted[list]))
+            .chain([&self.wanted]);
+
+        let mut problems = Vec::new();
+        for (part, condition) in parts
+            .flat_map(|part| items(&part["conditions"]).map(move |condition| (part, condition)))
+        {
+            let is_true = condition["status"] == "True";
+            let is_negative = NEGATIVE.iter().any(|name| condition["type"] == *name);
+            let is_problem = is_true == is_negative;
+
+            // `ListenersNotValid` only repeats what the listeners' own conditions report.
+            if is_problem && condition["reason"] != "ListenersNotValid" {
+                let listener = part["name"]
+                    .as_str()
+                    .map(|name| format!(", listener {name}"))
+                    .unwrap_or_default();
+                let problem = format!(
+                    "{}{listener}: {}",
+                    self.id(),
+                    condition["message"].as_str().unwrap_or_default()
+                );
+                if !problems.contains(&problem) {
+                    problems.push(problem);
+                }
+            }
+        }
+        problems
+    }
+
+    /// Returns the status fields to write, or `None` if the object is up to date. `now` is an
+    /// RFC 3339 timestamp.
+    pub fn change(&self, now: &str) -> Option<Value> {
+        let current = &self.revision.status;
+        let mut next = self.wanted.clone();
+        self.stamp_conditions(&mut next, current, now);
+
+        for list in ["listeners"].into_iter().chain(SHARED_LISTS) {
+            let Some(entries) = next.get_mut(list).and_then(Value::as_array_mut) else {
+                continue;
+            };
+            for entry in entries.iter_mut() {
+                let keys = ["name", "parentRef", "ancestorRef", "controllerName"];
+                let old_entry = items(&current[list])
+                    .find(|old_entry| keys.iter().all(|key| old_entry[key] == entry[key]));
+                self.stamp_conditions(entry, old_entry.unwrap_or(&Value::Null), now);
+            }
+
+            // Preserve the entries that other controllers have written to a shared list.
+            entries.extend(
+                items(&current[list])
+                    .filter(|old_entry| {
+                        list != "listeners" && old_entry["controllerName"] != CONTROLLER
+                    })
+                    .cloned(),
+            );
+        }
+
+        // Ignore the order of list entries, because other controllers may reorder them.
+        let is_same = |(field, value): (&String, &Value)| match value.as_array() {
+            Some(entries) => {
+                entries.len() == items(&current[field]).count()
+                    && items(&current[field]).all(|old_entry| entries.contains(old_entry))
+            }
+            None => current[field] == *value,
+        };
+        let is_up_to_date = next.as_object()?.iter().all(is_same);
+        if is_up_to_date { None } else { Some(next) }
+    }
+
+    /// Sets `lastTransitionTime` and `observedGeneration` in the conditions of `part`. A condition
+    /// whose status has not changed keeps its transition time.
+    fn stamp_conditions(&self, part: &mut Value, current: &Value, now: &str) {
+        for condition in part
+            .get_mut("conditions")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
+            let old_condition = items(&current["conditions"]).find(|old_condition| {
+                ["type", "status"]
+                    .iter()
+                    .all(|key| old_condition[key] == condition[key])
+            });
+            condition["lastTransitionTime"] = old_condition.map_or_else(
+                || now.into(),
+                |old_condition| old_condition["lastTransitionTime"].clone(),
+            );
+            condition["observedGeneration"] = self.revision.generation.into();
+        }
+    }
+}

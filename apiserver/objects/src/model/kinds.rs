@@ -1,0 +1,423 @@
+//! The table of the Kubernetes kinds that Landbridge reads.
+//!
+//! To add a kind, create a module next to `node/` and add a row to the table. The row adds a map to
+//! [`Objects`], a watch, and support in manifests. A test prints the line to add to the chart's
+//! `ClusterRole`.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use kube::Resource;
+use kube::core::{ApiResource, GroupVersionKind};
+use landbridge_kvstore_schema::{NamespacedName, ObjectName};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use self::Origin::{Always, ForGateways, InManifests, InNewerApi, WithCrd};
+use self::Scope::{Cluster, Namespaced};
+use super::gateway::{CertificateSource, types};
+use super::{
+    CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId,
+    ObjectMap, Pod, PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy,
+    Warnings,
+};
+
+/// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
+macro_rules! kinds {
+    ($($map:ident: $key:ty => $variant:ident($value:ty) {
+        $($kind:ident: $api_version:literal, $name:literal, $plural:literal, $scope:ident, $origin:ident, $method:ident $read:expr;)+
+    })+) => {
+        /// A kind of Kubernetes objects.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Kind {
+            $($($kind,)+)+
+        }
+
+        impl Kind {
+            pub const ALL: &[Self] = &[$($(Self::$kind,)+)+];
+
+            const fn row(self) -> Row {
+                match self {
+                    $($(Self::$kind => Row {
+                        api_version: $api_version, name: $name, plural: $plural, scope: $scope, origin: $origin,
+                    },)+)+
+                }
+            }
+
+            /// Gives `reader` the function that validates objects of this kind.
+            pub(crate) fn read_with<R: Reader>(self, reader: R) -> R::Output {
+                match self {
+                    $($(Self::$kind => reader.$method($read, Object::$variant),)+)+
+                }
+            }
+        }
+
+        /// A valid object of any kind.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Object {
+            $($variant(Arc<$value>),)+
+        }
+
+        impl Object {
+            /// Returns the unique ID of the object.
+            pub fn id(&self) -> ObjectId {
+                match self {
+                    $(Self::$variant(object) => object.name.id([$(Kind::$kind),+][0]),)+
+                }
+            }
+        }
+
+        /// All objects of a cluster.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct Objects {
+            /// Whether all objects are known.
+            ///
+            /// `false` while a part of the source is unreadable and its earlier content is unknown. Then a missing
+            /// object may still exist, and its records must not be deleted.
+            pub is_complete: bool,
+            /// `false` while the exports of a connected cluster are unknown. A missing
+            /// `ServiceImport` then keeps its addresses.
+            pub has_all_imports: bool,
+            /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
+            /// slices. Otherwise, [`control_plane`](super::control_plane) does.
+            pub has_control_plane: bool,
+            /// Policies with an invalid manifest and no earlier valid version. If such a policy has
+            /// a published record, the record stays. Otherwise, all pods that the policy may select
+            /// are isolated.
+            pub unreadable_policies: std::collections::BTreeSet<PolicyName>,
+            $(pub $map: ObjectMap<$key, $value>,)+
+        }
+
+        impl Default for Objects {
+            fn default() -> Self {
+                Self {
+                    is_complete: true,
+                    has_all_imports: true,
+                    has_control_plane: false,
+                    unreadable_policies: [].into(),
+                    $($map: ObjectMap::new(),)+
+                }
+            }
+        }
+
+        impl Objects {
+            /// Adds an object, or replaces the one with the same ID.
+            pub fn insert(&mut self, mut object: Object) {
+                self.share_memory(&mut object);
+                match object {
+                    $(Object::$variant(object) => drop(self.$map.insert(object.name.clone(), object)),)+
+                }
+            }
+
+            /// Removes an object, if it is there.
+            pub fn remove(&mut self, id: &ObjectId) {
+                match Kind::named(id.kind()) {
+                    $(Some($(Kind::$kind)|+) => drop(<$key>::of(id).and_then(|key| self.$map.remove(&key))),)+
+                    None => {}
+                }
+            }
+
+            /// Returns the IDs of all objects of a kind.
+            pub fn ids(&self, kind: Kind) -> Vec<ObjectId> {
+                let is_of_kind = |id: &ObjectId| id.kind() == kind.name();
+                match kind {
+                    $($(Kind::$kind)|+ => self.$map.keys().map(|key| key.id(kind)).filter(is_of_kind).collect(),)+
+                }
+            }
+
+            /// Whether `self` and `other` are unchanged clones of the same objects. The check is
+            /// cheap because it compares maps by pointer.
+            pub fn is_same(&self, other: &Self) -> bool {
+                $(self.$map.ptr_eq(&other.$map))&&+
+                    && self.unreadable_policies == other.unreadable_policies
+                    && self.is_complete == other.is_complete
+                    && self.has_control_plane == other.has_control_plane
+            }
+
+            /// Counts, for each map, the objects that are missing from `next`.
+            pub(crate) fn missing_in(&self, next: &Self) -> Vec<MissingCount> {
+                vec![$(MissingCount {
+                    kind: [$(Kind::$kind),+][0],
+                    total: self.$map.len(),
+                    missing: self.$map.keys().filter(|key| !next.$map.contains_key(*key)).count(),
+                },)+]
+            }
+
+            /// Adds the objects that only `other` has.
+            pub(crate) fn add_missing(&mut self, other: Self) {
+                $(self.$map = std::mem::take(&mut self.$map).union(other.$map);)+
+            }
+        }
+    };
+}
+
+kinds! {
+    namespaces: ObjectName => Namespace(Namespace) {
+        Namespace: "v1", "Namespace", "namespaces", Cluster, Always, typed Namespace::from_kubernetes;
+    }
+    nodes: ObjectName => Node(Node) {
+        Node: "v1", "Node", "nodes", Cluster, Always, typed Node::from_kubernetes;
+    }
+    pods: NamespacedName => Pod(Pod) {
+        Pod: "v1", "Pod", "pods", Namespaced, Always, typed Pod::from_kubernetes;
+    }
+    services: NamespacedName => Service(Service) {
+        Service: "v1", "Service", "services", Namespaced, Always, typed Service::from_kubernetes;
+    }
+    endpoint_slices: NamespacedName => EndpointSlice(EndpointSlice) {
+        EndpointSlice: "discovery.k8s.io/v1", "EndpointSlice", "endpointslices", Namespaced, Always,
+            typed EndpointSlice::from_kubernetes;
+    }
+    endpoints: NamespacedName => Endpoints(Endpoints) {
+        Endpoints: "v1", "Endpoints", "endpoints", Namespaced, InManifests, typed Endpoints::from_kubernetes;
+    }
+    service_cidrs: ObjectName => ServiceCidr(ServiceCidr) {
+        ServiceCidr: "networking.k8s.io/v1", "ServiceCIDR", "servicecidrs", Cluster, InNewerApi,
+            typed ServiceCidr::from_kubernetes;
+    }
+    policies: PolicyName => Policy(NamedPolicy) {
+        NetworkPolicy: "networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", Namespaced, Always,
+            untyped NamedPolicy::from_network_policy;
+        CiliumNetworkPolicy: "cilium.io/v2", "CiliumNetworkPolicy", "ciliumnetworkpolicies", Namespaced, WithCrd,
+            untyped |policy, warnings| NamedPolicy::from_cilium(policy, false, warnings);
+        CiliumClusterwideNetworkPolicy: "cilium.io/v2", "CiliumClusterwideNetworkPolicy",
+            "ciliumclusterwidenetworkpolicies", Cluster, WithCrd,
+            untyped |policy, warnings| NamedPolicy::from_cilium(policy, true, warnings);
+    }
+    cidr_groups: ObjectName => CidrGroup(CidrGroup) {
+        CiliumCidrGroup: "cilium.io/v2", "CiliumCIDRGroup", "ciliumcidrgroups", Cluster, WithCrd, untyped CidrGroup::from_kubernetes;
+    }
+    prefilters: ObjectName => Prefilter(Prefilter) {
+        Prefilter: "landbridge.io/v1alpha1", "Prefilter", "prefilters", Cluster, WithCrd, untyped Prefilter::from_kubernetes;
+    }
+    service_exports: NamespacedName => ServiceExport(ServiceExport) {
+        ServiceExport: "multicluster.x-k8s.io/v1beta1", "ServiceExport", "serviceexports", Namespaced, WithCrd,
+            untyped ServiceExport::from_kubernetes;
+    }
+    service_policies: NamespacedName => ServicePolicy(ServicePolicy) {
+        GlobalServicePolicy: "landbridge.io/v1alpha1", "GlobalServicePolicy", "globalservicepolicies", Namespaced, WithCrd,
+            untyped ServicePolicy::from_kubernetes;
+    }
+    gateway_classes: ObjectName => GatewayClass(types::GatewayClass) {
+        GatewayClass: "gateway.networking.k8s.io/v1", "GatewayClass", "gatewayclasses", Cluster, ForGateways, untyped types::class;
+    }
+    gateways: NamespacedName => Gateway(types::Gateway) {
+        Gateway: "gateway.networking.k8s.io/v1", "Gateway", "gateways", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    listener_sets: NamespacedName => ListenerSet(types::ListenerSet) {
+        ListenerSet: "gateway.networking.k8s.io/v1", "ListenerSet", "listenersets", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    http_routes: NamespacedName => HttpRoute(types::Route) {
+        HttpRoute: "gateway.networking.k8s.io/v1", "HTTPRoute", "httproutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    grpc_routes: NamespacedName => GrpcRoute(types::Route) {
+        GrpcRoute: "gateway.networking.k8s.io/v1", "GRPCRoute", "grpcroutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    tls_routes: NamespacedName => TlsRoute(types::Route) {
+        TlsRoute: "gateway.networking.k8s.io/v1", "TLSRoute", "tlsroutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    tcp_routes: NamespacedName => TcpRoute(types::Route) {
+        TcpRoute: "gateway.networking.k8s.io/v1", "TCPRoute", "tcproutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    udp_routes: NamespacedName => UdpRoute(types::Route) {
+        UdpRoute: "gateway.networking.k8s.io/v1", "UDPRoute", "udproutes", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    reference_grants: NamespacedName => ReferenceGrant(types::ReferenceGrant) {
+        ReferenceGrant: "gateway.networking.k8s.io/v1", "ReferenceGrant", "referencegrants", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    backend_tls_policies: NamespacedName => BackendTlsPolicy(types::BackendTlsPolicy) {
+        BackendTlsPolicy: "gateway.networking.k8s.io/v1", "BackendTLSPolicy", "backendtlspolicies", Namespaced, ForGateways, untyped types::namespaced;
+    }
+    secrets: NamespacedName => Secret(CertificateSource) {
+        Secret: "v1", "Secret", "secrets", Namespaced, ForGateways, untyped CertificateSource::from_secret;
+    }
+    config_maps: NamespacedName => ConfigMap(CertificateSource) {
+        ConfigMap: "v1", "ConfigMap", "configmaps", Namespaced, ForGateways, untyped CertificateSource::from_config_map;
+    }
+}
+
+/// How many objects of one map are missing from a newer version of [`Objects`].
+pub(crate) struct MissingCount {
+    /// The kind of the objects. For a map that holds several kinds, this is the first kind.
+    pub(crate) kind: Kind,
+    /// The number of objects in the older version.
+    pub(crate) total: usize,
+    pub(crate) missing: usize,
+}
+
+struct Row {
+    api_version: &'static str,
+    name: &'static str,
+    plural: &'static str,
+    scope: Scope,
+    origin: Origin,
+}
+
+enum Scope {
+    Cluster,
+    Namespaced,
+}
+
+/// Where objects of a kind are read.
+enum Origin {
+    /// The kind is read from manifests and from every Kubernetes API.
+    Always,
+    /// The kind is read from manifests, and from the Kubernetes API if its CRD is installed.
+    WithCrd,
+    /// Like `WithCrd`, but the kind is only watched if the Gateway API is enabled.
+    ForGateways,
+    /// The kind is only read from manifests.
+    InManifests,
+    /// The kind is only read from the API of newer Kubernetes versions.
+    InNewerApi,
+}
+
+impl Kind {
+    /// Parses the field `kind` of an object.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+
+    /// Returns the kinds that are read from the Kubernetes API.
+    pub fn watched(has_gateway_api: bool) -> impl Iterator<Item = Self> {
+        Self::ALL
+            .iter()
+            .copied()
+            .filter(move |kind| match kind.row().origin {
+                InManifests => false,
+                ForGateways => has_gateway_api,
+                Always | WithCrd | InNewerApi => true,
+            })
+    }
+
+    /// Returns the value of the `kind` field for objects of this kind.
+    pub const fn name(self) -> &'static str {
+        self.row().name
+    }
+
+    /// Returns the value of the `apiVersion` field for objects of this kind.
+    pub const fn api_version(self) -> &'static str {
+        self.row().api_version
+    }
+
+    pub fn resource(self) -> ApiResource {
+        let Row {
+            api_version,
+            name,
+            plural,
+            ..
+        } = self.row();
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, name), plural)
+    }
+
+    pub const fn is_namespaced(self) -> bool {
+        matches!(self.row().scope, Namespaced)
+    }
+
+    /// Whether a Kubernetes API may lack this kind.
+    pub const fn is_optional(self) -> bool {
+        matches!(self.row().origin, WithCrd | ForGateways | InNewerApi)
+    }
+
+    pub const fn is_in_manifests(self) -> bool {
+        !matches!(self.row().origin, InNewerApi)
+    }
+}
+
+/// A source of objects. It deserializes each object into the input type of the kind's validator.
+pub(crate) trait Reader {
+    type Output;
+
+    /// Reads a kind into the type `K`, which has only the fields that Landbridge needs. `validate`
+    /// returns `None` for objects that should be ignored.
+    fn typed<K, T: 'static>(
+        self,
+        validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static;
+
+    /// Reads a kind without a fixed schema as JSON. `validate` parses each object separately, so a
+    /// malformed object does not affect other objects.
+    fn untyped<T: 'static>(
+        self,
+        validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output;
+}
+
+/// The key under which an object is stored in the map for its kind.
+trait Key: Sized {
+    /// Converts an object ID to a map key. Returns `None` if the object's name is invalid.
+    fn of(id: &ObjectId) -> Option<Self>;
+    /// Returns the ID of the object. `kind` is used unless the key itself includes the kind.
+    fn id(&self, kind: Kind) -> ObjectId;
+}
+
+impl Key for ObjectName {
+    fn of(id: &ObjectId) -> Option<Self> {
+        Self::new(&id.name).ok()
+    }
+
+    fn id(&self, kind: Kind) -> ObjectId {
+        ObjectId::new(kind.name(), None, self.as_str())
+    }
+}
+
+impl Key for NamespacedName {
+    fn of(id: &ObjectId) -> Option<Self> {
+        id.namespaced_name()
+    }
+
+    fn id(&self, kind: Kind) -> ObjectId {
+        ObjectId::new(
+            kind.name(),
+            Some(self.namespace.as_str()),
+            self.name.as_str(),
+        )
+    }
+}
+
+impl Key for PolicyName {
+    fn of(id: &ObjectId) -> Option<Self> {
+        id.policy_name()
+    }
+
+    fn id(&self, _: Kind) -> ObjectId {
+        ObjectId::new(
+            self.kind.as_str(),
+            self.namespace.as_ref().map(ObjectName::as_str),
+            self.name.as_str(),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_chart_allows_to_watch_each_kind() {
+        let chart = include_str!("../../../../deploy/chart/templates/apiserver.yaml");
+        let rules = chart
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("- {apiGroups:"));
+        let rules: Vec<Value> = rules
+            .map(|rule| serde_saphyr::from_str(&format!("{{apiGroups:{rule}")).unwrap())
+            .collect();
+        let has = |list: &Value, word: &str| list.as_array().unwrap().contains(&word.into());
+        for ApiResource { group, plural, .. } in Kind::watched(true).map(Kind::resource) {
+            let allows = |rule: &Value| {
+                has(&rule["apiGroups"], &group)
+                    && has(&rule["resources"], &plural)
+                    && has(&rule["verbs"], "watch")
+            };
+            assert!(
+                rules.iter().any(allows),
+                "add to deploy/chart/templates/apiserver.yaml: - {{apiGroups: [{group:?}], resources: [{plural}], verbs: [list, watch]}}"
+            );
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Network policies as declared. Their selectors are not yet restricted to the policy's namespace
+//! and cluster.
+
+mod cilium;
+mod kubernetes;
+mod label_selector;
+mod part;
+
+use std::fmt;
+
+use k8s_openapi::jiff::Timestamp;
+use landbridge_kvstore_schema::{ObjectName, Policy};
+
+pub use self::label_selector::selects;
+pub(super) use self::label_selector::selects_labels;
+pub use self::part::Effect;
+pub(super) use self::part::parse;
+use super::Kind;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedPolicy {
+    pub name: PolicyName,
+    /// The creation time, which most manifests omit.
+    pub created: Option<Timestamp>,
+    /// A Cilium policy with `specs` has several rules.
+    pub rules: Vec<Policy>,
+}
+
+/// The unique name of a policy.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PolicyName {
+    pub kind: PolicyKind,
+    /// The namespace, or `None` for a cluster-wide policy.
+    pub namespace: Option<ObjectName>,
+    pub name: ObjectName,
+}
+
+impl fmt::Display for PolicyName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = self.kind.as_str();
+        let name = &self.name;
+        match &self.namespace {
+            Some(namespace) => write!(f, "{kind} {namespace}/{name}"),
+            None => write!(f, "{kind} {name}"),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PolicyKind {
+    /// `cilium.io/v2 CiliumNetworkPolicy`
+    Cilium,
+    /// `cilium.io/v2 CiliumClusterwideNetworkPolicy`
+    CiliumClusterwide,
+    /// `networking.k8s.io/v1 NetworkPolicy`
+    Kubernetes,
+}
+
+impl PolicyKind {
+    pub const ALL: [Self; 3] = [Self::Cilium, Self::CiliumClusterwide, Self::Kubernetes];
+
+    pub const fn kind(self) -> Kind {
+        match self {
+            Self::Cilium => Kind::CiliumNetworkPolicy,
+            Self::CiliumClusterwide => Kind::CiliumClusterwideNetworkPolicy,
+            Self::Kubernetes => Kind::NetworkPolicy,
+        }
+    }
+
+    /// Returns the `kind` field of the manifest.
+    pub const fn as_str(self) -> &'static str {
+        self.kind().name()
+    }
+}

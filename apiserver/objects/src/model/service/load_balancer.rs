@@ -1,0 +1,46 @@
+//! The load balancer addresses that a service requests and that it has been assigned.
+
+pub(super) mod validation;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::model::addresses::comma_separated;
+
+/// The load balancer of a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LoadBalancer {
+    /// Whether the service has the type `LoadBalancer`. If not, it had that type earlier and its
+    /// status is stale.
+    pub is_needed: bool,
+    /// The load balancer implementation that the service selects in `spec.loadBalancerClass`.
+    pub class: Option<String>,
+    /// Requested addresses, at most one of each family.
+    pub requested: BTreeSet<IpAddr>,
+    /// Addresses that this cluster has assigned.
+    pub assigned: BTreeSet<IpAddr>,
+    /// Whether the service has an address of another load balancer.
+    pub is_foreign: bool,
+    /// The condition that this cluster has written to the service's status.
+    pub condition: Option<AddressCondition>,
+}
+
+/// The condition of type [`AddressCondition::TYPE`] in the status of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressCondition {
+    pub is_assigned: bool,
+    pub message: String,
+}
+
+impl AddressCondition {
+    pub const TYPE: &str = "landbridge.io/LoadBalancerAddress";
+
+    /// Returns the condition for a service that was assigned `addresses`. The message lists the
+    /// addresses, so a mismatch reveals that another load balancer has replaced them.
+    pub fn assigned(addresses: &BTreeSet<IpAddr>) -> Self {
+        Self {
+            is_assigned: true,
+            message: format!("assigned {}", comma_separated(addresses)),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Reads the load balancer request and status of a service.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::model::annotations::REQUESTED_ADDRESSES;
+use crate::model::fields::{FieldPath, Warnings, ip};
+use crate::model::service::external::ServiceType;
+use crate::model::service::types;
+use crate::model::{AddressCondition, LoadBalancer};
+
+/// Returns `None` for a service that neither has the type `LoadBalancer` nor had it before.
+pub(in crate::model::service) fn load_balancer(
+    object: &types::Service,
+    spec: &types::ServiceSpec,
+    service_type: ServiceType,
+    warnings: &mut Warnings,
+) -> Option<Box<LoadBalancer>> {
+    let is_needed = service_type == ServiceType::LoadBalancer;
+    let status = object.status.as_ref();
+    let mut conditions = status
+        .and_then(|status| status.conditions.as_ref())
+        .into_iter()
+        .flatten();
+    let condition = conditions
+        .find(|condition| condition.condition_type.as_deref() == Some(AddressCondition::TYPE))
+        .map(|condition| AddressCondition {
+            is_assigned: condition.status.as_deref() == Some("True"),
+            message: condition.message.clone().unwrap_or_default(),
+        });
+    if !is_needed && condition.is_none() {
+        return None;
+    }
+
+    let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    let ingress = ingress.map(Vec::as_slice).unwrap_or_default();
+    let addresses = ingress
+        .iter()
+        .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
+    let addresses: BTreeSet<IpAddr> = addresses.collect();
+    let is_assigned_here = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
+
+    Some(Box::new(LoadBalancer {
+        is_needed,
+        class: spec
+            .load_balancer_class
+            .clone()
+            .filter(|class| !class.is_empty()),
+        requested: if is_needed {
+            requested_addresses(object, spec, warnings)
+        } else {
+            BTreeSet::new()
+        },
+        is_foreign: !ingress.is_empty() && !is_assigned_here,
+        assigned: if is_assigned_here {
+            addresses
+        } else {
+            BTreeSet::new()
+        },
+        condition,
+    }))
+}
+
+/// Returns the requested addresses, at most one of each family.
+fn requested_addresses(
+    object: &types::Service,
+    spec: &types::ServiceSpec,
+    warnings: &mut Warnings,
+) -> BTreeSet<IpAddr> {
+    let annotations = object.metadata.annotations.as_ref();
+    let annotation = REQUESTED_ADDRESSES
+        .into_iter()
+        .find_map(|name| Some((name, annotations?.get(name)?)));
+    let (path, texts) = match (annotation, &spec.load_balancer_ip) {
+        (Some((name, list)), _) => (FieldPath::of(&["metadata", "annotations", name]), list),
+        (None, Some(single)) => (FieldPath::of(&["spec", "loadBalancerIP"]), single),
+        (None, None) => return BTreeSet::new(),
+    };
+
+    let mut addresses = BTreeSet::new();
+    for text in texts
+        .split(',')
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+    {
+        match ip(&path, text) {
+            Ok(address)
+                if addresses
+                    .iter()
+                    .any(|other: &IpAddr| other.is_ipv4() == address.is_ipv4()) =>
+            {
+                let message =
+                    format!("{address} is ignored: a service gets one address of each IP family");
+                warnings.push(path.error(message));
+            }
+            Ok(address) => drop(addresses.insert(address)),
+            Err(error) => warnings.push(error),
+        }
+    }
+    addresses
+}

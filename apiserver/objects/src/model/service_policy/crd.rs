@@ -1,0 +1,283 @@
+//! `GlobalServicePolicy`: its CRD and validation.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
+use kube::CustomResource;
+use kube::core::Selector;
+use landbridge_kvstore_schema::{ClusterName, LoadBalancing, ObjectName};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::model::ServicePolicy;
+use crate::model::fields::{FieldError, FieldPath, Warnings, namespaced_name};
+use crate::model::service_policy::{self, FailoverSettings};
+
+/// Failover between clusters for the global services of a namespace.
+///
+/// It wins over the annotations of services.
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, CustomResource, Serialize, Deserialize, JsonSchema,
+)]
+#[kube(
+    group = "landbridge.io",
+    version = "v1alpha1",
+    kind = "GlobalServicePolicy",
+    namespaced,
+    status = "GlobalServicePolicyStatus",
+    doc = "Failover between clusters for the global services of a namespace.",
+    printcolumn(name = "Order", type_ = "string", json_path = ".spec.order"),
+    printcolumn(name = "Min healthy", type_ = "string", json_path = ".spec.minHealthy"),
+    printcolumn(name = "Slow start", type_ = "string", json_path = ".spec.slowStart"),
+    printcolumn(
+        name = "Accepted",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type=='Accepted')].status"
+    ),
+    printcolumn(
+        name = "Message",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type=='Accepted')].message",
+        priority = 1
+    ),
+    printcolumn(
+        name = "Age",
+        type_ = "date",
+        json_path = ".metadata.creationTimestamp"
+    )
+)]
+#[expect(
+    clippy::duplicated_attributes,
+    reason = "several columns have the same type"
+)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct GlobalServicePolicySpec {
+    /// Names of the selected services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
+    /// Labels of the selected services; `{}` selects all. Without names and labels, the policy selects the one with its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<ServiceSelector>,
+    /// Preferred clusters, the best one first. `local` is the cluster of the client. Others come last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<Vec<String>>,
+    /// A cluster gets fewer connections if a smaller part of its backends is healthy, such as `70%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
+    pub min_healthy: Option<String>,
+    /// How long a backend that becomes healthy gets fewer connections than others, such as `30s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_start: Option<String>,
+    /// How many backends a TCP connection tries if they refuse it or do not answer. Default: 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 1, max = 3))]
+    pub connect_tries: Option<u32>,
+    /// After how many failures a backend is ejected for a client. 0 ejects none. Default: 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 0))]
+    pub eject_after: Option<u32>,
+    /// How long the first ejection of a backend takes. Default: `10s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ejection_time: Option<String>,
+    /// The largest share of backends that is ejected for a client. Default: `50%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
+    pub max_ejected: Option<String>,
+    /// The limit of open TCP connections from one node to one backend. Default: 0, no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 0))]
+    pub max_connections: Option<u32>,
+    /// The status shows a problem if a larger share of tries is refused or unanswered. Default: `5%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
+    pub max_errors: Option<String>,
+    /// Share of each cluster in new connections, from 0 to 1000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    // Kubernetes does not know the format of u32.
+    #[schemars(with = "Option<BTreeMap<String, i32>>")]
+    pub weights: Option<BTreeMap<String, u32>>,
+}
+
+// A copy of the Kubernetes `LabelSelector` type, needed because the original type provides no
+// schema.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ServiceSelector {
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub match_labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub match_expressions: Vec<ServiceLabel>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ServiceLabel {
+    pub key: String,
+    /// `In`, `NotIn`, `Exists` or `DoesNotExist`.
+    pub operator: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub values: Vec<String>,
+}
+
+/// Whether the policy is valid, and which services use it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct GlobalServicePolicyStatus {
+    /// The condition `Accepted` tells whether the policy is valid.
+    #[serde(default)]
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
+    pub conditions: Vec<PolicyCondition>,
+}
+
+/// A condition as in Kubernetes' API conventions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PolicyCondition {
+    #[serde(rename = "type")]
+    pub condition_type: String,
+    /// `True` or `False`.
+    pub status: String,
+    /// `Accepted`, `NoService` or `Invalid`.
+    pub reason: String,
+    #[serde(default)]
+    pub message: String,
+    /// When `status` changed, in the format of RFC 3339.
+    #[schemars(extend("format" = "date-time"))]
+    pub last_transition_time: String,
+    /// The generation of the object that this describes.
+    #[serde(default)]
+    pub observed_generation: i64,
+}
+
+impl ServicePolicy {
+    /// # Errors
+    /// [`FieldError`] with the first invalid field.
+    pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
+        // The policy is parsed here and not in the watch, so that a malformed policy affects no others.
+        let object = GlobalServicePolicy::deserialize(object);
+        let object = object.map_err(|error| FieldPath::default().error(error.to_string()))?;
+        let GlobalServicePolicySpec {
+            services,
+            selector,
+            order,
+            min_healthy,
+            slow_start,
+            weights,
+            connect_tries,
+            eject_after,
+            ejection_time,
+            max_ejected,
+            max_connections,
+            max_errors,
+        } = object.spec;
+
+        let path = FieldPath::of(&["spec"]);
+        let error_in = |field: &str| {
+            let path = path.field(field);
+            move |message: String| path.error(message)
+        };
+        let service = |(index, name): (usize, &String)| {
+            ObjectName::new(name)
+                .map_err(|error| path.field("services").index(index).error(error.to_string()))
+        };
+        let order = order.map(|order| service_policy::order(order.iter().map(String::as_str)));
+        let weights =
+            weights.map(|weights| weights.into_iter().map(weight).collect::<Result<_, _>>());
+        let percentage = |text: Option<String>, field| {
+            text.map(|text| service_policy::percentage(&text))
+                .transpose()
+                .map_err(error_in(field))
+        };
+        let duration = |text: Option<String>, field| {
+            text.map(|text| service_policy::duration(&text))
+                .transpose()
+                .map_err(error_in(field))
+        };
+
+        Ok(Self {
+            name: namespaced_name(&object.metadata)?,
+            services: services
+                .iter()
+                .enumerate()
+                .map(service)
+                .collect::<Result<_, _>>()?,
+            selector: selector
+                .map(convert_selector)
+                .transpose()
+                .map_err(error_in("selector"))?,
+            failover: FailoverSettings {
+                weights: weights.transpose().map_err(error_in("weights"))?,
+                order: order.transpose().map_err(error_in("order"))?,
+                min_healthy_percent: percentage(min_healthy, "minHealthy")?,
+                slow_start_seconds: duration(slow_start, "slowStart")?,
+                connect_tries: connect_tries
+                    .map(service_policy::tries)
+                    .transpose()
+                    .map_err(error_in("connectTries"))?,
+                eject_after,
+                ejection_seconds: duration(ejection_time, "ejectionTime")?,
+                max_ejected_percent: percentage(max_ejected, "maxEjected")?,
+                max_connections,
+                max_errors_percent: percentage(max_errors, "maxErrors")?,
+            },
+        })
+    }
+}
+
+fn weight((cluster, weight): (String, u32)) -> Result<(ClusterName, u32), String> {
+    let name: ClusterName = cluster
+        .parse()
+        .map_err(|error| format!("invalid cluster {cluster:?}: {error}"))?;
+    if weight > LoadBalancing::MAX_WEIGHT {
+        return Err(format!(
+            "invalid weight {weight} of {cluster}, use 0 to {}",
+            LoadBalancing::MAX_WEIGHT
+        ));
+    }
+    Ok((name, weight))
+}
+
+fn convert_selector(selector: ServiceSelector) -> Result<Selector, String> {
+    let expression = |label: ServiceLabel| LabelSelectorRequirement {
+        key: label.key,
+        operator: label.operator,
+        values: (!label.values.is_empty()).then_some(label.values),
+    };
+
+    let selector = LabelSelector {
+        match_labels: Some(selector.match_labels),
+        match_expressions: Some(
+            selector
+                .match_expressions
+                .into_iter()
+                .map(expression)
+                .collect(),
+        ),
+    };
+    selector.try_into().map_err(|_| {
+        "invalid operator in matchExpressions, use In or NotIn with values, Exists or DoesNotExist".to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::CustomResourceExt;
+
+    use super::*;
+
+    /// The CRD that users install.
+    const CRD: &str =
+        include_str!("../../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml");
+
+    #[test]
+    fn the_definition_in_deploy_is_current() {
+        let generated = serde_json::to_value(GlobalServicePolicy::crd()).unwrap();
+        let installed: Value = serde_saphyr::from_str(CRD).unwrap();
+        let yaml = serde_saphyr::to_string(&generated).unwrap();
+        assert_eq!(
+            installed, generated,
+            "write this to deploy/crds/landbridge.io_globalservicepolicies.yaml:\n{yaml}"
+        );
+    }
+}

@@ -1,0 +1,411 @@
+//! Finds redundant rules, and `toFQDNs` rules that lack a matching DNS rule.
+//!
+//! The comparison is based on the rules alone, not on the pods that currently exist. Each peer of a
+//! rule may be covered by a different rule. A single port or peer that is only covered by a
+//! combination of rules is not detected.
+
+use std::collections::BTreeMap;
+
+use landbridge_api::checks;
+use landbridge_kvstore_schema::{
+    DnsPattern, DnsRule, Entity, IpPrefix, LabelExpression, LabelOperator, PolicyPeer, PolicyPort,
+    PolicyRule, Protocol, Selector,
+};
+
+use super::Finding;
+use super::written_rules::{Direction, WrittenRule, WrittenSpec};
+use crate::model::ObjectId;
+use crate::model::label_keys::NAMESPACE_LABEL;
+
+/// The rules of all policies, grouped by namespace and direction. A rule cannot be covered by rules
+/// of another namespace or direction.
+#[derive(Debug, Default)]
+pub(super) struct Coverage {
+    rules: BTreeMap<(Option<String>, Direction), Vec<Candidate>>,
+    len: usize,
+}
+
+#[derive(Debug)]
+struct Candidate {
+    /// The rule's position among all rules. If two rules are equal, the later rule is redundant.
+    position: usize,
+    id: ObjectId,
+    /// Index of the policy. `None` for a policy that is not checked itself.
+    policy: Option<usize>,
+    subject: Selector,
+    rule: WrittenRule,
+}
+
+impl Coverage {
+    pub(super) fn add(&mut self, id: &ObjectId, policy: Option<usize>, specs: Vec<WrittenSpec>) {
+        for WrittenSpec { subject, rules, .. } in specs {
+            let namespace = subject
+                .expressions
+                .iter()
+                .find(|expression| expression.key.key == NAMESPACE_LABEL);
+            let namespace = if id.is_cluster_scoped() {
+                None
+            } else {
+                namespace
+                    .and_then(|expression| expression.values.first())
+                    .cloned()
+            };
+
+            for rule in rules {
+                self.len += 1;
+                let group = self
+                    .rules
+                    .entry((namespace.clone(), rule.direction))
+                    .or_default();
+                group.push(Candidate {
+                    position: self.len,
+                    id: id.clone(),
+                    policy,
+                    subject: subject.clone(),
+                    rule,
+                });
+            }
+        }
+    }
+
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for ((namespace, direction), rules) in &self.rules {
+            let cluster_wide_rules = namespace
+                .as_ref()
+                .and_then(|_| self.rules.get(&(None, *direction)));
+            for candidate in rules {
+                let Some(policy) = candidate.policy else {
+                    continue;
+                };
+                let position = candidate.position;
+
+                let dns = rules
+                    .iter()
+                    .chain(cluster_wide_rules.into_iter().flatten())
+                    .filter(|other| other.may_share_pods(candidate));
+                let dns = dns
+                    .flat_map(|other| &other.rule.rules)
+                    .filter_map(|rule| rule.dns.as_ref());
+                let namespaced_rules = self
+                    .rules
+                    .iter()
+                    .filter(|(key, _)| namespace.is_none() && key.0.is_some())
+                    .flat_map(|(_, rules)| rules);
+                let dns = dns.chain(
+                    namespaced_rules
+                        .flat_map(|other| &other.rule.rules)
+                        .filter_map(|rule| rule.dns.as_ref()),
+                );
+                if let Some(message) = candidate.lacks_dns(&dns.collect::<Vec<_>>()) {
+                    findings.push(Finding {
+                        policy,
+                        path: candidate.rule.path.clone(),
+                        check: &checks::POLICY_NAMES,
+                        message,
+                    });
+                }
+
+                let others = || {
+                    rules
+                        .iter()
+                        .chain(cluster_wide_rules.into_iter().flatten())
+                        .filter(move |other| other.position != position)
+                };
+                if let Some(message) = candidate.superfluous_because_of(others) {
+                    findings.push(Finding {
+                        policy,
+                        path: candidate.rule.path.clone(),
+                        check: &checks::POLICY_COVERED,
+                        message,
+                    });
+                }
+            }
+        }
+        findings
+    }
+}
+
+impl Candidate {
+    /// Returns false if the subjects of the two rules require different values for the same label.
+    fn may_share_pods(&self, other: &Self) -> bool {
+        let excludes = |expression: &LabelExpression, other: &LabelExpression| {
+            expression.key.key == other.key.key
+                && [expression.operator, other.operator] == [LabelOperator::In; 2]
+                && !expression
+                    .values
+                    .iter()
+                    .any(|value| other.values.contains(value))
+        };
+        !self.subject.expressions.iter().any(|expression| {
+            other
+                .subject
+                .expressions
+                .iter()
+                .any(|other| excludes(expression, other))
+        })
+    }
+
+    /// Explains why the pods cannot resolve a name in `toFQDNs`, given their DNS rules in `dns`.
+    fn lacks_dns(&self, dns: &[&DnsRule]) -> Option<String> {
+        // Two wildcard patterns can only match the same name if one suffix ends with the other suffix.
+        let overlap = |fqdn: &DnsPattern, allowed: &DnsPattern| match (
+            fqdn.as_str().contains('*'),
+            allowed.as_str().contains('*'),
+        ) {
+            (false, _) => allowed.matches(fqdn.as_str()),
+            (true, false) => fqdn.matches(allowed.as_str()),
+            (true, true) => {
+                fqdn.suffix().ends_with(allowed.suffix())
+                    || allowed.suffix().ends_with(fqdn.suffix())
+            }
+        };
+        self.rule.rules.iter().flat_map(|rule| &rule.names).find_map(|name| {
+            let allowing = dns.iter().filter(|rule| rule.names.iter().any(|allowed| overlap(name, allowed)));
+            let protocols: Vec<_> = allowing.flat_map(|rule| &rule.ports).map(|port| port.protocol).collect();
+            if protocols.is_empty() {
+                return Some(format!(
+                    "toFQDNs allows nothing for {name}, because no rules.dns of these pods allows the query"
+                ));
+            }
+            protocols.iter().all(|protocol| *protocol == Protocol::Udp).then(|| {
+                format!("rules.dns allows {name} only over UDP, but large answers need TCP: use protocol ANY")
+            })
+        })
+    }
+
+    fn superfluous_because_of<'a, I: Iterator<Item = &'a Self>>(
+        &self,
+        others: impl Fn() -> I,
+    ) -> Option<String> {
+        let denies = self.rule.denies();
+        let covered_by = |deny: bool| {
+            let others = || others().filter(move |other| other.rule.denies() == deny);
+            let mut first_cover = None;
+            // Skip a rule whose ports could not be parsed, because that is reported as a separate
+            // finding.
+            let has_ports = |rule: &&PolicyRule| {
+                !rule.ports.as_ref().is_some_and(Vec::is_empty)
+                    || rule.dns.is_some()
+                    || !rule.icmp_types.is_empty()
+                    || !rule.port_names.is_empty()
+            };
+            let parts = self
+                .rule
+                .rules
+                .iter()
+                .filter(has_ports)
+                .flat_map(single_peers)
+                .collect::<Vec<_>>();
+            let is_covered = parts.iter().all(|part| {
+                let cover = others().find(|other| other.covers(part, self));
+                first_cover = first_cover.or(cover);
+                cover.is_some()
+            });
+            if is_covered { first_cover } else { None }
+        };
+
+        let place = |other: &Self| {
+            let path = &other.rule.path;
+            if other.id == self.id {
+                format!("{path}")
+            } else {
+                format!("{path} of {}", other.id)
+            }
+        };
+
+        if let Some(other) = covered_by(true) {
+            let what = if denies {
+                "the same traffic is denied by"
+            } else {
+                "the rule allows nothing, because its traffic is denied by"
+            };
+            return Some(format!("{what} {}", place(other)));
+        }
+        let other = if denies { None } else { covered_by(false) }?;
+        Some(format!("the same traffic is allowed by {}", place(other)))
+    }
+
+    /// Whether this rule matches all traffic of `part`, which is a piece of the rule `other`.
+    fn covers(&self, part: &PolicyRule, other: &Self) -> bool {
+        // A rule that requires mTLS is not redundant if its traffic would lose mTLS without it.
+        let keeps_mtls =
+            |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
+        let has_part = |rule: &PolicyRule| {
+            ports_cover(rule, part) && peers_cover(rule, part) && keeps_mtls(rule)
+        };
+        let covers = implies(&other.subject, &self.subject) && self.rule.rules.iter().any(has_part);
+
+        // If two rules cover each other, only the later rule is redundant.
+        let is_equal = || {
+            let mut parts = self.rule.rules.iter().flat_map(single_peers);
+            implies(&self.subject, &other.subject)
+                && self.rule.denies() == other.rule.denies()
+                && self.rule.rules.iter().any(|rule| rule.is_authenticated) == part.is_authenticated
+                && parts.all(|part| {
+                    other
+                        .rule
+                        .rules
+                        .iter()
+                        .any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
+                })
+        };
+        covers && (self.position < other.position || !is_equal())
+    }
+}
+
+/// Splits a rule into one rule per peer.
+fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
+    match rule.own_peers() {
+        Some(peers)
+            if rule.services.is_empty() && rule.names.is_empty() && rule.references.is_empty() =>
+        {
+            peers
+                .iter()
+                .map(|peer| PolicyRule {
+                    peers: Some(vec![peer.clone()]),
+                    ..rule.clone()
+                })
+                .collect()
+        }
+        _ => vec![rule.clone()],
+    }
+}
+
+/// Whether all pods of `narrow` are also pods of `wide`.
+fn implies(narrow: &Selector, wide: &Selector) -> bool {
+    wide.expressions.iter().all(|wide| {
+        narrow
+            .expressions
+            .iter()
+            .any(|narrow| condition_implies(narrow, wide))
+    })
+}
+
+fn condition_implies(narrow: &LabelExpression, wide: &LabelExpression) -> bool {
+    if narrow == wide {
+        return true;
+    }
+    let has_same_key = narrow.key.key == wide.key.key
+        && (wide.key.source.is_none() || wide.key.source == narrow.key.source);
+    let is_in_wide = |value: &String| wide.values.contains(value);
+    has_same_key
+        && match (narrow.operator, wide.operator) {
+            (LabelOperator::In, LabelOperator::In) => narrow.values.iter().all(is_in_wide),
+            (LabelOperator::In, LabelOperator::NotIn) => !narrow.values.iter().any(is_in_wide),
+            (LabelOperator::NotIn, LabelOperator::NotIn) => wide
+                .values
+                .iter()
+                .all(|value| narrow.values.contains(value)),
+            (LabelOperator::In | LabelOperator::Exists, LabelOperator::Exists)
+            | (LabelOperator::DoesNotExist, LabelOperator::DoesNotExist | LabelOperator::NotIn) => {
+                true
+            }
+            _ => false,
+        }
+}
+
+fn peers_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
+    if wide.peers.is_none() && wide.services.is_empty() {
+        return true;
+    }
+    if !narrow.references.is_empty() {
+        return narrow.peers == wide.peers
+            && narrow
+                .references
+                .iter()
+                .all(|reference| wide.references.contains(reference));
+    }
+    if !narrow.names.is_empty() {
+        return narrow.names.iter().all(|name| wide.names.contains(name));
+    }
+    if !narrow.services.is_empty() {
+        return narrow
+            .services
+            .iter()
+            .all(|service| wide.services.contains(service));
+    }
+
+    let Some(peers) = narrow.own_peers() else {
+        return false;
+    };
+    let wide = wide.own_peers().unwrap_or_default();
+    !peers.is_empty()
+        && peers
+            .iter()
+            .all(|peer| wide.iter().any(|wide| peer_covers(wide, peer)))
+}
+
+fn peer_covers(wide: &PolicyPeer, narrow: &PolicyPeer) -> bool {
+    match (wide, narrow) {
+        _ if wide == narrow => true,
+        (PolicyPeer::Entity(Entity::All), _)
+        | (PolicyPeer::Entity(Entity::ClusterMesh), PolicyPeer::Pods(_))
+        | (PolicyPeer::Entity(Entity::World), PolicyPeer::Addresses { mesh: false, .. }) => true,
+        (PolicyPeer::Pods(wide), PolicyPeer::Pods(narrow)) => implies(narrow, wide),
+        (
+            PolicyPeer::Addresses {
+                range,
+                except,
+                mesh,
+            },
+            PolicyPeer::Addresses {
+                range: inner,
+                mesh: inner_mesh,
+                ..
+            },
+        ) => except.is_empty() && (*mesh || !inner_mesh) && contains(range, inner),
+        _ => false,
+    }
+}
+
+/// Whether `range` contains every address of `inner`.
+pub(super) fn contains(range: &IpPrefix, inner: &IpPrefix) -> bool {
+    range.len() <= inner.len() && range.contains(inner.network())
+}
+
+fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
+    // An L7 rule allows less than its ports do, and produces L7 flows even if all requests are allowed.
+    if wide.layer7 != narrow.layer7 && !wide.deny {
+        return false;
+    }
+    // Even if all queries are already allowed, a DNS rule is what lets the node see the answers.
+    if narrow.dns.is_some() && !wide.deny {
+        return wide.dns == narrow.dns;
+    }
+    if narrow.dns.is_some() {
+        return wide.ports.is_none();
+    }
+
+    if wide.ports.is_none() && wide.port_names.is_empty() && wide.icmp_types.is_empty() {
+        return true;
+    }
+    let Some(ports) = narrow.own_ports() else {
+        return false;
+    };
+    let wide_ports = wide.own_ports().unwrap_or_default();
+    ports
+        .iter()
+        .all(|port| wide_ports.iter().any(|wide| port_covers(*wide, *port)))
+        && narrow
+            .port_names
+            .iter()
+            .all(|name| wide.port_names.contains(name))
+        && narrow
+            .icmp_types
+            .iter()
+            .all(|icmp| wide.icmp_types.contains(icmp))
+}
+
+fn port_covers(wide: PolicyPort, narrow: PolicyPort) -> bool {
+    let has_protocol = wide.protocol == Protocol::Any || wide.protocol == narrow.protocol;
+    has_protocol
+        && match (wide.port, narrow.port) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(first), Some(port)) => {
+                let last = |port: PolicyPort, first| port.end_port.unwrap_or(first);
+                first <= port && last(narrow, port) <= last(wide, first)
+            }
+        }
+}

@@ -1,0 +1,264 @@
+//! Finds gaps (the parts of a policy that cannot be evaluated) and describes the traffic they block.
+//!
+//! This module works on the raw manifest, because the parsed policy no longer contains these parts.
+
+use serde_json::Value;
+
+use crate::model::label_keys::NAMESPACE_LABEL;
+use crate::model::{Effect, FieldError, FieldPath, Warnings};
+use crate::source::PolicyManifest;
+
+/// Maximum number of times a policy is parsed again to find invalid fields that earlier invalid
+/// fields have hidden.
+const MAX_ROUNDS: usize = 16;
+
+/// Returns all gaps, which are the policy fields that cannot be evaluated. `first` holds the
+/// warnings of the parser, which stops at the first gap in each part of a policy.
+pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
+    let mut object = policy.object.clone();
+    let mut gaps = first;
+    let mut checked = 0;
+
+    for _ in 0..MAX_ROUNDS {
+        let mut has_changed = false;
+        for gap in gaps[checked..]
+            .iter()
+            .filter(|gap| Effect::of(gap).is_some())
+        {
+            has_changed |= remove(&mut object, &gap.path).is_some();
+        }
+        checked = gaps.len();
+
+        let mut new_gaps = Warnings::new();
+        if !has_changed || policy.read(&object, &mut new_gaps).is_err() {
+            break;
+        }
+        // Ignore warnings about the parent of a removed field, which the removal may have caused.
+        new_gaps.retain(|new| !gaps.iter().any(|known| known.path.starts_with(&new.path)));
+        gaps.extend(new_gaps);
+    }
+    gaps
+}
+
+/// Removes a field. List elements are never removed, so that their siblings keep their paths.
+fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
+    let segments: Vec<_> = path.segments().collect();
+    let (field, parents) = segments.split_last()?;
+    let parent = parents
+        .iter()
+        .try_fold(object, |value, segment| match value {
+            Value::Array(list) => list.get_mut(segment.parse::<usize>().ok()?),
+            other => other.get_mut(*segment),
+        })?;
+    parent.as_object_mut()?.remove(*field)
+}
+
+/// Describes which workloads lose which traffic because the policy field in `gap` cannot be
+/// evaluated. Returns `None` if no traffic is lost.
+pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> {
+    let segments: Vec<_> = gap.path.segments().collect();
+    let (spec, rest) = match segments[..] {
+        ["spec", ref rest @ ..] => (&policy.object["spec"], rest),
+        ["specs", index, ref rest @ ..] => {
+            (&policy.object["specs"][index.parse::<usize>().ok()?], rest)
+        }
+        _ => return None,
+    };
+
+    let namespace = policy.object["metadata"]["namespace"]
+        .as_str()
+        .unwrap_or("default");
+    let namespace = (!policy.id.is_cluster_scoped()).then_some(namespace);
+    let subject = match (
+        spec.get("endpointSelector")
+            .or_else(|| spec.get("podSelector")),
+        spec.get("nodeSelector"),
+    ) {
+        (None, Some(nodes)) => selected("nodes", nodes, None),
+        (pods, _) => selected("pods", pods.unwrap_or(&Value::Null), namespace),
+    };
+
+    let field = rest.first().copied().unwrap_or_default();
+    let direction = field.trim_end_matches("Deny");
+    match Effect::of(gap)? {
+        Effect::PodsAreClosed | Effect::NodesAreClosed | Effect::PolicyAllowsNothing => {
+            Some(format!("{subject} lose all traffic"))
+        }
+        Effect::RuleDeniesAll => Some(format!("{subject} lose all {direction} traffic")),
+        Effect::PartAllowsNothing | Effect::PartMatchesNothing | Effect::RuleAllowsNothing
+            if field == direction && spec["enableDefaultDeny"][direction] != false =>
+        {
+            let rule = &spec[field][rest.get(1)?.parse::<usize>().ok()?];
+            let peers = peers(rule, &rest[2..], namespace);
+            let ports = ports(rule, &rest[2..]);
+            let (clients, servers) = if direction == "ingress" {
+                (peers, subject)
+            } else {
+                (subject, peers)
+            };
+            Some(format!(
+                "{clients} can no longer reach {servers}{ports}, unless another rule allows it"
+            ))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the element of the list `field` that contains `gap`, with the rest of the gap's path. If
+/// the gap is not in the list, returns all elements.
+fn concerned<'a>(
+    parent: &'a Value,
+    field: &str,
+    gap: &'a [&'a str],
+) -> Vec<(&'a Value, &'a [&'a str])> {
+    let list = parent[field].as_array().map_or(&[][..], Vec::as_slice);
+    match gap {
+        [first, index, rest @ ..] if *first == field => index
+            .parse()
+            .ok()
+            .and_then(|index: usize| list.get(index))
+            .map(|element| (element, rest))
+            .into_iter()
+            .collect(),
+        _ => list.iter().map(|element| (element, &[][..])).collect(),
+    }
+}
+
+fn peers(rule: &Value, gap: &[&str], namespace: Option<&str>) -> String {
+    let fields = rule.as_object().into_iter().flat_map(serde_json::Map::keys);
+    let fields = fields.filter_map(|field| {
+        Some((
+            field,
+            field
+                .strip_prefix("from")
+                .or_else(|| field.strip_prefix("to"))?,
+        ))
+    });
+    let peers = fields
+        .filter(|(_, kind)| !kind.starts_with("Port"))
+        .flat_map(|(field, kind)| {
+            concerned(rule, field, gap)
+                .into_iter()
+                .map(move |(peer, _)| describe_peer(field, kind, peer, namespace))
+        });
+
+    let peers = listed(peers.collect());
+    if peers.is_empty() {
+        "all peers".to_owned()
+    } else {
+        peers
+    }
+}
+
+/// Describes one peer in `field`. `kind` is the field name without its `from` or `to` prefix.
+fn describe_peer(field: &str, kind: &str, peer: &Value, namespace: Option<&str>) -> String {
+    const NAME_POINTERS: [&str; 5] = [
+        "/cidr",
+        "/ipBlock/cidr",
+        "/matchName",
+        "/matchPattern",
+        "/k8sService/serviceName",
+    ];
+
+    match kind {
+        "Endpoints" => selected("pods", peer, namespace),
+        "Nodes" => selected("nodes", peer, None),
+        "" if peer.get("ipBlock").is_none() => {
+            let namespace = if peer.get("namespaceSelector").is_none() {
+                namespace
+            } else {
+                None
+            };
+            selected("pods", &peer["podSelector"], namespace)
+        }
+        "Entities" => format!("the entity {}", text(peer)),
+        _ => NAME_POINTERS
+            .into_iter()
+            .find_map(|pointer| peer.pointer(pointer))
+            .or(peer.is_string().then_some(peer))
+            .map_or_else(|| format!("the peers in {field}"), text),
+    }
+}
+
+fn ports(rule: &Value, gap: &[&str]) -> String {
+    let lists = concerned(rule, "toPorts", gap)
+        .into_iter()
+        .chain([(rule, gap)]);
+    let ports = lists
+        .flat_map(|(list, gap)| concerned(list, "ports", gap))
+        .map(|(port, _)| {
+            let protocol = port["protocol"]
+                .as_str()
+                .map(|protocol| format!("/{protocol}"))
+                .unwrap_or_default();
+            let number = text(&port["port"]);
+            format!(
+                "{number}{protocol}{}",
+                if number == "53" { " (DNS)" } else { "" }
+            )
+        });
+
+    let ports = listed(ports.collect());
+    if ports.is_empty() {
+        ports
+    } else {
+        format!(" at port {ports}")
+    }
+}
+
+/// Describes a selector, for example as `pods with app=web in namespace shop`.
+fn selected(noun: &str, selector: &Value, mut namespace: Option<&str>) -> String {
+    let mut conditions = Vec::new();
+    let mut selected_namespace = None;
+    for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
+        match key.rsplit(':').next().unwrap_or(key) {
+            NAMESPACE_LABEL => selected_namespace = Some(text(value)),
+            key => conditions.push(format!("{key}={}", text(value))),
+        }
+    }
+
+    for expression in selector["matchExpressions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
+        let key = text(&expression["key"]);
+        let values = expression["values"].as_array().into_iter().flatten();
+        if key.ends_with(NAMESPACE_LABEL) {
+            namespace = None;
+        }
+        let words: Vec<_> = [key, text(&expression["operator"])]
+            .into_iter()
+            .chain(values.map(text))
+            .collect();
+        conditions.push(words.join(" "));
+    }
+
+    let place = selected_namespace
+        .as_deref()
+        .or(namespace)
+        .map(|name| format!(" in namespace {name}"))
+        .unwrap_or_default();
+    if conditions.is_empty() {
+        format!("all {noun}{place}")
+    } else {
+        format!("{noun} with {}{place}", conditions.join(", "))
+    }
+}
+
+/// Joins the first few items with "and", and replaces the remaining items with their count.
+fn listed(mut items: Vec<String>) -> String {
+    const MAX_ITEMS: usize = 4;
+    items.dedup();
+    if items.len() > MAX_ITEMS {
+        let more = items.split_off(MAX_ITEMS - 1).len();
+        items.push(format!("{more} more"));
+    }
+    items.join(" and ")
+}
+
+fn text(value: &Value) -> String {
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
+}

@@ -1,0 +1,238 @@
+//! The rules of a policy, each with its place in the manifest.
+//!
+//! The policy parser merges and splits rules. This module parses one rule at a time, so that each
+//! rule keeps its position in the manifest.
+
+use landbridge_kvstore_schema::{
+    CLUSTER_LABEL, ObjectName, Policy, PolicyPeer, PolicyRule, Selector,
+};
+use serde_json::{Map, Value, json};
+
+use super::Facts;
+use crate::model::{FieldPath, Warnings};
+use crate::selectors::{labels_of_other_clusters, normalise};
+use crate::source::PolicyManifest;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Direction {
+    Ingress,
+    Egress,
+}
+
+/// One policy specification as its author wrote it: the `spec` field, or an element of `specs`.
+#[derive(Debug)]
+pub(super) struct WrittenSpec {
+    /// The field that selects the policy's own pods.
+    pub(super) subject_path: FieldPath,
+    pub(super) subject: Selector,
+    pub(super) rules: Vec<WrittenRule>,
+}
+
+#[derive(Debug)]
+pub(super) struct WrittenRule {
+    pub(super) path: FieldPath,
+    pub(super) direction: Direction,
+    /// The normalized rules that agents evaluate.
+    pub(super) rules: Vec<PolicyRule>,
+    /// The rule's pod selectors.
+    pub(super) peers: Vec<WrittenPeer>,
+    /// Whether the rule selects pods of other clusters by labels that are not part of security
+    /// identities. Only agents know these labels.
+    pub(super) has_unknown_labels: bool,
+}
+
+/// A rule's selector for the pods at the other end of a connection.
+#[derive(Debug)]
+pub(super) struct WrittenPeer {
+    pub(super) path: FieldPath,
+    /// The selector, with the default namespace and cluster filled in.
+    pub(super) selector: Selector,
+    pub(super) names_clusters: bool,
+}
+
+impl WrittenRule {
+    pub(super) fn denies(&self) -> bool {
+        self.rules.iter().any(|rule| rule.deny)
+    }
+
+    /// Whether an empty list keeps the rule from matching any traffic. A rule without lists has the same effect, but it is the
+    /// usual way to deny everything.
+    pub(super) fn matches_nothing(&self) -> bool {
+        let has_no_peer = |rule: &PolicyRule| {
+            rule.own_peers() == Some(&[])
+                && rule.services.is_empty()
+                && rule.names.is_empty()
+                && rule.references.is_empty()
+        };
+        let has_no_port = |rule: &PolicyRule| {
+            rule.own_ports() == Some(&[])
+                && rule.port_names.is_empty()
+                && rule.icmp_types.is_empty()
+                && rule.dns.is_none()
+        };
+        !self.rules.is_empty()
+            && self
+                .rules
+                .iter()
+                .all(|rule| has_no_peer(rule) || has_no_port(rule))
+    }
+}
+
+const DIRECTIONS: [(&str, Direction); 4] = [
+    ("ingress", Direction::Ingress),
+    ("ingressDeny", Direction::Ingress),
+    ("egress", Direction::Egress),
+    ("egressDeny", Direction::Egress),
+];
+
+/// The names of the rule fields that contain pod selectors.
+const PEERS: [&str; 4] = ["fromEndpoints", "toEndpoints", "from", "to"];
+
+/// Returns the entries of a policy's `spec` and `specs` that apply to pods.
+pub(super) fn written_specs(policy: &PolicyManifest, facts: &Facts<'_>) -> Vec<WrittenSpec> {
+    let object = &policy.object;
+    let single = object
+        .get("spec")
+        .map(|spec| (FieldPath::of(&["spec"]), spec));
+    let list = object
+        .get("specs")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .enumerate();
+    let list = list.map(|(index, spec)| (FieldPath::of(&["specs"]).index(index), spec));
+
+    let specs = single.into_iter().chain(list);
+    specs
+        .filter_map(|(path, spec)| {
+            let fields = spec.as_object()?;
+            let others = fields.iter().filter(|(name, _)| !is_direction(name));
+            let others = others
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect();
+            Reader {
+                policy,
+                facts,
+                path,
+                fields,
+                others,
+            }
+            .read()
+        })
+        .collect()
+}
+
+fn is_direction(field: &str) -> bool {
+    DIRECTIONS.iter().any(|(name, _)| *name == field)
+}
+
+struct Reader<'a> {
+    policy: &'a PolicyManifest,
+    facts: &'a Facts<'a>,
+    path: FieldPath,
+    fields: &'a Map<String, Value>,
+    /// The fields of the policy specification other than its rule lists.
+    others: Map<String, Value>,
+}
+
+impl Reader<'_> {
+    fn read(&self) -> Option<WrittenSpec> {
+        let policy = self.policy_with(None)?;
+        let mut rules = Vec::new();
+        for (field, direction) in DIRECTIONS {
+            let written = self
+                .fields
+                .get(field)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten();
+            for (index, rule) in written.enumerate() {
+                let path = self.path.field(field).index(index);
+                rules.extend(self.rule(path, field, direction, rule));
+            }
+        }
+
+        let selector = match policy.subject.on_nodes() {
+            Some(_) => "nodeSelector",
+            None if self.policy.is_cilium() => "endpointSelector",
+            None => "podSelector",
+        };
+        Some(WrittenSpec {
+            subject_path: self.path.field(selector),
+            subject: policy.subject,
+            rules,
+        })
+    }
+
+    fn rule(
+        &self,
+        path: FieldPath,
+        field: &str,
+        direction: Direction,
+        rule: &Value,
+    ) -> Option<WrittenRule> {
+        let read = |rule: &Value| {
+            let policy = self.policy_with(Some((field, rule)))?;
+            let has_unknown_labels =
+                labels_of_other_clusters(&policy, self.facts.identity_labels, self.facts.cluster)
+                    .next()
+                    .is_some();
+            let rules = match direction {
+                Direction::Ingress => policy.ingress,
+                Direction::Egress => policy.egress,
+            };
+            Some((rules.unwrap_or_default(), has_unknown_labels))
+        };
+        let (rules, has_unknown_labels) = read(rule)?;
+
+        let lists = PEERS
+            .iter()
+            .filter_map(|field| Some((*field, rule.get(field)?.as_array()?)));
+        let selectors = lists.flat_map(|(field, list)| {
+            let path = path.field(field);
+            list.iter()
+                .enumerate()
+                .map(move |(index, peer)| (field, path.index(index), peer))
+        });
+        let peers = selectors.filter_map(|(field, path, peer)| {
+            let mut single_peer_rule = rule.clone();
+            single_peer_rule[field] = json!([peer]);
+            let (rules, _) = read(&single_peer_rule)?;
+            let peer_of_rule = rules
+                .into_iter()
+                .flat_map(|rule| rule.peers.unwrap_or_default())
+                .next()?;
+            let PolicyPeer::Pods(selector) = peer_of_rule else {
+                return None;
+            };
+            Some(WrittenPeer {
+                path,
+                selector,
+                names_clusters: peer.to_string().contains(CLUSTER_LABEL),
+            })
+        });
+        let peers = peers.collect();
+
+        Some(WrittenRule {
+            path,
+            direction,
+            rules,
+            peers,
+            has_unknown_labels,
+        })
+    }
+
+    /// Reads the policy with a single rule, or with none.
+    fn policy_with(&self, rule: Option<(&str, &Value)>) -> Option<Policy> {
+        let mut spec = self.others.clone();
+        spec.extend(rule.map(|(field, rule)| (field.to_owned(), json!([rule]))));
+        let object = json!({ "metadata": self.policy.object["metadata"], "spec": spec });
+        let read = self.policy.read(&object, &mut Warnings::new()).ok()?;
+        let namespace: Option<&ObjectName> = read.name.namespace.as_ref();
+        Some(normalise(
+            read.rules.first()?,
+            namespace,
+            self.facts.cluster,
+        ))
+    }
+}

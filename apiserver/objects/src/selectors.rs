@@ -1,0 +1,215 @@
+//! Scopes the selectors of a policy to its namespace and cluster, and finds the labels that they
+//! use but that security identities leave out.
+
+use landbridge_kvstore_schema::{
+    CLUSTER_LABEL, ClusterName, LabelExpression, LabelKey, LabelOperator, ObjectName, Policy,
+    PolicyPeer, PolicyRule, Selector,
+};
+
+use crate::identities::LabelFilter;
+use crate::model::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
+
+/// Adds the policy's namespace and cluster to its selectors. `namespace` is `None` for a clusterwide policy.
+///
+/// The rules are those of Cilium 1.19 (`pkg/k8s/apis/cilium.io/utils`, and `policy-default-local-cluster`):
+///
+/// - The policy applies to pods of its own namespace and cluster.
+/// - A peer selector without a namespace selects pods in the policy's namespace, or in all namespaces if the
+///   policy is clusterwide.
+/// - A peer selector without a cluster selects pods of this cluster.
+pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &ClusterName) -> Policy {
+    // Add to the author's expressions, do not replace them. The same manifest may be in several clusters: if
+    // it selects pods of another cluster, it must select no pod here.
+    let mut subject = policy.subject.clone();
+    let namespace_match =
+        namespace.map(|namespace| label_equals(NAMESPACE_LABEL, namespace.as_str()));
+    for origin in namespace_match
+        .into_iter()
+        .chain([label_equals(CLUSTER_LABEL, cluster.as_str())])
+    {
+        if subject.on_nodes().is_none() && !subject.expressions.contains(&origin) {
+            subject.expressions.push(origin);
+        }
+    }
+
+    let rules = |rules: &Option<Vec<PolicyRule>>| {
+        let rules = rules.as_ref()?.iter();
+        Some(
+            rules
+                .map(|rule| normalise_rule(rule, namespace, cluster))
+                .collect(),
+        )
+    };
+    let Policy {
+        ingress_default_allow,
+        egress_default_allow,
+        ..
+    } = *policy;
+    Policy {
+        subject,
+        ingress: rules(&policy.ingress),
+        egress: rules(&policy.egress),
+        ingress_default_allow,
+        egress_default_allow,
+        pod_labels: policy.pod_labels.clone(),
+        exempt_ports: policy.exempt_ports.clone(),
+        is_refused: policy.is_refused,
+    }
+}
+
+fn normalise_rule(
+    rule: &PolicyRule,
+    namespace: Option<&ObjectName>,
+    cluster: &ClusterName,
+) -> PolicyRule {
+    let peer = |peer: &PolicyPeer| match peer {
+        PolicyPeer::Pods(selector) => {
+            PolicyPeer::Pods(normalise_peer(selector, namespace, cluster))
+        }
+        PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => peer.clone(),
+    };
+    let peers = rule
+        .peers
+        .as_ref()
+        .map(|peers| peers.iter().map(peer).collect());
+    PolicyRule {
+        peers,
+        ..rule.clone()
+    }
+}
+
+fn normalise_peer(
+    selector: &Selector,
+    namespace: Option<&ObjectName>,
+    cluster: &ClusterName,
+) -> Selector {
+    let mut selector = selector.clone();
+    let has_key = |selector: &Selector, fits: &dyn Fn(&str) -> bool| {
+        selector
+            .expressions
+            .iter()
+            .any(|expression| is_kubernetes(&expression.key) && fits(&expression.key.key))
+    };
+    let names_namespace = has_key(&selector, &|key| key == NAMESPACE_LABEL);
+    let names_labels = has_key(&selector, &|key| key.starts_with(NAMESPACE_LABELS_PREFIX));
+
+    match namespace {
+        Some(namespace) if !names_namespace && !names_labels => {
+            selector
+                .expressions
+                .push(label_equals(NAMESPACE_LABEL, namespace.as_str()));
+        }
+        None if !names_namespace => selector.expressions.push(LabelExpression {
+            key: kubernetes_key(NAMESPACE_LABEL),
+            operator: LabelOperator::Exists,
+            values: Vec::new(),
+        }),
+        _ => {}
+    }
+
+    if !has_key(&selector, &|key| key == CLUSTER_LABEL) {
+        selector
+            .expressions
+            .push(label_equals(CLUSTER_LABEL, cluster.as_str()));
+    }
+    selector
+}
+
+/// Keys with another source prefix are different labels.
+fn is_kubernetes(key: &LabelKey) -> bool {
+    key.source.as_deref().is_none_or(|source| source == "k8s")
+}
+
+fn label_equals(key: &str, value: &str) -> LabelExpression {
+    LabelExpression {
+        key: kubernetes_key(key),
+        operator: LabelOperator::In,
+        values: vec![value.to_owned()],
+    }
+}
+
+fn kubernetes_key(key: &str) -> LabelKey {
+    LabelKey {
+        source: Some("k8s".to_owned()),
+        key: key.to_owned(),
+    }
+}
+
+/// Removes the mTLS rules that depend on a label that is not part of security identities. Returns
+/// one such label.
+pub fn remove_unauthenticable(
+    policy: &mut Policy,
+    identity_labels: &LabelFilter,
+) -> Option<String> {
+    let mut first_label = None;
+    for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
+        rules.retain(|rule| {
+            if !rule.is_authenticated {
+                return true;
+            }
+
+            let selectors = [&policy.subject].into_iter().chain(selectors_of(rule));
+            let label = left_out(selectors, identity_labels).next();
+            if first_label.is_none() {
+                first_label = label.map(str::to_owned);
+            }
+            label.is_none()
+        });
+    }
+    first_label
+}
+
+/// Returns the label keys that a policy's selectors use but that are not part of security
+/// identities.
+pub fn labels_besides_identities<'a>(
+    policy: &'a Policy,
+    identity_labels: &'a LabelFilter,
+) -> impl Iterator<Item = &'a str> {
+    let subject = Some(&policy.subject).filter(|subject| subject.on_nodes().is_none());
+    left_out(
+        subject.into_iter().chain(peer_selectors(policy)),
+        identity_labels,
+    )
+}
+
+/// Returns the label keys that identities leave out, from the peer selectors that may match pods
+/// outside of `local_cluster`. The policy must be [normalised](normalise).
+pub fn labels_of_other_clusters<'a>(
+    policy: &'a Policy,
+    identity_labels: &'a LabelFilter,
+    local_cluster: &ClusterName,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let local_cluster_match = label_equals(CLUSTER_LABEL, local_cluster.as_str());
+    let selectors = peer_selectors(policy)
+        .filter(move |selector| !selector.expressions.contains(&local_cluster_match));
+    left_out(selectors, identity_labels)
+}
+
+fn peer_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
+    policy
+        .ingress
+        .iter()
+        .chain(&policy.egress)
+        .flatten()
+        .flat_map(selectors_of)
+}
+
+fn selectors_of(rule: &PolicyRule) -> impl Iterator<Item = &Selector> {
+    rule.peers.iter().flatten().filter_map(|peer| match peer {
+        PolicyPeer::Pods(selector) => Some(selector),
+        PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
+    })
+}
+
+fn left_out<'a>(
+    selectors: impl Iterator<Item = &'a Selector>,
+    identity_labels: &'a LabelFilter,
+) -> impl Iterator<Item = &'a str> {
+    let expressions = selectors.flat_map(|selector| &selector.expressions);
+    let left_out = expressions.filter(|LabelExpression { key, .. }| {
+        let is_identity_label = matches!(key.key.as_str(), NAMESPACE_LABEL | CLUSTER_LABEL)
+            || identity_labels.is_relevant(&key.key);
+        is_kubernetes(key) && !is_identity_label
+    });
+    left_out.map(|expression| expression.key.key.as_str())
+}

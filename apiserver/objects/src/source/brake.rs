@@ -1,0 +1,140 @@
+//! Delays the removal of many objects at once, in case a manifest directory is only partly copied or
+//! a list from the Kubernetes API is incomplete.
+//! `clusterctl prune` ends the delay.
+
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+/// How long missing objects are kept.
+pub const HOLD_TIME: Duration = Duration::from_secs(30);
+/// The minimum number of missing objects of one kind that counts as a mass removal.
+const MIN_OBJECTS: usize = 10;
+/// The minimum number of missing nodes that counts as a mass removal.
+///
+/// The threshold is low because a cluster has few nodes, and the pods of a node without a record are
+/// unreachable. Briefly keeping a dead node is harmless, because no traffic goes there. Removing a
+/// single node is routine administration, so it takes effect immediately.
+const MIN_NODES: usize = 2;
+
+/// Counts how many objects of one kind have disappeared from the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Removal {
+    pub missing: usize,
+    /// The number of objects before the removal.
+    pub known: usize,
+    pub are_nodes: bool,
+}
+
+impl Removal {
+    /// Whether the removal reaches the minimum count and affects more than a fifth of the objects.
+    const fn is_mass_removal(&self) -> bool {
+        let min = if self.are_nodes {
+            MIN_NODES
+        } else {
+            MIN_OBJECTS
+        };
+        self.missing >= min && self.missing * 5 > self.known
+    }
+}
+
+/// Decides whether missing objects are kept for now. It does no I/O.
+#[derive(Debug, Default)]
+pub struct Brake {
+    /// When the current mass removal was first seen.
+    since: Option<Instant>,
+    /// Whether an administrator has confirmed the removal.
+    is_released: bool,
+}
+
+impl Brake {
+    /// Returns whether to keep the missing objects for now.
+    pub fn holds(&mut self, removals: impl IntoIterator<Item = Removal>, now: Instant) -> bool {
+        if removals
+            .into_iter()
+            .any(|removal| removal.is_mass_removal())
+        {
+            let since = *self.since.get_or_insert(now);
+            if !self.is_released && now.saturating_duration_since(since) < HOLD_TIME {
+                return true;
+            }
+        }
+        *self = Self::default();
+        false
+    }
+
+    /// Whether missing objects are being kept, as decided by the last call of [`Brake::holds`].
+    pub const fn is_holding(&self) -> bool {
+        self.since.is_some()
+    }
+
+    /// Allows the delayed removal of missing objects to proceed now. Does nothing if no objects are
+    /// missing.
+    pub fn release(&mut self) {
+        self.is_released = self.since.is_some();
+    }
+}
+
+/// A counter that increases with each request to remove missing objects immediately.
+pub type PruneRequests = watch::Sender<u64>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Numbers of missing and of known objects.
+    fn objects(removals: &[(usize, usize)]) -> Vec<Removal> {
+        let removal = |(missing, known): &(usize, usize)| Removal {
+            missing: *missing,
+            known: *known,
+            are_nodes: false,
+        };
+        removals.iter().map(removal).collect()
+    }
+
+    #[test]
+    fn only_a_mass_removal_is_held_and_only_for_a_while() {
+        let start = Instant::now();
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let mut brake = Brake::default();
+        assert!(
+            !brake.holds(objects(&[(9, 9), (20, 100)]), start),
+            "few objects, or a small part of them"
+        );
+        assert!(brake.holds(objects(&[(0, 50), (21, 100)]), start));
+        assert!(brake.holds(objects(&[(0, 50), (21, 100)]), after(29)));
+        assert!(!brake.holds(objects(&[(0, 50), (21, 100)]), after(30)));
+        // The next one is held as long.
+        assert!(brake.holds(objects(&[(10, 10)]), after(31)));
+        assert!(
+            !brake.holds(objects(&[(0, 10)]), after(32)),
+            "the objects are back"
+        );
+        assert!(brake.holds(objects(&[(10, 10)]), after(60)));
+        assert!(brake.holds(objects(&[(10, 10)]), after(89)));
+        brake.release();
+        assert!(
+            !brake.holds(objects(&[(10, 10)]), after(89)),
+            "an administrator has confirmed it"
+        );
+        brake.release();
+        assert!(
+            brake.holds(objects(&[(10, 10)]), after(90)),
+            "only removals that were held can be confirmed"
+        );
+    }
+
+    #[test]
+    fn two_missing_nodes_are_suspicious() {
+        let holds = |missing, known| {
+            let removal = Removal {
+                missing,
+                known,
+                are_nodes: true,
+            };
+            Brake::default().holds([removal], Instant::now())
+        };
+        assert!(holds(4, 5) && holds(2, 2) && holds(21, 100));
+        assert!(!holds(1, 1) && !holds(1, 5) && !holds(2, 10));
+    }
+}

@@ -1,0 +1,243 @@
+//! Tracks the last valid objects of each file in a directory. The caller reads the files.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+
+use super::document;
+use super::manifest::{self, Manifest, ManifestError};
+use super::problem::{Problem, UNREADABLE_POLICY};
+use super::scan::Files;
+use crate::model::{Object, ObjectId, Objects, PolicyName};
+
+const DELETES_NOTHING: &str = "nothing is deleted from the mesh until it is fixed";
+const NOT_USED: &str = "it is not used";
+
+/// The files of a directory at the last scan.
+#[derive(Debug, Default)]
+pub(super) struct ManifestDir {
+    files: BTreeMap<PathBuf, File>,
+    /// Whether any scan found manifests.
+    had_manifests: bool,
+    /// Whether the last scan found no manifest.
+    is_empty_dir: bool,
+}
+
+#[derive(Debug, Default)]
+struct File {
+    /// The SHA-256 checksum of the file's content, or of its read error.
+    checksum: Option<[u8; 32]>,
+    objects: BTreeMap<ObjectId, Object>,
+    problems: Vec<Problem>,
+    /// Whether the file may contain objects that were published earlier, but that this process has
+    /// never read successfully.
+    may_have_unknown_objects: bool,
+    /// Invalid policies without an earlier valid version.
+    unreadable_policies: BTreeSet<PolicyName>,
+}
+
+impl ManifestDir {
+    /// Updates all files. An empty directory changes nothing, because it may not be mounted.
+    pub(super) fn update(&mut self, files: Files) {
+        self.is_empty_dir = files.is_empty();
+        if self.is_empty_dir {
+            return;
+        }
+
+        self.files.retain(|path, _| files.contains_key(path));
+        let is_first_scan = !std::mem::replace(&mut self.had_manifests, true);
+        for (path, content) in files {
+            let file = self.files.entry(path.clone());
+            let file = file.or_insert_with(|| File {
+                may_have_unknown_objects: is_first_scan,
+                ..File::default()
+            });
+            let checksum = Some(checksum(&content));
+            if file.checksum != checksum {
+                file.update(&path, &content);
+                file.checksum = checksum;
+            }
+        }
+    }
+
+    /// Returns all valid objects, and all problems. If several files declare an object, the first file wins.
+    pub(super) fn objects(&self) -> (Objects, Vec<Problem>) {
+        let mut owners: BTreeMap<&ObjectId, &Path> = BTreeMap::new();
+        let mut objects = Objects::default();
+        let mut problems = Vec::new();
+        if self.is_empty_dir {
+            objects.is_complete = self.had_manifests;
+            problems.push(self.empty_dir_problem());
+        }
+
+        for (path, file) in &self.files {
+            problems.extend(file.problems.iter().cloned());
+            objects.is_complete &= !file.may_have_unknown_objects;
+            objects
+                .unreadable_policies
+                .extend(file.unreadable_policies.iter().cloned());
+
+            for (id, object) in &file.objects {
+                if let Some(owner) = owners.get(id) {
+                    problems.push(Problem {
+                        file: path.clone(),
+                        position: None,
+                        object: Some(id.clone()),
+                        message: format!("duplicate of the object in {}", owner.display()),
+                        hint: "that one is used; remove one of them".to_owned(),
+                    });
+                } else {
+                    owners.insert(id, path);
+                    objects.insert(object.clone());
+                }
+            }
+        }
+        (objects, problems)
+    }
+
+    fn empty_dir_problem(&self) -> Problem {
+        let hint = match self.files.values().map(|file| file.objects.len()).sum() {
+            0 => DELETES_NOTHING.to_owned(),
+            count => {
+                format!("its {count} earlier objects stay in use; add an empty file to delete them")
+            }
+        };
+        let error = ManifestError {
+            position: None,
+            message: "the directory has no manifests, check that it is mounted".to_owned(),
+        };
+        problem(Path::new(""), None, error, hint)
+    }
+}
+
+impl File {
+    /// Replaces the file's objects. An unreadable, malformed or empty file keeps its previous objects.
+    fn update(&mut self, path: &Path, content: &Result<String, String>) {
+        let previous_file = std::mem::take(self);
+        let keep_previous_objects = |error: ManifestError| {
+            let hint = match previous_file.objects.len() {
+                0 if previous_file.may_have_unknown_objects => DELETES_NOTHING.to_owned(),
+                0 => "no object of the file is in use".to_owned(),
+                count => format!("its {count} earlier objects stay in use"),
+            };
+            Self {
+                checksum: None,
+                objects: previous_file.objects.clone(),
+                problems: vec![problem(path, None, error, hint)],
+                may_have_unknown_objects: previous_file.may_have_unknown_objects,
+                unreadable_policies: previous_file.unreadable_policies.clone(),
+            }
+        };
+
+        *self = match content {
+            Err(error) => keep_previous_objects(ManifestError {
+                position: None,
+                message: format!("cannot read the file: {error}"),
+            }),
+            Ok(text) => match Self::read(path, text, &previous_file) {
+                Ok(file) if file.is_empty() && !previous_file.objects.is_empty() => {
+                    let message =
+                        "the file is empty, delete the file to delete its objects".to_owned();
+                    keep_previous_objects(ManifestError {
+                        position: None,
+                        message,
+                    })
+                }
+                Ok(file) => file,
+                Err(error) => keep_previous_objects(error),
+            },
+        };
+    }
+
+    fn is_empty(&self) -> bool {
+        self.objects.is_empty() && self.problems.is_empty()
+    }
+
+    /// Parses a file. Invalid objects keep their last valid version.
+    fn read(path: &Path, text: &str, previous_file: &Self) -> Result<Self, ManifestError> {
+        let mut file = Self::default();
+        for manifest in document::split(text).iter().flat_map(manifest::read) {
+            match manifest {
+                Manifest::Unreadable(error) => return Err(error),
+                Manifest::Ignored => {}
+                Manifest::Valid(id, object, warnings) => {
+                    let hint = if object.is_some() {
+                        "the rest of the object is used"
+                    } else {
+                        NOT_USED
+                    };
+                    let warnings = warnings
+                        .into_iter()
+                        .map(|error| problem(path, Some(&id), error, hint.to_owned()));
+                    file.problems.extend(warnings);
+                    if let Some(object) = object {
+                        file.insert(path, id, *object);
+                    }
+                }
+                Manifest::Invalid(id, error) => {
+                    let hint = file.keep(&id, previous_file);
+                    file.problems
+                        .push(problem(path, Some(&id), error, hint.to_owned()));
+                }
+            }
+        }
+        Ok(file)
+    }
+
+    /// Keeps the last valid version of an invalid object, if there is one. Returns a hint that tells
+    /// the user what is in effect.
+    fn keep(&mut self, id: &ObjectId, previous_file: &Self) -> &'static str {
+        if let Some(last_valid) = previous_file.objects.get(id) {
+            self.objects.insert(id.clone(), last_valid.clone());
+            return "its last valid version stays in use";
+        }
+        if let Some(policy) = id.policy_name() {
+            self.unreadable_policies.insert(policy);
+            return UNREADABLE_POLICY;
+        }
+        if previous_file.may_have_unknown_objects && id.is_cluster_scoped() {
+            // Many pods depend on a node or namespace, and only administrators write them.
+            self.may_have_unknown_objects = true;
+            return DELETES_NOTHING;
+        }
+        NOT_USED
+    }
+
+    fn insert(&mut self, path: &Path, id: ObjectId, object: Object) {
+        match self.objects.entry(id) {
+            Entry::Vacant(entry) => {
+                entry.insert(object);
+            }
+            Entry::Occupied(entry) => {
+                let error = ManifestError {
+                    position: None,
+                    message: "duplicate in this file".to_owned(),
+                };
+                let hint = "the first one is used; remove one of them".to_owned();
+                self.problems
+                    .push(problem(path, Some(entry.key()), error, hint));
+            }
+        }
+    }
+}
+
+fn checksum(content: &Result<String, String>) -> [u8; 32] {
+    let (Ok(text) | Err(text)) = content;
+    Sha256::new()
+        .chain_update([content.is_ok().into()])
+        .chain_update(text)
+        .finalize()
+        .into()
+}
+
+fn problem(path: &Path, id: Option<&ObjectId>, error: ManifestError, hint: String) -> Problem {
+    Problem {
+        file: path.to_path_buf(),
+        position: error.position,
+        object: id.cloned(),
+        message: error.message,
+        hint,
+    }
+}

@@ -1,0 +1,273 @@
+//! One watch for each kind of object.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::{BoxStream, SelectAll, select_all, unfold};
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::runtime::utils::StreamBackoff;
+use kube::runtime::watcher::{self, Config, DefaultBackoff, Event, watcher};
+use kube::{Api, Client, Resource, ResourceExt};
+use landbridge_daemon::chain;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::{Instant, sleep_until};
+
+use crate::model::{FieldError, FieldPath, Kind, Object, ObjectId, PolicyKind, Reader, Warnings};
+
+/// An event of the watch of one kind.
+#[derive(Debug)]
+pub(super) struct KindEvent {
+    pub(super) kind: Kind,
+    pub(super) change: Change,
+}
+
+#[derive(Debug)]
+pub(super) enum Change {
+    /// The watch has started to list all objects of the kind.
+    ListStarted,
+    /// The list is complete. Objects that were not in it are gone.
+    ListEnded,
+    Applied(Box<Applied>),
+    Deleted(ObjectId),
+    /// The cluster does not have this kind.
+    Missing,
+    /// The watch failed and will be tried again.
+    Failed(String),
+}
+
+/// A new or changed object.
+#[derive(Debug)]
+pub(super) struct Applied {
+    pub(super) id: ObjectId,
+    /// The validated object or its validation error. The value is `None` if the object is valid but
+    /// not needed.
+    pub(super) object: Result<Option<Object>, FieldError>,
+    pub(super) warnings: Warnings,
+    /// The reference that Kubernetes Events about the object point to.
+    pub(super) reference: ObjectReference,
+}
+
+/// Lists all policies once, without validating them. Kinds whose CRD is not installed are skipped.
+///
+/// # Errors
+/// If a request to the Kubernetes API fails.
+pub(in super::super) async fn list_policy_objects(
+    client: &Client,
+) -> Result<Vec<(PolicyKind, Value)>, kube::Error> {
+    let mut objects = Vec::new();
+    for kind in PolicyKind::ALL {
+        let api = Api::<DynamicObject>::all_with(client.clone(), &kind.kind().resource());
+        let listed = match api.list(&ListParams::default()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => continue,
+            listed => listed?,
+        };
+        for mut object in listed {
+            object.managed_fields_mut().clear();
+            objects.push((
+                kind,
+                serde_json::to_value(object).map_err(kube::Error::SerdeError)?,
+            ));
+        }
+    }
+    Ok(objects)
+}
+
+pub(super) fn watch_all(
+    client: &Client,
+    kinds: Vec<Kind>,
+) -> SelectAll<BoxStream<'static, KindEvent>> {
+    select_all(kinds.into_iter().map(|kind| {
+        kind.read_with(Watch {
+            client: client.clone(),
+            kind,
+        })
+    }))
+}
+
+struct Watch {
+    client: Client,
+    kind: Kind,
+}
+
+impl Reader for Watch {
+    type Output = BoxStream<'static, KindEvent>;
+
+    fn typed<K, T: 'static>(
+        self,
+        validate: fn(K, &mut Warnings) -> Result<Option<T>, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    {
+        watch(
+            Api::all(self.client),
+            self.kind,
+            (),
+            move |object, warnings| Ok(validate(object, warnings)?.map(Arc::new).map(wrap)),
+        )
+    }
+
+    fn untyped<T: 'static>(
+        self,
+        validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
+        wrap: fn(Arc<T>) -> Object,
+    ) -> Self::Output {
+        let resource = self.kind.resource();
+        let api = Api::all_with(self.client, &resource);
+        watch(
+            api,
+            self.kind,
+            resource,
+            move |mut object: DynamicObject, warnings| {
+                object.managed_fields_mut().clear();
+                let invalid =
+                    |error: serde_json::Error| FieldPath::default().error(error.to_string());
+                let object = serde_json::to_value(object).map_err(invalid)?;
+                Ok(Some(wrap(Arc::new(validate(&object, warnings)?))))
+            },
+        )
+    }
+}
+
+fn watch<K>(
+    api: Api<K>,
+    kind: Kind,
+    resource: K::DynamicType,
+    convert: impl Fn(K, &mut Warnings) -> Result<Option<Object>, FieldError> + Send + 'static,
+) -> BoxStream<'static, KindEvent>
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+    K::DynamicType: Clone + Send + 'static,
+{
+    let change = move |event: watcher::Result<Event<K>>| match event {
+        Ok(Event::Init) => Change::ListStarted,
+        Ok(Event::InitDone) => Change::ListEnded,
+        Ok(Event::InitApply(object) | Event::Apply(object)) => {
+            let id = id_of(&object, &resource);
+            let reference = object.object_ref(&resource);
+            let mut warnings = Warnings::new();
+            let object = convert(object, &mut warnings);
+            Change::Applied(Box::new(Applied {
+                id,
+                object,
+                warnings,
+                reference,
+            }))
+        }
+        Ok(Event::Delete(object)) => Change::Deleted(id_of(&object, &resource)),
+        Err(error) if kind.is_optional() && status_code(&error) == Some(404) => Change::Missing,
+        Err(error) => Change::Failed(failure(kind, &error)),
+    };
+
+    events(api, kind)
+        .map(move |event| KindEvent {
+            kind,
+            change: change(event),
+        })
+        .boxed()
+}
+
+fn id_of<K: Resource>(object: &K, resource: &K::DynamicType) -> ObjectId {
+    let metadata = object.meta();
+    ObjectId::new(
+        &K::kind(resource),
+        metadata.namespace.as_deref(),
+        metadata.name.as_deref().unwrap_or_default(),
+    )
+}
+
+/// The minimum time between two full lists of a kind. Random jitter makes it up to twice as long.
+const RELIST_INTERVAL: Duration = Duration::from_mins(10);
+
+/// Watches a kind forever, with backoff after errors.
+///
+/// The initial list is streamed through a watch, which saves memory here and in the API server
+/// (KEP-3157). If the API server rejects streaming lists, a regular list request is used instead.
+///
+/// The kind is relisted periodically, because after Kubernetes is restored from a backup, a watch
+/// continues without an error but misses changes.
+fn events<K>(api: Api<K>, kind: Kind) -> BoxStream<'static, watcher::Result<Event<K>>>
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+{
+    let start = move |streams_lists: bool| {
+        let mut config = Config::default();
+        if kind == Kind::Secret {
+            config = config.fields("type=kubernetes.io/tls");
+        }
+        if streams_lists {
+            config = config.streaming_lists();
+        }
+        StreamBackoff::new(watcher(api.clone(), config), DefaultBackoff::default()).boxed()
+    };
+    let next_relist_time = || Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + fastrand::f64());
+
+    let streams_lists = true;
+    let stream = start(streams_lists);
+    unfold(
+        (stream, streams_lists, next_relist_time(), start),
+        move |(mut stream, mut streams_lists, mut relist_at, start)| async move {
+            loop {
+                let event = tokio::select! {
+                    event = stream.next() => event?,
+                    () = sleep_until(relist_at) => {
+                        stream = start(streams_lists);
+                        relist_at = next_relist_time();
+                        continue;
+                    }
+                };
+
+                // An API server without streaming lists rejects the request as invalid.
+                if streams_lists
+                    && event
+                        .as_ref()
+                        .is_err_and(|error| matches!(status_code(error), Some(400 | 422)))
+                {
+                    streams_lists = false;
+                    stream = start(streams_lists);
+                    continue;
+                }
+                return Some((event, (stream, streams_lists, relist_at, start)));
+            }
+        },
+    )
+    .boxed()
+}
+
+/// Returns the HTTP status of an error response.
+fn status_code(error: &watcher::Error) -> Option<u16> {
+    match error {
+        watcher::Error::InitialListFailed(kube::Error::Api(status))
+        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
+        | watcher::Error::WatchFailed(kube::Error::Api(status))
+        | watcher::Error::WatchError(status) => Some(status.code),
+        _ => None,
+    }
+}
+
+/// Describes a watch error for the user, with advice on how to fix it where possible.
+fn failure(kind: Kind, error: &watcher::Error) -> String {
+    let ApiResource { plural, group, .. } = kind.resource();
+    let resource = if group.is_empty() {
+        plural
+    } else {
+        format!("{plural}.{group}")
+    };
+    match status_code(error) {
+        Some(401) => {
+            format!("the Kubernetes API refuses the credentials for {resource}; check --kubeconfig")
+        }
+        Some(403) => format!(
+            "the Kubernetes API does not allow to read {resource}; grant list and watch in a ClusterRole"
+        ),
+        _ => format!(
+            "cannot read {resource} from the Kubernetes API: {}",
+            chain(error)
+        ),
+    }
+}

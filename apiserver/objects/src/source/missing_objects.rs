@@ -1,0 +1,180 @@
+//! Keeps objects in use for a while after many of them vanish from the source at once.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::model::{Kind, Objects, Pod};
+use crate::source::brake::{Brake, Removal};
+
+/// The hint that is shown while the removal of many missing objects is being delayed.
+pub(super) const HELD: &str =
+    "they stay in use for 30 seconds; run `clusterctl prune` to remove them now";
+
+/// Removals within this time are added up, because a checkout deletes files one by one.
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// Delays mass removals from a manifest directory, even if they are spread over several scans.
+#[derive(Debug, Default)]
+pub(super) struct DirectoryBrake {
+    brake: Brake,
+    window: Option<RemovalWindow>,
+}
+
+/// A period in which removals are added up. It starts with the first removal.
+#[derive(Debug)]
+struct RemovalWindow {
+    started_at: Instant,
+    /// The objects before the first removal.
+    initial_objects: Arc<Objects>,
+}
+
+impl DirectoryBrake {
+    /// If too many of the `known` objects are missing from `next`, copies them back into `next` and
+    /// returns their number.
+    pub(super) fn hold(
+        &mut self,
+        known: &Arc<Objects>,
+        next: &mut Objects,
+        now: Instant,
+    ) -> Option<usize> {
+        let was_holding = self.brake.is_holding();
+        let window = self
+            .window
+            .take()
+            .filter(|window| was_holding || now.duration_since(window.started_at) < WINDOW);
+        let latest_removals = removals(known, next);
+        let window_removals = match &window {
+            Some(window) => removals(&window.initial_objects, next),
+            None => latest_removals.clone(),
+        };
+
+        // For each kind that is still shrinking, also check the total for the window. The lower
+        // threshold for nodes does not apply to it, because administrators remove nodes one by one.
+        let ongoing_removals = window_removals
+            .iter()
+            .zip(&latest_removals)
+            .filter(|(_, latest)| latest.missing > 0)
+            .map(|(total, _)| Removal {
+                are_nodes: false,
+                ..*total
+            });
+        let all_removals = latest_removals.iter().copied().chain(ongoing_removals);
+        let is_holding = self.brake.holds(all_removals, now);
+
+        let has_removals = window_removals.iter().any(|removal| removal.missing > 0);
+        if is_holding || (!was_holding && has_removals) {
+            self.window = Some(window.unwrap_or_else(|| RemovalWindow {
+                started_at: now,
+                initial_objects: Arc::clone(known),
+            }));
+        }
+        if !is_holding {
+            return None;
+        }
+
+        keep_missing(known, next);
+        Some(latest_removals.iter().map(|removal| removal.missing).sum())
+    }
+
+    /// Allows a delayed mass removal to proceed now. See [`Brake::release`].
+    pub(super) fn release(&mut self) {
+        self.brake.release();
+    }
+}
+
+pub(super) fn addresses<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> HashSet<IpAddr> {
+    pods.into_iter()
+        .flat_map(|pod| pod.addresses.iter().copied())
+        .collect()
+}
+
+/// Counts the objects of each kind that are in `known` but not in `next`.
+fn removals(known: &Objects, next: &Objects) -> Vec<Removal> {
+    known
+        .missing_in(next)
+        .into_iter()
+        .map(|count| Removal {
+            missing: count.missing,
+            known: count.total,
+            are_nodes: count.kind == Kind::Node,
+        })
+        .collect()
+}
+
+/// Copies objects from `known` that `next` lacks. Leaves out a pod if another pod has its address now.
+fn keep_missing(known: &Objects, next: &mut Objects) {
+    let used_addresses = addresses(next.pods.values().map(Arc::as_ref));
+    let is_free = |pod: &Pod| {
+        pod.addresses
+            .iter()
+            .all(|address| !used_addresses.contains(address))
+    };
+    let pods = known.pods.iter().filter(|(_, pod)| is_free(pod));
+    let pods = pods
+        .map(|(name, pod)| (name.clone(), Arc::clone(pod)))
+        .collect();
+    next.add_missing(Objects {
+        pods,
+        ..known.clone()
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::source::brake::HOLD_TIME;
+
+    fn with_pods(count: usize) -> Objects {
+        let pod = |number| {
+            format!(
+                "apiVersion: v1\nkind: Pod\nmetadata: {{name: p{number}}}\nspec: {{containers: []}}\n---\n"
+            )
+        };
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(
+            dir.path().join("pods.yaml"),
+            (0..count).map(pod).collect::<String>(),
+        )
+        .unwrap();
+        crate::source::validate(dir.path()).unwrap().objects
+    }
+
+    /// Starts with 50 pods, of which the directory has fewer at each second. Returns how many stay in use.
+    fn pods_in_use(steps: &[(u64, usize)]) -> Vec<usize> {
+        let mut brake = DirectoryBrake::default();
+        let mut known = Arc::new(with_pods(50));
+        let start = Instant::now();
+        let step = |(second, pods): &(u64, usize)| {
+            let mut next = with_pods(*pods);
+            brake.hold(&known, &mut next, start + Duration::from_secs(*second));
+            known = Arc::new(next);
+            known.pods.len()
+        };
+        steps.iter().map(step).collect()
+    }
+
+    #[test]
+    fn files_that_vanish_one_by_one_count_together() {
+        let end = 3 + HOLD_TIME.as_secs();
+        let steps = [
+            (1, 45),
+            (2, 40),
+            (3, 35),
+            (20, 35),
+            (end, 35),
+            (end + 1, 30),
+        ];
+        assert_eq!(pods_in_use(&steps), [45, 40, 40, 40, 35, 30]);
+        assert_eq!(
+            pods_in_use(&[(1, 45), (2, 40), (3, 35), (4, 50), (5, 45)]),
+            [45, 40, 40, 50, 45]
+        );
+        assert_eq!(
+            pods_in_use(&[(1, 45), (12, 40), (23, 35)]),
+            [45, 40, 35],
+            "usual changes"
+        );
+    }
+}
