@@ -28,80 +28,6 @@ use self::pods::PODS;
 /// Held by each test.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// One test with many steps, because the start of a cluster keeps a small machine busy for some time.
-#[test]
-fn pods_have_the_network_that_kubernetes_defines() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Kubernetes,
-    ]) {
-        return;
-    }
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let (landbridge, kubernetes) = (
-        Programs::beside_this().unwrap(),
-        KubernetesPrograms::find().unwrap(),
-    );
-    // Two nodes, and the host of the control plane.
-    let spec = LabSpec::new(LabName::unique("kubernetes").unwrap()).with_clusters(1, 3, 0);
-    let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
-    let mut cluster =
-        Kubernetes::start(&lab, "a", &landbridge, &kubernetes, PodNetwork::Landbridge).unwrap();
-    cluster.apply(PODS).unwrap();
-    cluster
-        .wait_for("condition=Ready", &["pod", "--all"])
-        .unwrap();
-
-    traffic::pods_reach_each_other(&cluster);
-    traffic::pods_nodes_and_others_reach_services(&cluster);
-    traffic::load_balancers_have_addresses(&cluster);
-    traffic::pods_reach_the_api_server(&cluster);
-    traffic::names_of_services_are_resolved(&cluster);
-    traffic::kubectl_reaches_pods(&cluster);
-    the_manifests_of_the_guides_are_valid(&cluster);
-    conformance::network_policies_are_enforced(&cluster);
-    conformance::services_of_another_proxy_are_not_served(&cluster);
-    traffic::a_failed_probe_restarts_the_container(&cluster);
-    traffic::a_deleted_pod_leaves_nothing(&cluster);
-    traffic::a_node_returns_after_a_power_failure(&mut cluster);
-}
-
-#[test]
-fn nodes_are_replaced_without_a_command() {
-    with_helm(
-        "replace",
-        7,
-        PodNetwork::None,
-        replacement::all_nodes_are_replaced,
-    );
-}
-
-#[test]
-fn a_running_cluster_is_migrated() {
-    with_helm("migrate", 3, PodNetwork::Reference, |_, cluster| {
-        migration::all_nodes_move(cluster);
-    });
-}
-
-#[test]
-fn landbridge_runs_behind_ptp() {
-    if met(&[Requirement::CniPlugins]) {
-        with_helm("chained", 2, PodNetwork::RoutedReference, |_, cluster| {
-            chaining::policies_and_services_work(cluster);
-        });
-    }
-}
-
-#[test]
-fn the_values_of_the_chart_take_effect() {
-    if met(&[Requirement::Etcd]) {
-        with_helm("values", 5, PodNetwork::None, |lab, cluster| {
-            values::take_effect(lab, cluster);
-        });
-    }
-}
-
 /// Runs a test on a cluster with this number of nodes. The lab also has the hosts for a [`peer`].
 fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&Lab, &mut Kubernetes)) {
     if !met(&[
@@ -164,24 +90,103 @@ fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
     }
 }
 
-/// The tour checks each of its steps.
-#[test]
-fn the_tour_of_kubernetes_works() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Kubernetes,
-    ]) {
-        return;
+mod full {
+    use super::*;
+
+    /// One test with many steps, because the start of a cluster keeps a small machine busy for some
+    /// time.
+    #[test]
+    fn pods_have_the_network_that_kubernetes_defines() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Kubernetes,
+        ]) {
+            return;
+        }
+        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let (landbridge, kubernetes) = (
+            Programs::beside_this().unwrap(),
+            KubernetesPrograms::find().unwrap(),
+        );
+        // Two nodes, and the host of the control plane.
+        let spec = LabSpec::new(LabName::unique("kubernetes").unwrap()).with_clusters(1, 3, 0);
+        let lab = Lab::start(spec.with_pods(PodWiring::Unwired)).unwrap();
+        let mut cluster =
+            Kubernetes::start(&lab, "a", &landbridge, &kubernetes, PodNetwork::Landbridge).unwrap();
+        cluster.apply(PODS).unwrap();
+        cluster
+            .wait_for("condition=Ready", &["pod", "--all"])
+            .unwrap();
+
+        traffic::pods_reach_each_other(&cluster);
+        traffic::pods_nodes_and_others_reach_services(&cluster);
+        traffic::load_balancers_have_addresses(&cluster);
+        traffic::pods_reach_the_api_server(&cluster);
+        traffic::names_of_services_are_resolved(&cluster);
+        traffic::kubectl_reaches_pods(&cluster);
+        the_manifests_of_the_guides_are_valid(&cluster);
+        conformance::network_policies_are_enforced(&cluster);
+        conformance::services_of_another_proxy_are_not_served(&cluster);
+        traffic::a_failed_probe_restarts_the_container(&cluster);
+        traffic::a_deleted_pod_leaves_nothing(&cluster);
+        traffic::a_node_returns_after_a_power_failure(&mut cluster);
     }
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut tour = Command::new(Programs::beside_this().unwrap().clusterctl());
-    let output = tour
-        .args(["demo", "run", "--kubernetes"])
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let text =
-        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    assert!(output.status.success(), "{}", text.concat());
+
+    #[test]
+    fn nodes_are_replaced_without_a_command() {
+        with_helm(
+            "replace",
+            7,
+            PodNetwork::None,
+            replacement::all_nodes_are_replaced,
+        );
+    }
+
+    #[test]
+    fn a_running_cluster_is_migrated() {
+        with_helm("migrate", 3, PodNetwork::Reference, |_, cluster| {
+            migration::all_nodes_move(cluster);
+        });
+    }
+
+    #[test]
+    fn landbridge_runs_behind_ptp() {
+        if met(&[Requirement::CniPlugins]) {
+            with_helm("chained", 2, PodNetwork::RoutedReference, |_, cluster| {
+                chaining::policies_and_services_work(cluster);
+            });
+        }
+    }
+
+    #[test]
+    fn the_values_of_the_chart_take_effect() {
+        if met(&[Requirement::Etcd]) {
+            with_helm("values", 5, PodNetwork::None, |lab, cluster| {
+                values::take_effect(lab, cluster);
+            });
+        }
+    }
+
+    /// The tour checks each of its steps.
+    #[test]
+    fn the_tour_of_kubernetes_works() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Kubernetes,
+        ]) {
+            return;
+        }
+        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tour = Command::new(Programs::beside_this().unwrap().clusterctl());
+        let output = tour
+            .args(["demo", "run", "--kubernetes"])
+            .stdin(Stdio::null())
+            .output()
+            .unwrap();
+        let text = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        assert!(output.status.success(), "{}", text.concat());
+    }
 }

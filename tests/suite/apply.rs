@@ -58,48 +58,52 @@ fn apply_makes_the_connections_what_the_file_says() {
     expect(check, star, 0, "as in the file");
 }
 
-#[test]
-fn repeating_an_interrupted_command_keeps_the_encryption() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
+mod full {
+    use super::*;
+
+    #[test]
+    fn repeating_an_interrupted_command_keeps_the_encryption() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let mesh = Mesh::start(LabName::unique("repeat").unwrap(), None).unwrap();
+        let (node, peer) = (mesh.lab.host("b2").unwrap(), |cluster| {
+            mesh.status(cluster).unwrap()["peers"][0].clone()
+        });
+        let pid = |pid: u32| Pid::from_raw(pid.try_into().unwrap()).unwrap();
+        // The command waits for this agent.
+        let agent = pid(node.find_process("landbridge-agent").unwrap());
+        for (signal, is_undone) in [(Signal::TERM, true), (Signal::KILL, false)] {
+            kill_process(agent, Signal::STOP).unwrap();
+            let mut command = mesh
+                .clusterctl(&["connect", "a", "b", "--timeout=10m"])
+                .unwrap()
+                .spawn()
+                .unwrap();
+            wait_until("both clusters to have a peer", || {
+                ["a", "b"].iter().all(|cluster| peer(cluster).is_object())
+            });
+            kill_process(pid(command.id()), signal).unwrap();
+            assert!(!command.wait().unwrap().success());
+            kill_process(agent, Signal::CONT).unwrap();
+            wait_until("the state after the signal", || {
+                peer("a").is_null() == is_undone
+            });
+            wait_until("the agent to report", || {
+                mesh.status("b").unwrap()["nodes"][1]["reporting"] == true
+            });
+        }
+        assert_eq!(peer("a")["confirmed"], false);
+        assert!(
+            mesh.clusterctl(&["connect", "a", "b", "--timeout=2m"])
+                .unwrap()
+                .status()
+                .unwrap()
+                .success()
+        );
+        assert_eq!(
+            ["a", "b"].map(|cluster| peer(cluster)["encryption"].clone()),
+            ["on", "on"]
+        );
     }
-    let mesh = Mesh::start(LabName::unique("repeat").unwrap(), None).unwrap();
-    let (node, peer) = (mesh.lab.host("b2").unwrap(), |cluster| {
-        mesh.status(cluster).unwrap()["peers"][0].clone()
-    });
-    let pid = |pid: u32| Pid::from_raw(pid.try_into().unwrap()).unwrap();
-    // The command waits for this agent.
-    let agent = pid(node.find_process("landbridge-agent").unwrap());
-    for (signal, is_undone) in [(Signal::TERM, true), (Signal::KILL, false)] {
-        kill_process(agent, Signal::STOP).unwrap();
-        let mut command = mesh
-            .clusterctl(&["connect", "a", "b", "--timeout=10m"])
-            .unwrap()
-            .spawn()
-            .unwrap();
-        wait_until("both clusters to have a peer", || {
-            ["a", "b"].iter().all(|cluster| peer(cluster).is_object())
-        });
-        kill_process(pid(command.id()), signal).unwrap();
-        assert!(!command.wait().unwrap().success());
-        kill_process(agent, Signal::CONT).unwrap();
-        wait_until("the state after the signal", || {
-            peer("a").is_null() == is_undone
-        });
-        wait_until("the agent to report", || {
-            mesh.status("b").unwrap()["nodes"][1]["reporting"] == true
-        });
-    }
-    assert_eq!(peer("a")["confirmed"], false);
-    assert!(
-        mesh.clusterctl(&["connect", "a", "b", "--timeout=2m"])
-            .unwrap()
-            .status()
-            .unwrap()
-            .success()
-    );
-    assert_eq!(
-        ["a", "b"].map(|cluster| peer(cluster)["encryption"].clone()),
-        ["on", "on"]
-    );
 }

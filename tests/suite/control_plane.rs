@@ -38,17 +38,6 @@ const FAULTS: [Fault; 6] = [
     Fault::CaIsReplaced,
 ];
 
-#[test]
-fn no_request_fails_while_the_control_plane_fails() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let first = number("LANDBRIDGE_CONTROL_PLANE_FIRST_SEED", 0);
-    for seed in first..first + number("LANDBRIDGE_CONTROL_PLANE_SEEDS", 1) {
-        run(seed);
-    }
-}
-
 fn number(variable: &str, default: u64) -> u64 {
     env::var(variable).map_or(default, |value| value.parse().unwrap())
 }
@@ -181,4 +170,19 @@ fn wait_for_requests(load: &Load) {
         seen.since(start).sent() >= REQUESTS
     })
     .unwrap();
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn no_request_fails_while_the_control_plane_fails() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let first = number("LANDBRIDGE_CONTROL_PLANE_FIRST_SEED", 0);
+        for seed in first..first + number("LANDBRIDGE_CONTROL_PLANE_SEEDS", 1) {
+            run(seed);
+        }
+    }
 }

@@ -450,83 +450,87 @@ fn direct_return_works(stem: &str, routing: &str) {
     connections_survive_their_first_node(&mut edge);
 }
 
-#[test]
-fn direct_return_works_with_tunnels() {
-    if met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        direct_return_works("dsr", "overlay");
-    }
-}
+mod full {
+    use super::*;
 
-#[test]
-fn direct_return_works_with_direct_routing() {
-    if met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        direct_return_works("dsrd", "direct");
-    }
-}
-
-#[test]
-fn direct_return_needs_the_consent_of_both_clusters_and_of_the_network() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let flags = [&XDP_AND_DSR[..], &["--dsr-clusters", "b"]].concat();
-    let mut edge = Edge::start("consent", None, [&flags, &[]], |_| {});
-    edge.connect_clusters("on");
-    wait_until("cluster b to refuse", || {
-        assert!(
-            !edge
-                .call(0)
-                .is_ok_and(|(_, pod, _)| pod.starts_with("web-b"))
-        );
-        edge.mesh.dropped_packets("b", UNKNOWN_SENDER).unwrap() > 0
-    });
-    edge.mesh
-        .b
-        .set_agent_env("LANDBRIDGE_AGENT_DSR_CLUSTERS", "a");
-    (0..2).for_each(|node| edge.mesh.b.restart_agent(node).unwrap());
-    edge.expect_direct(&[
-        ("web-a1", true),
-        ("web-a2", true),
-        ("web-b1", true),
-        ("web-b2", true),
-    ]);
-
-    // The source check of a cloud.
-    let own = edge.mesh.lab.host("a2").unwrap().address().unwrap();
-    let rules = format!(
-        "table netdev cloud {{ chain a2 {{ type filter hook ingress device a2 priority 0; ip saddr != {own} drop; }}; }}"
-    );
-    run(&edge.mesh.lab.host("a").unwrap(), &format!("nft '{rules}'"));
-    edge.wait_for_status("the source check to be noticed", |status| {
-        has_problem(status, "node a2: the network drops its packets")
-            && status["nodes"][0]["edge"]["hasReturnPath"] == true
-    });
-}
-
-#[test]
-fn a_prefilter_holds_a_million_prefixes() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let edge = Edge::start("million", None, [&XDP_AND_DSR, &[]], |_| {});
-    edge.expect_direct(&[("web-a1", true), ("web-a2", true)]);
-    let (objects, client) = (by_size(5, 50), edge.client()[0]);
-    for object in 0..objects {
-        let cidr = |number: u32| {
-            Ipv4Addr::from_bits((32 << 24) + (object * 20_000 + number) * 61).to_string()
-        };
-        edge.apply_prefilter(
-            &format!("list-{object}"),
-            &(0..20_000).map(cidr).collect::<Vec<_>>(),
-        );
-        let all = u64::from(object + 1) * 20_000;
-        if object % 5 == 4 {
-            edge.wait_for_status("the prefixes", |status| {
-                status["nodes"][2]["edge"]["prefilterCidrs"] == all
-            });
+    #[test]
+    fn direct_return_works_with_tunnels() {
+        if met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            direct_return_works("dsr", "overlay");
         }
     }
-    assert!(edge.call(0).is_ok());
-    edge.apply_prefilter("last", &[client.to_string()]);
-    wait_until("the client to be dropped", || edge.call(0).is_err());
+
+    #[test]
+    fn direct_return_works_with_direct_routing() {
+        if met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            direct_return_works("dsrd", "direct");
+        }
+    }
+
+    #[test]
+    fn direct_return_needs_the_consent_of_both_clusters_and_of_the_network() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let flags = [&XDP_AND_DSR[..], &["--dsr-clusters", "b"]].concat();
+        let mut edge = Edge::start("consent", None, [&flags, &[]], |_| {});
+        edge.connect_clusters("on");
+        wait_until("cluster b to refuse", || {
+            assert!(
+                !edge
+                    .call(0)
+                    .is_ok_and(|(_, pod, _)| pod.starts_with("web-b"))
+            );
+            edge.mesh.dropped_packets("b", UNKNOWN_SENDER).unwrap() > 0
+        });
+        edge.mesh
+            .b
+            .set_agent_env("LANDBRIDGE_AGENT_DSR_CLUSTERS", "a");
+        (0..2).for_each(|node| edge.mesh.b.restart_agent(node).unwrap());
+        edge.expect_direct(&[
+            ("web-a1", true),
+            ("web-a2", true),
+            ("web-b1", true),
+            ("web-b2", true),
+        ]);
+
+        // The source check of a cloud.
+        let own = edge.mesh.lab.host("a2").unwrap().address().unwrap();
+        let rules = format!(
+            "table netdev cloud {{ chain a2 {{ type filter hook ingress device a2 priority 0; ip saddr != {own} drop; }}; }}"
+        );
+        run(&edge.mesh.lab.host("a").unwrap(), &format!("nft '{rules}'"));
+        edge.wait_for_status("the source check to be noticed", |status| {
+            has_problem(status, "node a2: the network drops its packets")
+                && status["nodes"][0]["edge"]["hasReturnPath"] == true
+        });
+    }
+
+    #[test]
+    fn a_prefilter_holds_a_million_prefixes() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let edge = Edge::start("million", None, [&XDP_AND_DSR, &[]], |_| {});
+        edge.expect_direct(&[("web-a1", true), ("web-a2", true)]);
+        let (objects, client) = (by_size(5, 50), edge.client()[0]);
+        for object in 0..objects {
+            let cidr = |number: u32| {
+                Ipv4Addr::from_bits((32 << 24) + (object * 20_000 + number) * 61).to_string()
+            };
+            edge.apply_prefilter(
+                &format!("list-{object}"),
+                &(0..20_000).map(cidr).collect::<Vec<_>>(),
+            );
+            let all = u64::from(object + 1) * 20_000;
+            if object % 5 == 4 {
+                edge.wait_for_status("the prefixes", |status| {
+                    status["nodes"][2]["edge"]["prefilterCidrs"] == all
+                });
+            }
+        }
+        assert!(edge.call(0).is_ok());
+        edge.apply_prefilter("last", &[client.to_string()]);
+        wait_until("the client to be dropped", || edge.call(0).is_err());
+    }
 }

@@ -19,131 +19,6 @@ use crate::two_clusters::{
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
 
-#[test]
-fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Etcd,
-    ]) {
-        return;
-    }
-    let folder = tempfile::tempdir().unwrap();
-    let [ca, certificate, key] = &write_certificates(folder.path());
-    let start_etcd = |lab: &Lab| {
-        let flags = [
-            "--client-cert-auth",
-            "--trusted-ca-file",
-            ca,
-            "--cert-file",
-            certificate,
-            "--key-file",
-            key,
-        ];
-        Etcd::start_cluster_on(&NODES.map(|node| lab.host(node).unwrap()), &flags).unwrap()
-    };
-    let endpoints = "https://172.30.1.1:2479,https://172.30.1.2:2479,https://172.30.1.3:2479";
-    let apiservers = &[
-        "--kvstore-endpoints",
-        endpoints,
-        "--kvstore-ca",
-        ca,
-        "--kvstore-cert",
-        certificate,
-        "--kvstore-key",
-        key,
-    ];
-    let (flags, mut etcd) = (
-        [
-            Flags {
-                agents: &[],
-                apiservers,
-            },
-            Flags::default(),
-        ],
-        Vec::new(),
-    );
-    let (name, programs) = (
-        LabName::unique("etcd").unwrap(),
-        Programs::beside_this().unwrap(),
-    );
-    let mut mesh =
-        Mesh::start_build(name, None, programs, flags, |lab| etcd = start_etcd(lab)).unwrap();
-    let connected = mesh
-        .clusterctl(&["connect", "a", "b"])
-        .unwrap()
-        .output()
-        .unwrap();
-    assert!(
-        connected.status.success(),
-        "{connected:?}\n{}",
-        mesh.log_tails()
-    );
-    assert!(!mesh.a.data().join("store").exists());
-    both_clusters_answer_for_a_global_service(&mesh);
-    etcdctl_reads_the_records(&mesh);
-    an_agent_writes_only_its_own_keys(&mesh);
-    mesh = mtls_works(mesh);
-
-    // One of them is the leader, and each apiserver uses one.
-    for (number, member) in etcd.iter_mut().enumerate() {
-        if number == 0 {
-            member.process.pause().unwrap();
-        } else {
-            member.process.kill().unwrap();
-        }
-        a_new_service_is_published(&mesh, &format!("new-{number}"));
-        member.restart().unwrap();
-    }
-    traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
-
-    let start = SystemTime::now();
-    let load = mesh
-        .start_load(
-            mesh.a.pod("client-a2").unwrap().host(),
-            mesh.web_service("a").unwrap()[0],
-        )
-        .unwrap();
-    drop(etcd);
-    for node in NODES {
-        fs::remove_dir_all(
-            mesh.lab
-                .host(node)
-                .unwrap()
-                .data_folder()
-                .unwrap()
-                .join("etcd"),
-        )
-        .unwrap();
-    }
-    let _empty = start_etcd(&mesh.lab);
-    wait_until("the apiservers to notice the loss", || {
-        mesh.a
-            .log_tails()
-            .matches("the apiserver restores its records")
-            .count()
-            >= NODES.len()
-    });
-    mesh.a.restart_apiserver().unwrap();
-    a_new_service_is_published(&mesh, "restored");
-    both_clusters_answer_for_a_global_service(&mesh);
-    let requests = load.requests().unwrap();
-    assert_eq!(
-        requests.since(start).sent(),
-        requests.sent(),
-        "the load has requests of the one before"
-    );
-    let failed: Vec<_> = requests
-        .iter()
-        .filter(|request| request.answer().is_none())
-        .collect();
-    assert!(
-        failed.is_empty(),
-        "{requests}: {failed:?}\n{}",
-        mesh.log_tails()
-    );
-}
-
 fn a_new_service_is_published(mesh: &Mesh, name: &str) {
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "spec": {"ports": [{"port": 80}]},
@@ -299,4 +174,133 @@ fn an_etcd_has_one_owner_keeps_no_revoked_key_valid_and_says_when_it_is_full() {
     );
     drop(first);
     expect("serve first", "etcd is full");
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn a_cluster_with_an_external_etcd_connects_fails_over_and_loses_members() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Etcd,
+        ]) {
+            return;
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let [ca, certificate, key] = &write_certificates(folder.path());
+        let start_etcd = |lab: &Lab| {
+            let flags = [
+                "--client-cert-auth",
+                "--trusted-ca-file",
+                ca,
+                "--cert-file",
+                certificate,
+                "--key-file",
+                key,
+            ];
+            Etcd::start_cluster_on(&NODES.map(|node| lab.host(node).unwrap()), &flags).unwrap()
+        };
+        let endpoints = "https://172.30.1.1:2479,https://172.30.1.2:2479,https://172.30.1.3:2479";
+        let apiservers = &[
+            "--kvstore-endpoints",
+            endpoints,
+            "--kvstore-ca",
+            ca,
+            "--kvstore-cert",
+            certificate,
+            "--kvstore-key",
+            key,
+        ];
+        let (flags, mut etcd) = (
+            [
+                Flags {
+                    agents: &[],
+                    apiservers,
+                },
+                Flags::default(),
+            ],
+            Vec::new(),
+        );
+        let (name, programs) = (
+            LabName::unique("etcd").unwrap(),
+            Programs::beside_this().unwrap(),
+        );
+        let mut mesh =
+            Mesh::start_build(name, None, programs, flags, |lab| etcd = start_etcd(lab)).unwrap();
+        let connected = mesh
+            .clusterctl(&["connect", "a", "b"])
+            .unwrap()
+            .output()
+            .unwrap();
+        assert!(
+            connected.status.success(),
+            "{connected:?}\n{}",
+            mesh.log_tails()
+        );
+        assert!(!mesh.a.data().join("store").exists());
+        both_clusters_answer_for_a_global_service(&mesh);
+        etcdctl_reads_the_records(&mesh);
+        an_agent_writes_only_its_own_keys(&mesh);
+        mesh = mtls_works(mesh);
+
+        // One of them is the leader, and each apiserver uses one.
+        for (number, member) in etcd.iter_mut().enumerate() {
+            if number == 0 {
+                member.process.pause().unwrap();
+            } else {
+                member.process.kill().unwrap();
+            }
+            a_new_service_is_published(&mesh, &format!("new-{number}"));
+            member.restart().unwrap();
+        }
+        traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
+
+        let start = SystemTime::now();
+        let load = mesh
+            .start_load(
+                mesh.a.pod("client-a2").unwrap().host(),
+                mesh.web_service("a").unwrap()[0],
+            )
+            .unwrap();
+        drop(etcd);
+        for node in NODES {
+            fs::remove_dir_all(
+                mesh.lab
+                    .host(node)
+                    .unwrap()
+                    .data_folder()
+                    .unwrap()
+                    .join("etcd"),
+            )
+            .unwrap();
+        }
+        let _empty = start_etcd(&mesh.lab);
+        wait_until("the apiservers to notice the loss", || {
+            mesh.a
+                .log_tails()
+                .matches("the apiserver restores its records")
+                .count()
+                >= NODES.len()
+        });
+        mesh.a.restart_apiserver().unwrap();
+        a_new_service_is_published(&mesh, "restored");
+        both_clusters_answer_for_a_global_service(&mesh);
+        let requests = load.requests().unwrap();
+        assert_eq!(
+            requests.since(start).sent(),
+            requests.sent(),
+            "the load has requests of the one before"
+        );
+        let failed: Vec<_> = requests
+            .iter()
+            .filter(|request| request.answer().is_none())
+            .collect();
+        assert!(
+            failed.is_empty(),
+            "{requests}: {failed:?}\n{}",
+            mesh.log_tails()
+        );
+    }
 }

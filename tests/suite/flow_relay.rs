@@ -118,84 +118,6 @@ fn are_merged(flows: &[Value]) -> bool {
     flows.is_sorted_by(|one, next| one["node_name"] == next["node_name"] || time(one) <= time(next))
 }
 
-#[test]
-fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Hubble,
-    ]) {
-        return;
-    }
-    let mesh = Mesh::start(LabName::unique("flows").unwrap(), None).unwrap();
-    let [node, other] = ["b1", "b2"].map(|name| mesh.lab.host(name).unwrap());
-    let user = certificate(&mesh, &node, "hubble-b");
-    let remote = Hubble::remote(
-        &other,
-        &node,
-        files(&user, ["ca.crt", "client.crt", "client.key"]),
-    );
-    for relay in [&Hubble::local(&node, &mesh.b), &remote] {
-        wait_until("flows of both nodes", || {
-            ping(&mesh);
-            let (_, flows) =
-                relay.run(&["observe", "--print-node-name", "--to-pod", "shop/web-b1"]);
-            let is_complete = ["[b/b1]", "[b/b2]"].iter().all(|name| flows.contains(name));
-            if is_complete && !has_gaps(&flows) {
-                Ok(())
-            } else {
-                Err(flows)
-            }
-        });
-        let status = relay.lines(&["status"]).concat();
-        assert!(status.contains("Connected Nodes: 2/2"), "{status}");
-        let nodes = relay.lines(&["list", "nodes"]).concat();
-        assert!(
-            nodes.matches("Connected").count() == 2 && nodes.contains("b/b2"),
-            "{nodes}"
-        );
-        assert!(
-            relay
-                .lines(&["list", "namespaces"])
-                .concat()
-                .contains("shop")
-        );
-        the_flags_select_flows(&mesh, relay);
-    }
-    users_need_a_certificate(&mesh, &node, &other);
-    a_revoked_user_loses_the_flows(&mesh, &node, &other);
-    clients_that_never_read_need_little_memory(&mesh);
-    a_full_relay_is_an_error(&mesh);
-    wait_until("the place of a client that went away", || {
-        remote.run(&["observe", "--last", "1"]).0
-    });
-
-    let following = remote.follow(&["--print-node-name"]);
-    other.kill().unwrap();
-    let remote = Hubble {
-        node: node.clone(),
-        ..remote
-    };
-    let status = wait_until("the relay to miss a node", || {
-        let (_, status) = remote.run(&["status"]);
-        status.contains("Connected Nodes: 1/2").then_some(status)
-    });
-    assert!(status.contains("b/b2"), "{status}");
-    let (is_success, flows) = remote.run(&["observe", "--last", "1"]);
-    assert!(
-        is_success && flows.contains("b/b2"),
-        "the missing node is named: {flows}"
-    );
-    assert!(!flows.contains("N/A"), "the notice has a time: {flows}");
-    let partial = mesh
-        .clusterctl(&["observe", "b"])
-        .unwrap()
-        .output()
-        .unwrap();
-    assert_eq!(partial.status.code(), Some(5), "{partial:?}");
-    drop(following);
-}
-
 fn the_flags_select_flows(mesh: &Mesh, relay: &Hubble) {
     for args in [["--last", "3"], ["--first", "3"]] {
         assert_eq!(
@@ -263,66 +185,6 @@ fn a_revoked_user_loses_the_flows(mesh: &Mesh, node: &Host, other: &Host) {
         following.wait(Duration::from_millis(100)).is_ok()
     });
     assert!(!admin.run(&["observe"]).0);
-}
-
-#[test]
-fn connected_clusters_read_flows_only_if_they_may() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Hubble,
-    ]) {
-        return;
-    }
-    let mesh = Mesh::start_connected(LabName::unique("share").unwrap()).unwrap();
-    let [a1, b1] = ["a1", "b1"].map(|name| mesh.lab.host(name).unwrap());
-    let relay = Hubble::local(&a1, &mesh.a);
-    // For a moment, a cluster that has just lost its permission counts as unavailable.
-    let nodes = || relay.run(&["list", "nodes"]).1;
-    // The key with which cluster a reads the store of cluster b.
-    let key = files(
-        &mesh.a.data().join("peers/b"),
-        ["ca.pem", "certificate.pem", "key.pem"],
-    );
-    let at_b = Hubble::remote(&a1, &b1, key);
-    assert!(!nodes().contains("b/b1"));
-    let (is_success, error) = at_b.run(&["observe"]);
-    assert!(
-        !is_success && error.contains("cluster a may not read the flows of cluster b"),
-        "{error}"
-    );
-
-    let (is_success, shared) = clusterctl(&mesh, &["connect", "a", "b", "--share-flows"]);
-    assert!(is_success, "{shared}");
-    wait_until("cluster a to see the nodes of cluster b", || {
-        nodes().contains("b/b1")
-    });
-    let following = relay.follow(&["--print-node-name", "--node-name", "b/*"]);
-    wait_until("flows of cluster b", || {
-        ping(&mesh);
-        following.log().contains("b/b1")
-    });
-    let nodes_of_b = at_b.lines(&["list", "nodes"]).concat();
-    assert!(
-        nodes_of_b.contains("b/b1") && !nodes_of_b.contains("a/a1"),
-        "{nodes_of_b}"
-    );
-
-    let directly = at_b.follow(&[]);
-    wait_until("flows of cluster b", || {
-        ping(&mesh);
-        directly.log().contains("shop/")
-    });
-    let (is_success, revoked) = clusterctl(&mesh, &["connect", "a", "b", "--share-flows=false"]);
-    assert!(is_success, "{revoked}");
-    let mut directly = directly;
-    directly
-        .wait(Duration::from_secs(10))
-        .expect("the stream ends at once");
-    assert!(!at_b.run(&["observe"]).0);
-    wait_until("cluster a to leave out cluster b", || {
-        nodes().lines().all(|node| !node.starts_with('b'))
-    });
 }
 
 #[test]
@@ -404,4 +266,147 @@ fn clusterctl_shows_flows_with_their_clusters_and_policies() {
     );
     let (is_success, error) = clusterctl(&mesh, &["observe", "--port", "http"]);
     assert!(!is_success && error.contains("port \"http\""), "{error}");
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn hubble_reads_the_flows_of_all_nodes_from_the_apiserver() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Hubble,
+        ]) {
+            return;
+        }
+        let mesh = Mesh::start(LabName::unique("flows").unwrap(), None).unwrap();
+        let [node, other] = ["b1", "b2"].map(|name| mesh.lab.host(name).unwrap());
+        let user = certificate(&mesh, &node, "hubble-b");
+        let remote = Hubble::remote(
+            &other,
+            &node,
+            files(&user, ["ca.crt", "client.crt", "client.key"]),
+        );
+        for relay in [&Hubble::local(&node, &mesh.b), &remote] {
+            wait_until("flows of both nodes", || {
+                ping(&mesh);
+                let (_, flows) =
+                    relay.run(&["observe", "--print-node-name", "--to-pod", "shop/web-b1"]);
+                let is_complete = ["[b/b1]", "[b/b2]"].iter().all(|name| flows.contains(name));
+                if is_complete && !has_gaps(&flows) {
+                    Ok(())
+                } else {
+                    Err(flows)
+                }
+            });
+            let status = relay.lines(&["status"]).concat();
+            assert!(status.contains("Connected Nodes: 2/2"), "{status}");
+            let nodes = relay.lines(&["list", "nodes"]).concat();
+            assert!(
+                nodes.matches("Connected").count() == 2 && nodes.contains("b/b2"),
+                "{nodes}"
+            );
+            assert!(
+                relay
+                    .lines(&["list", "namespaces"])
+                    .concat()
+                    .contains("shop")
+            );
+            the_flags_select_flows(&mesh, relay);
+        }
+        users_need_a_certificate(&mesh, &node, &other);
+        a_revoked_user_loses_the_flows(&mesh, &node, &other);
+        clients_that_never_read_need_little_memory(&mesh);
+        a_full_relay_is_an_error(&mesh);
+        wait_until("the place of a client that went away", || {
+            remote.run(&["observe", "--last", "1"]).0
+        });
+
+        let following = remote.follow(&["--print-node-name"]);
+        other.kill().unwrap();
+        let remote = Hubble {
+            node: node.clone(),
+            ..remote
+        };
+        let status = wait_until("the relay to miss a node", || {
+            let (_, status) = remote.run(&["status"]);
+            status.contains("Connected Nodes: 1/2").then_some(status)
+        });
+        assert!(status.contains("b/b2"), "{status}");
+        let (is_success, flows) = remote.run(&["observe", "--last", "1"]);
+        assert!(
+            is_success && flows.contains("b/b2"),
+            "the missing node is named: {flows}"
+        );
+        assert!(!flows.contains("N/A"), "the notice has a time: {flows}");
+        let partial = mesh
+            .clusterctl(&["observe", "b"])
+            .unwrap()
+            .output()
+            .unwrap();
+        assert_eq!(partial.status.code(), Some(5), "{partial:?}");
+        drop(following);
+    }
+
+    #[test]
+    fn connected_clusters_read_flows_only_if_they_may() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Hubble,
+        ]) {
+            return;
+        }
+        let mesh = Mesh::start_connected(LabName::unique("share").unwrap()).unwrap();
+        let [a1, b1] = ["a1", "b1"].map(|name| mesh.lab.host(name).unwrap());
+        let relay = Hubble::local(&a1, &mesh.a);
+        // For a moment, a cluster that has just lost its permission counts as unavailable.
+        let nodes = || relay.run(&["list", "nodes"]).1;
+        // The key with which cluster a reads the store of cluster b.
+        let key = files(
+            &mesh.a.data().join("peers/b"),
+            ["ca.pem", "certificate.pem", "key.pem"],
+        );
+        let at_b = Hubble::remote(&a1, &b1, key);
+        assert!(!nodes().contains("b/b1"));
+        let (is_success, error) = at_b.run(&["observe"]);
+        assert!(
+            !is_success && error.contains("cluster a may not read the flows of cluster b"),
+            "{error}"
+        );
+
+        let (is_success, shared) = clusterctl(&mesh, &["connect", "a", "b", "--share-flows"]);
+        assert!(is_success, "{shared}");
+        wait_until("cluster a to see the nodes of cluster b", || {
+            nodes().contains("b/b1")
+        });
+        let following = relay.follow(&["--print-node-name", "--node-name", "b/*"]);
+        wait_until("flows of cluster b", || {
+            ping(&mesh);
+            following.log().contains("b/b1")
+        });
+        let nodes_of_b = at_b.lines(&["list", "nodes"]).concat();
+        assert!(
+            nodes_of_b.contains("b/b1") && !nodes_of_b.contains("a/a1"),
+            "{nodes_of_b}"
+        );
+
+        let directly = at_b.follow(&[]);
+        wait_until("flows of cluster b", || {
+            ping(&mesh);
+            directly.log().contains("shop/")
+        });
+        let (is_success, revoked) =
+            clusterctl(&mesh, &["connect", "a", "b", "--share-flows=false"]);
+        assert!(is_success, "{revoked}");
+        let mut directly = directly;
+        directly
+            .wait(Duration::from_secs(10))
+            .expect("the stream ends at once");
+        assert!(!at_b.run(&["observe"]).0);
+        wait_until("cluster a to leave out cluster b", || {
+            nodes().lines().all(|node| !node.starts_with('b'))
+        });
+    }
 }

@@ -127,83 +127,6 @@ fn run(node: &Host, args: &[&str]) -> String {
         .concat()
 }
 
-#[test]
-fn hubble_relay_reads_the_flows_of_all_nodes() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Hubble,
-    ]) {
-        return;
-    }
-    let mesh = Mesh::start(LabName::unique("relay").unwrap(), None).unwrap();
-    let node = mesh.lab.host("b1").unwrap();
-    let user = certificate(&mesh, &node, "hubble-b");
-    let is_connected = |nodes: &str| {
-        let status = run(&node, &["status"]);
-        status
-            .contains(&format!("Connected Nodes: {nodes}"))
-            .then_some(status)
-    };
-    // By TCP, the relay checks another name in the certificate than by the Unix socket.
-    let socket = format!(
-        "unix://{}",
-        node.data_folder().unwrap().join("hubble.sock").display()
-    );
-    let relay = start_relay(&node, &socket, &user);
-    wait_until("the relay to reach both nodes", || is_connected("2/2"));
-    drop(relay);
-    let _relay = start_relay(&node, &format!("{}:4244", node.address().unwrap()), &user);
-    wait_until("the relay to reach both nodes by TCP", || {
-        is_connected("2/2")
-    });
-
-    let (client, server) = (
-        mesh.b.pod("client-b2").unwrap(),
-        mesh.b.pod("web-b1").unwrap(),
-    );
-    let flows = wait_until("flows of both nodes", || {
-        client.host().reaches(server.address()).unwrap();
-        let flows = run(
-            &node,
-            &["observe", "--print-node-name", "--to-pod", "shop/web-b1"],
-        );
-        let is_complete = ["[b/b1]", "[b/b2]"].iter().all(|name| flows.contains(name));
-        (is_complete && !flows.contains("unavailable")).then_some(flows)
-    });
-    assert!(
-        flows.contains("shop/client-b2") && !has_gaps(&flows),
-        "{flows}"
-    );
-    let namespaces = run(&node, &["list", "namespaces"]);
-    assert!(namespaces.contains("shop"), "{namespaces}");
-    let mut follow = node.command(hubble("hubble").unwrap()).unwrap();
-    follow.args([
-        "--server",
-        SERVER,
-        "observe",
-        "--follow",
-        "--print-node-name",
-        "--to-workload",
-        "web",
-    ]);
-    let following = node.spawn("follow", follow).unwrap();
-    wait_until("new flows of both nodes", || {
-        client.host().reaches(server.address()).unwrap();
-        ["[b/b1]", "[b/b2]"]
-            .iter()
-            .all(|name| following.log().contains(name))
-    });
-    drop(following);
-
-    other_users_may_not_read_flows(&mesh, &node);
-    only_administrators_may_open_connections(&node);
-    a_revoked_client_loses_its_flows(&mesh, &node);
-    mesh.lab.host("b2").unwrap().kill().unwrap();
-    let status = wait_until("the relay to miss a node", || is_connected("1/2"));
-    assert!(status.contains("b/b2"), "{status}");
-}
-
 fn other_users_may_not_read_flows(mesh: &Mesh, node: &Host) {
     for (user, may_read) in [("admin-b", true), ("local-b", false), ("agent-b2", false)] {
         let output = observe_at_port(node, &certificate(mesh, node, user))
@@ -304,4 +227,85 @@ fn call_nothing(node: &Host, certificate: &Path) -> Status {
         let channel = channel.connect().await.unwrap();
         LoadClient::new(channel).run(request).await.unwrap_err()
     })
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn hubble_relay_reads_the_flows_of_all_nodes() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Hubble,
+        ]) {
+            return;
+        }
+        let mesh = Mesh::start(LabName::unique("relay").unwrap(), None).unwrap();
+        let node = mesh.lab.host("b1").unwrap();
+        let user = certificate(&mesh, &node, "hubble-b");
+        let is_connected = |nodes: &str| {
+            let status = run(&node, &["status"]);
+            status
+                .contains(&format!("Connected Nodes: {nodes}"))
+                .then_some(status)
+        };
+        // By TCP, the relay checks another name in the certificate than by the Unix socket.
+        let socket = format!(
+            "unix://{}",
+            node.data_folder().unwrap().join("hubble.sock").display()
+        );
+        let relay = start_relay(&node, &socket, &user);
+        wait_until("the relay to reach both nodes", || is_connected("2/2"));
+        drop(relay);
+        let _relay = start_relay(&node, &format!("{}:4244", node.address().unwrap()), &user);
+        wait_until("the relay to reach both nodes by TCP", || {
+            is_connected("2/2")
+        });
+
+        let (client, server) = (
+            mesh.b.pod("client-b2").unwrap(),
+            mesh.b.pod("web-b1").unwrap(),
+        );
+        let flows = wait_until("flows of both nodes", || {
+            client.host().reaches(server.address()).unwrap();
+            let flows = run(
+                &node,
+                &["observe", "--print-node-name", "--to-pod", "shop/web-b1"],
+            );
+            let is_complete = ["[b/b1]", "[b/b2]"].iter().all(|name| flows.contains(name));
+            (is_complete && !flows.contains("unavailable")).then_some(flows)
+        });
+        assert!(
+            flows.contains("shop/client-b2") && !has_gaps(&flows),
+            "{flows}"
+        );
+        let namespaces = run(&node, &["list", "namespaces"]);
+        assert!(namespaces.contains("shop"), "{namespaces}");
+        let mut follow = node.command(hubble("hubble").unwrap()).unwrap();
+        follow.args([
+            "--server",
+            SERVER,
+            "observe",
+            "--follow",
+            "--print-node-name",
+            "--to-workload",
+            "web",
+        ]);
+        let following = node.spawn("follow", follow).unwrap();
+        wait_until("new flows of both nodes", || {
+            client.host().reaches(server.address()).unwrap();
+            ["[b/b1]", "[b/b2]"]
+                .iter()
+                .all(|name| following.log().contains(name))
+        });
+        drop(following);
+
+        other_users_may_not_read_flows(&mesh, &node);
+        only_administrators_may_open_connections(&node);
+        a_revoked_client_loses_its_flows(&mesh, &node);
+        mesh.lab.host("b2").unwrap().kill().unwrap();
+        let status = wait_until("the relay to miss a node", || is_connected("1/2"));
+        assert!(status.contains("b/b2"), "{status}");
+    }
 }

@@ -75,14 +75,6 @@ fn clusters_without_ipv4_can_be_connected() {
     pods_reach_the_other_cluster(LabSpec::without_ipv4);
 }
 
-#[test]
-fn a_dual_stack_cluster_can_be_connected_to_one_without_ipv4() {
-    pods_reach_the_other_cluster(|mut spec| {
-        spec.clusters[1].is_ipv6_only = true;
-        spec
-    });
-}
-
 fn pods_reach_the_other_cluster(change: fn(LabSpec) -> LabSpec) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
@@ -149,5 +141,17 @@ fn pods_reach_the_other_cluster(change: fn(LabSpec) -> LabSpec) {
                 ask(client, service, 80).contains(pod.name())
             });
         }
+    }
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn a_dual_stack_cluster_can_be_connected_to_one_without_ipv4() {
+        pods_reach_the_other_cluster(|mut spec| {
+            spec.clusters[1].is_ipv6_only = true;
+            spec
+        });
     }
 }

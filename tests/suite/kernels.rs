@@ -8,10 +8,10 @@ use std::path::Path;
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{GuestKernel, Programs};
 
-const LOAD: &str = "datapath::settings::the_verifier_accepts_all_programs";
+const LOAD: &str = "datapath::settings::guest::the_verifier_accepts_all_programs";
 const PACKETS: &str = "kernels::guest::connected_clusters_pass_packets";
 const EDGE: &str = "edge::guest::virtio_net_has_xdp_and_pods_are_paced";
-const GENEVE: &str = "encryption::geneve_replaces_vxlan_with_and_without_encryption";
+const GENEVE: &str = "encryption::guest::geneve_replaces_vxlan_with_and_without_encryption";
 
 /// Runs a shell script in a virtual machine, with `$0` set to `program`. Fails unless it succeeds.
 fn assert_succeeds(series: &'static str, script: &str, program: &Path) {
@@ -52,107 +52,110 @@ fn programs_load_on_6_12() {
     assert_passes("6.12", LOAD);
 }
 
-#[test]
-fn programs_load_on_6_18() {
-    assert_passes("6.18", LOAD);
-}
-
-#[test]
-fn programs_load_on_7_3() {
-    assert_passes("7.3", LOAD);
-}
-
-#[test]
-fn packets_pass_on_6_1() {
-    assert_passes("6.1", PACKETS);
-}
-
-#[test]
-fn packets_pass_on_6_12() {
-    assert_passes("6.12", PACKETS);
-}
-
-#[test]
-fn geneve_works_on_6_1() {
-    assert_passes("6.1", GENEVE);
-}
-
-#[test]
-fn geneve_works_on_6_12() {
-    assert_passes("6.12", GENEVE);
-}
-
-#[test]
-fn xdp_and_pacing_work_on_6_1() {
-    assert_passes("6.1", EDGE);
-}
-
-#[test]
-fn xdp_and_pacing_work_on_6_12() {
-    assert_passes("6.12", EDGE);
-}
-
-#[test]
-fn second_tries_work_on_6_1() {
-    let script = r#""$0" --list | grep ^datapath::second_tries >/dev/null && "$0" --test-threads 1 datapath::second_tries"#;
-    assert_succeeds("6.1", script, &env::current_exe().unwrap());
-}
-
-#[test]
-fn rules_for_dns_work_on_6_1() {
-    assert_passes(
-        "6.1",
-        "dns_policies::a_pod_reaches_the_addresses_of_its_names_and_no_others",
-    );
-}
-
-#[test]
-fn rules_for_requests_work_on_6_1() {
-    assert_passes("6.1", "layer7::a_request_passes_both_proxies");
-}
-
-#[test]
-fn rules_for_requests_work_on_6_12() {
-    assert_passes("6.12", "layer7::a_request_passes_both_proxies");
-}
-
-#[test]
-fn wireguard_bonds_and_vlans_are_uplinks_on_6_1() {
-    assert_passes(
-        "6.1",
-        "uplinks::wireguard_bonds_and_vlans_are_served_and_protected",
-    );
-}
-
-#[test]
-fn host_policies_work_on_6_1() {
-    assert_passes(
-        "6.1",
-        "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off",
-    );
-}
-
 /// Both kernels have WireGuard. `modprobe` fails the test otherwise.
 fn assert_encrypts(series: &'static str) {
-    let script = r#"/usr/sbin/modprobe wireguard && "$0" --list | grep ^encryption::the_kernel_ >/dev/null &&
-        "$0" --nocapture encryption::the_kernel_"#;
+    let script = r#"/usr/sbin/modprobe wireguard && "$0" --list | grep ^encryption::full::the_kernel_ >/dev/null &&
+        "$0" --nocapture encryption::full::the_kernel_"#;
     assert_succeeds(series, script, &env::current_exe().unwrap());
 }
 
-#[test]
-fn encryption_works_on_6_1() {
-    assert_encrypts("6.1");
-}
+mod full {
+    use super::*;
 
-#[test]
-fn encryption_works_on_6_12() {
-    assert_encrypts("6.12");
-}
+    #[test]
+    fn programs_load_on_6_18() {
+        assert_passes("6.18", LOAD);
+    }
 
-/// Machines on which users of other eBPF programs have got misleading errors.
-#[test]
-fn the_check_names_what_a_node_lacks_on_6_1() {
-    let script = r#"
+    #[test]
+    fn programs_load_on_7_3() {
+        assert_passes("7.3", LOAD);
+    }
+
+    #[test]
+    fn packets_pass_on_6_1() {
+        assert_passes("6.1", PACKETS);
+    }
+
+    #[test]
+    fn packets_pass_on_6_12() {
+        assert_passes("6.12", PACKETS);
+    }
+
+    #[test]
+    fn geneve_works_on_6_1() {
+        assert_passes("6.1", GENEVE);
+    }
+
+    #[test]
+    fn geneve_works_on_6_12() {
+        assert_passes("6.12", GENEVE);
+    }
+
+    #[test]
+    fn xdp_and_pacing_work_on_6_1() {
+        assert_passes("6.1", EDGE);
+    }
+
+    #[test]
+    fn xdp_and_pacing_work_on_6_12() {
+        assert_passes("6.12", EDGE);
+    }
+
+    #[test]
+    fn second_tries_work_on_6_1() {
+        let script = r#""$0" --list | grep ^datapath::second_tries >/dev/null && "$0" --test-threads 1 datapath::second_tries"#;
+        assert_succeeds("6.1", script, &env::current_exe().unwrap());
+    }
+
+    #[test]
+    fn rules_for_dns_work_on_6_1() {
+        assert_passes(
+            "6.1",
+            "dns_policies::a_pod_reaches_the_addresses_of_its_names_and_no_others",
+        );
+    }
+
+    #[test]
+    fn rules_for_requests_work_on_6_1() {
+        assert_passes("6.1", "layer7::guest::a_request_passes_both_proxies");
+    }
+
+    #[test]
+    fn rules_for_requests_work_on_6_12() {
+        assert_passes("6.12", "layer7::guest::a_request_passes_both_proxies");
+    }
+
+    #[test]
+    fn wireguard_bonds_and_vlans_are_uplinks_on_6_1() {
+        assert_passes(
+            "6.1",
+            "uplinks::guest::wireguard_bonds_and_vlans_are_served_and_protected",
+        );
+    }
+
+    #[test]
+    fn host_policies_work_on_6_1() {
+        assert_passes(
+            "6.1",
+            "host_policies::a_host_policy_protects_a_node_and_cannot_cut_it_off",
+        );
+    }
+
+    #[test]
+    fn encryption_works_on_6_1() {
+        assert_encrypts("6.1");
+    }
+
+    #[test]
+    fn encryption_works_on_6_12() {
+        assert_encrypts("6.12");
+    }
+
+    /// Machines on which users of other eBPF programs have got misleading errors.
+    #[test]
+    fn the_check_names_what_a_node_lacks_on_6_1() {
+        let script = r#"
         PATH=$PATH:/usr/sbin
         expect() {
             text=$1; shift
@@ -168,18 +171,19 @@ fn the_check_names_what_a_node_lacks_on_6_1() {
         expect 'no capability PERFMON' setpriv --bounding-set -sys_admin,-perfmon
         expect 'user namespace of the host' unshare --user --map-root-user
         [ ! -e /sys/class/net/lb_probe ]"#;
-    assert_succeeds("6.1", script, &Programs::beside_this().unwrap().agent());
-}
+        assert_succeeds("6.1", script, &Programs::beside_this().unwrap().agent());
+    }
 
-/// Linux 5.10 has no pointers as arguments of global functions.
-#[test]
-fn the_agent_explains_a_rejection_on_5_10() {
-    let script = r#"
+    /// Linux 5.10 has no pointers as arguments of global functions.
+    #[test]
+    fn the_agent_explains_a_rejection_on_5_10() {
+        let script = r#"
         for check in --check ""; do
             "$0" $check --cluster a --cluster-id 1 --node a1 --kvstore-endpoint http://127.0.0.1:2379 >/run/log 2>&1 && exit 1
             cat /run/log
             grep -Eq "verifier of Linux $(uname -r) rejects the BPF program [a-z0-9_]+: .{10,}; use Linux 6.1 .* issue tracker" /run/log || exit 1
         done
         [ -z "$(ls /sys/fs/bpf/landbridge)" ] && [ ! -e /sys/class/net/lb_vxlan ]"#;
-    assert_succeeds("5.10", script, &Programs::beside_this().unwrap().agent());
+        assert_succeeds("5.10", script, &Programs::beside_this().unwrap().agent());
+    }
 }

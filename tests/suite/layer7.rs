@@ -121,18 +121,6 @@ pub(crate) fn mtls_works(mesh: Mesh) -> Mesh {
     scene.mesh
 }
 
-/// For virtual machines.
-#[test]
-fn a_request_passes_both_proxies() {
-    let Some(mut scene) = L7Scene::start("l7guest", Flags::default(), "") else {
-        return;
-    };
-    balancing::one_connection_reaches_all_backends(&mut scene);
-    gateway::requests_reach_both_clusters(&scene);
-    mtls::only_the_proxies_see_the_bytes(&mut scene);
-    both_sides_decide(&scene);
-}
-
 #[test]
 fn pods_send_only_the_requests_that_rules_allow() {
     let Some(mut scene) = L7Scene::start("layer7", Flags::default(), "") else {
@@ -433,4 +421,20 @@ fn tls_is_allowed_by_its_name(scene: &mut L7Scene) {
         "observe a --type l7 --verdict DROPPED",
         "api.example.com:443 (world) l7 DROPPED (TLS for ads.example.com)",
     );
+}
+
+mod guest {
+    use super::*;
+
+    /// For virtual machines.
+    #[test]
+    fn a_request_passes_both_proxies() {
+        let Some(mut scene) = L7Scene::start("l7guest", Flags::default(), "") else {
+            return;
+        };
+        balancing::one_connection_reaches_all_backends(&mut scene);
+        gateway::requests_reach_both_clusters(&scene);
+        mtls::only_the_proxies_see_the_bytes(&mut scene);
+        both_sides_decide(&scene);
+    }
 }

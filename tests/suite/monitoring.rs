@@ -25,113 +25,6 @@ const DEAD_CLUSTER: [&str; 6] = [
     "LandbridgePeerNotSynced",
 ];
 
-#[test]
-fn alerts_fire_when_a_cluster_dies_and_all_panels_have_data() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Prometheus,
-    ]) {
-        return;
-    }
-    let mesh = Mesh::start(LabName::unique("alerts").unwrap(), None).unwrap();
-    let prometheus = Prometheus::start(&mesh);
-    let rules = json!([
-        {"ports": [{"port": "9000"}], "rules": {"http": [{"path": "/x"}]}},
-        {"ports": [{"port": "9000"}], "rules": {"kafka": [{"role": "produce"}]}},
-        {"ports": [{"port": "8080"}]},
-    ]);
-    mesh.a
-        .apply("requests.yaml", &policy("client", "ingress", &rules))
-        .unwrap();
-    let mut without_data = prometheus.expressions();
-    let mut look_at_all = || {
-        cause_traffic(&mesh);
-        without_data.retain(|expression| prometheus.query(expression).is_empty());
-        without_data.clone()
-    };
-    wait_until(
-        "an alert about the vault, which has no backend before the clusters are connected",
-        || {
-            prometheus
-                .firing()
-                .contains("LandbridgeServiceWithoutBackends")
-        },
-    );
-    look_at_all();
-
-    prefer_cluster_b(&mesh);
-    let connected = mesh
-        .clusterctl(&["connect", "a", "b"])
-        .unwrap()
-        .output()
-        .unwrap();
-    assert!(connected.status.success(), "{connected:?}");
-    wait_until("healthy clusters without alerts", || {
-        look_at_all();
-        let firing = prometheus.firing();
-        if firing.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{firing:?}"))
-        }
-    });
-
-    // For the metrics of drains and of open connections.
-    assert!(
-        mesh.clusterctl(&["drain", "a/a3"])
-            .unwrap()
-            .status()
-            .unwrap()
-            .success()
-    );
-    let web = mesh.web_service("a").unwrap()[0];
-    let _open = mesh
-        .a
-        .pod("client-a1")
-        .unwrap()
-        .host()
-        .inside(|| TcpStream::connect(web))
-        .unwrap()
-        .unwrap();
-    wait_until("an open connection", || {
-        !look_at_all().concat().contains("open_connections")
-    });
-
-    // The kernel of a node responds to probes as long as the node runs.
-    mesh.b.kill().unwrap();
-    let uplink = mesh.lab.link("b").unwrap();
-    for direction in Direction::BOTH {
-        uplink.cut(direction).unwrap();
-    }
-    wait_until("the alerts of a dead cluster", || {
-        look_at_all();
-        let firing = prometheus.firing();
-        let missing: Vec<_> = DEAD_CLUSTER
-            .iter()
-            .filter(|alert| !firing.contains(**alert))
-            .collect();
-        if missing.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{missing:?}"))
-        }
-    });
-    wait_until("data for all panels and alerts", || {
-        let missing = look_at_all();
-        if missing.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{missing:#?}"))
-        }
-    });
-    // A session of WireGuard lasts three minutes.
-    try_wait_until("an old handshake", Duration::from_mins(4), || {
-        prometheus.firing().contains("LandbridgeHandshakeOld")
-    })
-    .unwrap();
-}
-
 /// Lets clients in cluster a use the web servers of cluster b, while these are healthy.
 fn prefer_cluster_b(mesh: &Mesh) {
     let web = fs::read_to_string(folder("deploy/demo/a/web.yaml")).unwrap();
@@ -338,5 +231,116 @@ impl Prometheus {
             "{expressions:#?}"
         );
         expressions
+    }
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn alerts_fire_when_a_cluster_dies_and_all_panels_have_data() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Prometheus,
+        ]) {
+            return;
+        }
+        let mesh = Mesh::start(LabName::unique("alerts").unwrap(), None).unwrap();
+        let prometheus = Prometheus::start(&mesh);
+        let rules = json!([
+            {"ports": [{"port": "9000"}], "rules": {"http": [{"path": "/x"}]}},
+            {"ports": [{"port": "9000"}], "rules": {"kafka": [{"role": "produce"}]}},
+            {"ports": [{"port": "8080"}]},
+        ]);
+        mesh.a
+            .apply("requests.yaml", &policy("client", "ingress", &rules))
+            .unwrap();
+        let mut without_data = prometheus.expressions();
+        let mut look_at_all = || {
+            cause_traffic(&mesh);
+            without_data.retain(|expression| prometheus.query(expression).is_empty());
+            without_data.clone()
+        };
+        wait_until(
+            "an alert about the vault, which has no backend before the clusters are connected",
+            || {
+                prometheus
+                    .firing()
+                    .contains("LandbridgeServiceWithoutBackends")
+            },
+        );
+        look_at_all();
+
+        prefer_cluster_b(&mesh);
+        let connected = mesh
+            .clusterctl(&["connect", "a", "b"])
+            .unwrap()
+            .output()
+            .unwrap();
+        assert!(connected.status.success(), "{connected:?}");
+        wait_until("healthy clusters without alerts", || {
+            look_at_all();
+            let firing = prometheus.firing();
+            if firing.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("{firing:?}"))
+            }
+        });
+
+        // For the metrics of drains and of open connections.
+        assert!(
+            mesh.clusterctl(&["drain", "a/a3"])
+                .unwrap()
+                .status()
+                .unwrap()
+                .success()
+        );
+        let web = mesh.web_service("a").unwrap()[0];
+        let _open = mesh
+            .a
+            .pod("client-a1")
+            .unwrap()
+            .host()
+            .inside(|| TcpStream::connect(web))
+            .unwrap()
+            .unwrap();
+        wait_until("an open connection", || {
+            !look_at_all().concat().contains("open_connections")
+        });
+
+        // The kernel of a node responds to probes as long as the node runs.
+        mesh.b.kill().unwrap();
+        let uplink = mesh.lab.link("b").unwrap();
+        for direction in Direction::BOTH {
+            uplink.cut(direction).unwrap();
+        }
+        wait_until("the alerts of a dead cluster", || {
+            look_at_all();
+            let firing = prometheus.firing();
+            let missing: Vec<_> = DEAD_CLUSTER
+                .iter()
+                .filter(|alert| !firing.contains(**alert))
+                .collect();
+            if missing.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("{missing:?}"))
+            }
+        });
+        wait_until("data for all panels and alerts", || {
+            let missing = look_at_all();
+            if missing.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("{missing:#?}"))
+            }
+        });
+        // A session of WireGuard lasts three minutes.
+        try_wait_until("an old handshake", Duration::from_mins(4), || {
+            prometheus.firing().contains("LandbridgeHandshakeOld")
+        })
+        .unwrap();
     }
 }

@@ -115,155 +115,159 @@ fn ejected(status: &Value, cause: &str) -> usize {
 /// A request whose handshake was complete when the outage began is lost.
 const IN_FLIGHT: usize = 2;
 
-#[test]
-fn status_agrees_with_clients_while_backends_refuse() {
-    let Some(scene) = OutageScene::start("refusing") else {
-        return;
-    };
-    let requests = scene.compare(Outage::RefusingBackends, "M0505", |status| {
-        ejected(status, "refuses") == 2
-    });
-    assert!(requests.failed() <= IN_FLIGHT, "{requests}");
-    assert_eq!(
-        scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"],
-        0
-    );
+mod full {
+    use super::*;
 
-    scene.assert_exit("drain a --service shop/web", 6, "last healthy backends");
-    // Now only the refusing backends are left.
-    scene.assert_exit("drain a --force", 0, "");
-    let web = scene.wait_for_problem("M0504", |status| {
-        status["serviceHealth"][0]["failed"].as_u64() > Some(0)
-    });
-    let requests = scene.next_requests();
-    assert_eq!(requests.failed(), requests.sent(), "{requests} {web}");
-}
-
-#[test]
-fn status_agrees_with_clients_in_each_outage() {
-    let Some(scene) = OutageScene::start("outages") else {
-        return;
-    };
-    scene.compare(Outage::HangingBackends, "M0505", |status| {
-        ejected(status, "respond") == 2
-    });
-    for name in ["web-b1", "web-b2"] {
-        scene.mesh.b.pod(name).unwrap().host().resume().unwrap();
-    }
-    scene.wait_until_healthy();
-
-    scene.compare(Outage::LossyLink, "M0312", |status| {
-        link_to_b(status)["lossy"].as_u64() > Some(0)
-    });
-    assert!(
-        !scene.clusterctl("status a").text.contains("--mtu"),
-        "the loss has nothing to do with the size"
-    );
-    scene.mesh.lab.link("b").unwrap().clear().unwrap();
-    scene.wait_until_healthy();
-
-    for (outage, paths) in [(Outage::DeadNode, 3), (Outage::DeadCluster, 6)] {
-        let requests = scene.compare(outage, "M0306", |status| {
-            link_to_b(status)["unreachable"] == paths
+    #[test]
+    fn status_agrees_with_clients_while_backends_refuse() {
+        let Some(scene) = OutageScene::start("refusing") else {
+            return;
+        };
+        let requests = scene.compare(Outage::RefusingBackends, "M0505", |status| {
+            ejected(status, "refuses") == 2
         });
         assert!(requests.failed() <= IN_FLIGHT, "{requests}");
         assert_eq!(
             scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"],
             0
         );
-    }
-}
 
-#[test]
-fn a_drain_succeeds_only_if_all_clients_have_left() {
-    let Some(mut scene) = OutageScene::start("drains") else {
-        return;
-    };
-    // A third of these go to cluster b.
-    let connect = |_| {
-        scene
-            .client()
-            .inside(|| TcpStream::connect(scene.fixture.web))
-            .unwrap()
-            .unwrap()
-    };
-    let open: Vec<TcpStream> = (0..30).map(connect).collect();
-    scene.assert_exit("disconnect a b", 6, "shop/vault");
-    scene.assert_exit("drain b", 6, "shop/vault");
-    scene.assert_exit(
-        "drain b --force --reason upgrade --wait-idle --wait-timeout 5s",
-        4,
-        "shop/web",
-    );
-    assert_eq!(scene.next_requests().clusters(), ["a"].into());
-    scene.assert_exit("status b", 0, "upgrade");
-    scene.assert_exit(
-        "drain b --force --wait-idle --close-after 0s --close-over 1s",
-        0,
-        "",
-    );
-    let is_closed = |mut stream: &TcpStream| {
-        stream
-            .set_read_timeout(Some(Duration::from_millis(10)))
-            .unwrap();
-        !stream
-            .read(&mut [0])
-            .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
-    };
-    assert!((1..30).contains(&open.iter().filter(|stream| is_closed(stream)).count()));
-    scene.assert_exit("undrain b", 0, "");
-    scene.wait_until_healthy();
-
-    // Each has the other as its substitute.
-    let drain = |cluster| {
-        scene
-            .clusterctl(&format!("drain {cluster} --service shop/web"))
-            .code
-            .unwrap()
-    };
-    let codes = std::thread::scope(|scope| {
-        ["a", "b"]
-            .map(|name| scope.spawn(move || drain(name)))
-            .map(|it| it.join().unwrap())
-    });
-    assert!(codes.contains(&6), "{codes:?}");
-    for cluster in ["a", "b"] {
-        scene.assert_exit(&format!("undrain {cluster} --service shop/web"), 0, "");
+        scene.assert_exit("drain a --service shop/web", 6, "last healthy backends");
+        // Now only the refusing backends are left.
+        scene.assert_exit("drain a --force", 0, "");
+        let web = scene.wait_for_problem("M0504", |status| {
+            status["serviceHealth"][0]["failed"].as_u64() > Some(0)
+        });
+        let requests = scene.next_requests();
+        assert_eq!(requests.failed(), requests.sent(), "{requests} {web}");
     }
 
-    wait_until("both clusters to answer", || {
-        scene.next_requests().clusters().len() == 2
-    });
-    let node = scene.mesh.lab.host("a1").unwrap();
-    let agent = rustix::process::Pid::from_raw(
-        node.find_process("landbridge-agent").unwrap().cast_signed(),
-    )
-    .unwrap();
-    rustix::process::kill_process(agent, rustix::process::Signal::KILL).unwrap();
-    scene.assert_exit(
-        "drain b --service shop/web --wait --wait-timeout 3s",
-        5,
-        "a/a1",
-    );
-    assert_eq!(scene.next_requests().clusters().len(), 2);
-    // Without its agent, the node still tries other backends.
-    scene
-        .mesh
-        .lab
-        .link("b")
-        .unwrap()
-        .set_both(Impairment::CUT)
+    #[test]
+    fn status_agrees_with_clients_in_each_outage() {
+        let Some(scene) = OutageScene::start("outages") else {
+            return;
+        };
+        scene.compare(Outage::HangingBackends, "M0505", |status| {
+            ejected(status, "respond") == 2
+        });
+        for name in ["web-b1", "web-b2"] {
+            scene.mesh.b.pod(name).unwrap().host().resume().unwrap();
+        }
+        scene.wait_until_healthy();
+
+        scene.compare(Outage::LossyLink, "M0312", |status| {
+            link_to_b(status)["lossy"].as_u64() > Some(0)
+        });
+        assert!(
+            !scene.clusterctl("status a").text.contains("--mtu"),
+            "the loss has nothing to do with the size"
+        );
+        scene.mesh.lab.link("b").unwrap().clear().unwrap();
+        scene.wait_until_healthy();
+
+        for (outage, paths) in [(Outage::DeadNode, 3), (Outage::DeadCluster, 6)] {
+            let requests = scene.compare(outage, "M0306", |status| {
+                link_to_b(status)["unreachable"] == paths
+            });
+            assert!(requests.failed() <= IN_FLIGHT, "{requests}");
+            assert_eq!(
+                scene.mesh.status("a").unwrap()["serviceHealth"][0]["failed"],
+                0
+            );
+        }
+    }
+
+    #[test]
+    fn a_drain_succeeds_only_if_all_clients_have_left() {
+        let Some(mut scene) = OutageScene::start("drains") else {
+            return;
+        };
+        // A third of these go to cluster b.
+        let connect = |_| {
+            scene
+                .client()
+                .inside(|| TcpStream::connect(scene.fixture.web))
+                .unwrap()
+                .unwrap()
+        };
+        let open: Vec<TcpStream> = (0..30).map(connect).collect();
+        scene.assert_exit("disconnect a b", 6, "shop/vault");
+        scene.assert_exit("drain b", 6, "shop/vault");
+        scene.assert_exit(
+            "drain b --force --reason upgrade --wait-idle --wait-timeout 5s",
+            4,
+            "shop/web",
+        );
+        assert_eq!(scene.next_requests().clusters(), ["a"].into());
+        scene.assert_exit("status b", 0, "upgrade");
+        scene.assert_exit(
+            "drain b --force --wait-idle --close-after 0s --close-over 1s",
+            0,
+            "",
+        );
+        let is_closed = |mut stream: &TcpStream| {
+            stream
+                .set_read_timeout(Some(Duration::from_millis(10)))
+                .unwrap();
+            !stream
+                .read(&mut [0])
+                .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+        };
+        assert!((1..30).contains(&open.iter().filter(|stream| is_closed(stream)).count()));
+        scene.assert_exit("undrain b", 0, "");
+        scene.wait_until_healthy();
+
+        // Each has the other as its substitute.
+        let drain = |cluster| {
+            scene
+                .clusterctl(&format!("drain {cluster} --service shop/web"))
+                .code
+                .unwrap()
+        };
+        let codes = std::thread::scope(|scope| {
+            ["a", "b"]
+                .map(|name| scope.spawn(move || drain(name)))
+                .map(|it| it.join().unwrap())
+        });
+        assert!(codes.contains(&6), "{codes:?}");
+        for cluster in ["a", "b"] {
+            scene.assert_exit(&format!("undrain {cluster} --service shop/web"), 0, "");
+        }
+
+        wait_until("both clusters to answer", || {
+            scene.next_requests().clusters().len() == 2
+        });
+        let node = scene.mesh.lab.host("a1").unwrap();
+        let agent = rustix::process::Pid::from_raw(
+            node.find_process("landbridge-agent").unwrap().cast_signed(),
+        )
         .unwrap();
-    let requests = scene.next_requests();
-    assert!(
-        requests.failed() == 0 && requests.clusters().len() == 1,
-        "{requests}"
-    );
-    scene.mesh.lab.link("b").unwrap().clear().unwrap();
-    scene.mesh.a.restart_agent(0).unwrap();
-    // The guard refuses until cluster b reaches a again.
-    wait_until("the drain to be confirmed", || {
-        scene.clusterctl("drain b --service shop/web --wait").code == Some(0)
-    });
-    assert_eq!(scene.next_requests().clusters(), ["a"].into());
+        rustix::process::kill_process(agent, rustix::process::Signal::KILL).unwrap();
+        scene.assert_exit(
+            "drain b --service shop/web --wait --wait-timeout 3s",
+            5,
+            "a/a1",
+        );
+        assert_eq!(scene.next_requests().clusters().len(), 2);
+        // Without its agent, the node still tries other backends.
+        scene
+            .mesh
+            .lab
+            .link("b")
+            .unwrap()
+            .set_both(Impairment::CUT)
+            .unwrap();
+        let requests = scene.next_requests();
+        assert!(
+            requests.failed() == 0 && requests.clusters().len() == 1,
+            "{requests}"
+        );
+        scene.mesh.lab.link("b").unwrap().clear().unwrap();
+        scene.mesh.a.restart_agent(0).unwrap();
+        // The guard refuses until cluster b reaches a again.
+        wait_until("the drain to be confirmed", || {
+            scene.clusterctl("drain b --service shop/web --wait").code == Some(0)
+        });
+        assert_eq!(scene.next_requests().clusters(), ["a"].into());
+    }
 }

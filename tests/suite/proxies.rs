@@ -436,9 +436,13 @@ fn translation_in_packets_follows_the_model() {
     }
 }
 
-#[test]
-fn kube_proxy_follows_the_model() {
-    if met(&[Requirement::Namespaces, Requirement::Kubernetes]) {
-        follows_the_model(Cluster::with_kube_proxy());
+mod full {
+    use super::*;
+
+    #[test]
+    fn kube_proxy_follows_the_model() {
+        if met(&[Requirement::Namespaces, Requirement::Kubernetes]) {
+            follows_the_model(Cluster::with_kube_proxy());
+        }
     }
 }

@@ -127,60 +127,6 @@ fn an_import_follows_its_exports_and_drains(mesh: &Mesh) {
     expect("a");
 }
 
-/// `ptp` and `host-local` give the pods their addresses, and the network routes them.
-#[test]
-fn clusters_behind_another_cni_have_services_and_policies() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::CniPlugins,
-    ]) {
-        return;
-    }
-    let mut mesh = start_with(
-        "chain",
-        Flags {
-            agents: &["--chained"],
-            apiservers: &["--ipam", "chained"],
-        },
-    );
-    let router = mesh.lab.host("wan").unwrap();
-    for (cluster, nodes) in [("a", 3), ("b", 2)] {
-        for node in (1..=nodes).map(|number| mesh.lab.cluster(cluster).unwrap().node(number)) {
-            for (cidr, via) in node.pod_cidrs().iter().zip(node.underlay()) {
-                let added = router
-                    .run(
-                        "ip",
-                        ["route", "add", &cidr.to_string(), "via", &via.to_string()],
-                    )
-                    .unwrap();
-                assert!(added.status.success(), "{added:?}");
-            }
-        }
-    }
-    let connect = |flags: &[&str]| {
-        mesh.clusterctl(&[&["connect", "a", "b"], flags].concat())
-            .unwrap()
-            .output()
-            .unwrap()
-    };
-    let refused = connect(&[]);
-    assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("use --encryption off"),
-        "{refused:?}"
-    );
-    let connected = connect(&["--encryption", "off"]);
-    assert!(
-        connected.status.success(),
-        "{connected:?}\n{}",
-        mesh.log_tails()
-    );
-
-    both_clusters_answer_for_a_global_service(&mesh);
-    a_policy_denies_one_client_and_allows_the_other(&mesh);
-    traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
-}
-
 #[test]
 fn no_request_fails_while_agents_and_apiservers_restart() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
@@ -214,198 +160,6 @@ fn no_request_fails_while_agents_and_apiservers_restart() {
             status["peers"][0]["state"] == "synced"
                 && status["problems"].as_array().unwrap().is_empty()
         });
-    }
-}
-
-#[test]
-fn no_request_fails_while_a_cluster_rebuilds_its_store() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let mut mesh = connected("rebuild");
-    let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
-        let service = mesh.web_service(cluster.cluster()).unwrap()[0];
-        mesh.start_load(cluster.pod(pod).unwrap().host(), service)
-            .unwrap()
-    });
-    let start = SystemTime::now();
-    for load in &loads {
-        wait_until_both_answer(load, start, MIN_REQUESTS);
-    }
-    let service = mesh.web_service("b").unwrap();
-    // The other cluster has replicas that keep the data.
-    mesh.b.lose_store().unwrap();
-    for cluster in ["a", "b"] {
-        wait_until(
-            "the clusters to be synced after the loss of the store",
-            || {
-                let status = mesh.status(cluster).unwrap();
-                status["peers"][0]["state"] == "synced"
-                    && status["problems"].as_array().unwrap().is_empty()
-            },
-        );
-    }
-    assert_eq!(
-        mesh.web_service("b").unwrap(),
-        service,
-        "cluster IPs should survive"
-    );
-    let rebuilt = SystemTime::now();
-    for load in &loads {
-        wait_until_both_answer(load, rebuilt, 4 * MIN_REQUESTS);
-        let requests = load.requests().unwrap().since(start);
-        assert_eq!(requests.failed(), 0, "{requests}");
-    }
-}
-
-/// The apiserver admits its agents after 30 seconds, without the records of the other cluster.
-#[test]
-fn a_cluster_without_an_apiserver_still_serves_one_that_has_lost_its_store() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let mut mesh = connected("kept");
-    for node in ["a1", "a2", "a3"] {
-        mesh.a.kill_replica(node).unwrap();
-    }
-    let service = mesh.web_service("b").unwrap()[0];
-    let load = mesh
-        .start_load(mesh.b.pod("client-b2").unwrap().host(), service)
-        .unwrap();
-    let start = SystemTime::now();
-    wait_until_both_answer(&load, start, MIN_REQUESTS);
-    mesh.b.lose_store().unwrap();
-    wait_until("the agents to have read the new store", || {
-        let nodes = mesh.status("b").unwrap()["nodes"].take();
-        let has_read = |node: &Value| node["reporting"] == true && node["syncedPeers"][0].is_null();
-        nodes
-            .as_array()
-            .is_some_and(|nodes| !nodes.is_empty() && nodes.iter().all(has_read))
-    });
-    // Each prefix is listed on its own.
-    wait_until_both_answer(&load, SystemTime::now(), 6 * MIN_REQUESTS);
-    wait_until_both_answer(&load, SystemTime::now(), MIN_REQUESTS);
-    let requests = load.requests().unwrap().since(start);
-    assert_eq!(requests.failed(), 0, "{requests}");
-}
-
-#[test]
-fn clusters_can_be_disconnected_and_connected_again() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let mesh = connected("part");
-    let client = mesh.a.pod("client-a1").unwrap().host();
-    let web = SocketAddr::new(mesh.b.pod("web-b1").unwrap().address(), WEB_PORT);
-    let send = |target, count| mesh.send_requests(client, target, count).unwrap();
-    assert_eq!(send(web, 1).failed(), 0);
-
-    let output = mesh
-        .clusterctl(&["disconnect", "a", "b", "--force"])
-        .unwrap()
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    wait_until("pods of the other cluster to be unreachable", || {
-        send(web, 1).failed() == 1
-    });
-    let service = mesh.web_service("a").unwrap()[0];
-    wait_until("the service to have only backends of a", || {
-        send(service, 20)
-            .iter()
-            .all(|request| request.cluster() == Some("a"))
-    });
-
-    let output = mesh
-        .clusterctl(&["connect", "a", "b"])
-        .unwrap()
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(
-        send(web, 1).failed(),
-        0,
-        "after connect, packets should reach the other cluster at once"
-    );
-    assert_eq!(send(service, 100).clusters().len(), 2);
-}
-
-/// Cluster b leaves service under load, stays so while everything restarts, and returns.
-#[test]
-fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let mut mesh = connected("drain");
-    let clusterctl = |mesh: &Mesh, args: &[&str]| mesh.clusterctl(args).unwrap().output().unwrap();
-    let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
-        let service = mesh.web_service(cluster.cluster()).unwrap()[0];
-        mesh.start_load(cluster.pod(pod).unwrap().host(), service)
-            .unwrap()
-    });
-    let start = SystemTime::now();
-    for load in &loads {
-        wait_until_both_answer(load, start, MIN_REQUESTS);
-    }
-    let mut open = connection_to(&mesh, "b");
-
-    let refused = clusterctl(&mesh, &["drain", "b"]);
-    let reason = String::from_utf8_lossy(&refused.stderr);
-    assert!(
-        refused.status.code() == Some(6) && reason.contains("shop/vault"),
-        "{refused:?}"
-    );
-    let drained = clusterctl(&mesh, &["drain", "b", "--over", "4s", "--force", "--wait"]);
-    assert!(drained.status.success(), "{drained:?}");
-    let limit = SystemTime::now();
-    let only_a_answers = |load: &Load, since: SystemTime| {
-        let has_results = |seen: &Requests| seen.since(since).sent() >= 2 * MIN_REQUESTS;
-        load.wait_until("requests after the drain", TIMEOUT, has_results)
-            .unwrap();
-        let requests = load.requests().unwrap();
-        let recent = requests.since(since);
-        let of_b = recent
-            .iter()
-            .filter(|request| request.cluster() == Some("b"));
-        let late: Vec<_> = of_b
-            .filter_map(|request| request.sent_at().duration_since(since).ok())
-            .collect();
-        assert!(
-            late.is_empty(),
-            "b has answered this long after the drain: {late:?}"
-        );
-        assert_eq!(requests.since(start).failed(), 0, "{requests}");
-    };
-    for load in &loads {
-        only_a_answers(load, limit);
-    }
-    assert_eq!(request_on(&mut open), "b", "an open connection stays");
-    let why = clusterctl(&mesh, &["why", "a/shop/client-a1", "shop/vault:80"]);
-    assert!(
-        String::from_utf8_lossy(&why.stdout).contains("were drained with --force"),
-        "{why:?}"
-    );
-
-    for deployment in [&mut mesh.a, &mut mesh.b] {
-        deployment.restart_apiserver().unwrap();
-        deployment.restart_agent(0).unwrap();
-        deployment.restart_agent(1).unwrap();
-    }
-    mesh.b.lose_store().unwrap();
-    wait_until("cluster b to have its records again", || {
-        let status = mesh.status("b").unwrap();
-        status["peers"][0]["state"] == "synced" && status["drains"][0]["share"] == 0
-    });
-    for load in &loads {
-        only_a_answers(load, limit);
-    }
-
-    let undrained = clusterctl(&mesh, &["undrain", "b"]);
-    assert!(undrained.status.success(), "{undrained:?}");
-    let returned = SystemTime::now();
-    for load in &loads {
-        wait_until_both_answer(load, returned, MIN_REQUESTS);
-        assert_eq!(load.requests().unwrap().since(start).failed(), 0);
     }
 }
 
@@ -713,6 +467,258 @@ impl Credentials {
             Ok(text(output.stdout))
         } else {
             Err(text(output.stderr))
+        }
+    }
+}
+
+mod full {
+    use super::*;
+
+    /// `ptp` and `host-local` give the pods their addresses, and the network routes them.
+    #[test]
+    fn clusters_behind_another_cni_have_services_and_policies() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::CniPlugins,
+        ]) {
+            return;
+        }
+        let mut mesh = start_with(
+            "chain",
+            Flags {
+                agents: &["--chained"],
+                apiservers: &["--ipam", "chained"],
+            },
+        );
+        let router = mesh.lab.host("wan").unwrap();
+        for (cluster, nodes) in [("a", 3), ("b", 2)] {
+            for node in (1..=nodes).map(|number| mesh.lab.cluster(cluster).unwrap().node(number)) {
+                for (cidr, via) in node.pod_cidrs().iter().zip(node.underlay()) {
+                    let added = router
+                        .run(
+                            "ip",
+                            ["route", "add", &cidr.to_string(), "via", &via.to_string()],
+                        )
+                        .unwrap();
+                    assert!(added.status.success(), "{added:?}");
+                }
+            }
+        }
+        let connect = |flags: &[&str]| {
+            mesh.clusterctl(&[&["connect", "a", "b"], flags].concat())
+                .unwrap()
+                .output()
+                .unwrap()
+        };
+        let refused = connect(&[]);
+        assert!(
+            String::from_utf8_lossy(&refused.stderr).contains("use --encryption off"),
+            "{refused:?}"
+        );
+        let connected = connect(&["--encryption", "off"]);
+        assert!(
+            connected.status.success(),
+            "{connected:?}\n{}",
+            mesh.log_tails()
+        );
+
+        both_clusters_answer_for_a_global_service(&mesh);
+        a_policy_denies_one_client_and_allows_the_other(&mesh);
+        traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
+    }
+
+    #[test]
+    fn no_request_fails_while_a_cluster_rebuilds_its_store() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let mut mesh = connected("rebuild");
+        let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
+            let service = mesh.web_service(cluster.cluster()).unwrap()[0];
+            mesh.start_load(cluster.pod(pod).unwrap().host(), service)
+                .unwrap()
+        });
+        let start = SystemTime::now();
+        for load in &loads {
+            wait_until_both_answer(load, start, MIN_REQUESTS);
+        }
+        let service = mesh.web_service("b").unwrap();
+        // The other cluster has replicas that keep the data.
+        mesh.b.lose_store().unwrap();
+        for cluster in ["a", "b"] {
+            wait_until(
+                "the clusters to be synced after the loss of the store",
+                || {
+                    let status = mesh.status(cluster).unwrap();
+                    status["peers"][0]["state"] == "synced"
+                        && status["problems"].as_array().unwrap().is_empty()
+                },
+            );
+        }
+        assert_eq!(
+            mesh.web_service("b").unwrap(),
+            service,
+            "cluster IPs should survive"
+        );
+        let rebuilt = SystemTime::now();
+        for load in &loads {
+            wait_until_both_answer(load, rebuilt, 4 * MIN_REQUESTS);
+            let requests = load.requests().unwrap().since(start);
+            assert_eq!(requests.failed(), 0, "{requests}");
+        }
+    }
+
+    /// The apiserver admits its agents after 30 seconds, without the records of the other cluster.
+    #[test]
+    fn a_cluster_without_an_apiserver_still_serves_one_that_has_lost_its_store() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let mut mesh = connected("kept");
+        for node in ["a1", "a2", "a3"] {
+            mesh.a.kill_replica(node).unwrap();
+        }
+        let service = mesh.web_service("b").unwrap()[0];
+        let load = mesh
+            .start_load(mesh.b.pod("client-b2").unwrap().host(), service)
+            .unwrap();
+        let start = SystemTime::now();
+        wait_until_both_answer(&load, start, MIN_REQUESTS);
+        mesh.b.lose_store().unwrap();
+        wait_until("the agents to have read the new store", || {
+            let nodes = mesh.status("b").unwrap()["nodes"].take();
+            let has_read =
+                |node: &Value| node["reporting"] == true && node["syncedPeers"][0].is_null();
+            nodes
+                .as_array()
+                .is_some_and(|nodes| !nodes.is_empty() && nodes.iter().all(has_read))
+        });
+        // Each prefix is listed on its own.
+        wait_until_both_answer(&load, SystemTime::now(), 6 * MIN_REQUESTS);
+        wait_until_both_answer(&load, SystemTime::now(), MIN_REQUESTS);
+        let requests = load.requests().unwrap().since(start);
+        assert_eq!(requests.failed(), 0, "{requests}");
+    }
+
+    #[test]
+    fn clusters_can_be_disconnected_and_connected_again() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let mesh = connected("part");
+        let client = mesh.a.pod("client-a1").unwrap().host();
+        let web = SocketAddr::new(mesh.b.pod("web-b1").unwrap().address(), WEB_PORT);
+        let send = |target, count| mesh.send_requests(client, target, count).unwrap();
+        assert_eq!(send(web, 1).failed(), 0);
+
+        let output = mesh
+            .clusterctl(&["disconnect", "a", "b", "--force"])
+            .unwrap()
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        wait_until("pods of the other cluster to be unreachable", || {
+            send(web, 1).failed() == 1
+        });
+        let service = mesh.web_service("a").unwrap()[0];
+        wait_until("the service to have only backends of a", || {
+            send(service, 20)
+                .iter()
+                .all(|request| request.cluster() == Some("a"))
+        });
+
+        let output = mesh
+            .clusterctl(&["connect", "a", "b"])
+            .unwrap()
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(
+            send(web, 1).failed(),
+            0,
+            "after connect, packets should reach the other cluster at once"
+        );
+        assert_eq!(send(service, 100).clusters().len(), 2);
+    }
+
+    /// Cluster b leaves service under load, stays so while everything restarts, and returns.
+    #[test]
+    fn a_drained_cluster_gets_no_new_connections_and_no_request_fails() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let mut mesh = connected("drain");
+        let clusterctl =
+            |mesh: &Mesh, args: &[&str]| mesh.clusterctl(args).unwrap().output().unwrap();
+        let loads = [(&mesh.a, "client-a1"), (&mesh.b, "client-b2")].map(|(cluster, pod)| {
+            let service = mesh.web_service(cluster.cluster()).unwrap()[0];
+            mesh.start_load(cluster.pod(pod).unwrap().host(), service)
+                .unwrap()
+        });
+        let start = SystemTime::now();
+        for load in &loads {
+            wait_until_both_answer(load, start, MIN_REQUESTS);
+        }
+        let mut open = connection_to(&mesh, "b");
+
+        let refused = clusterctl(&mesh, &["drain", "b"]);
+        let reason = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            refused.status.code() == Some(6) && reason.contains("shop/vault"),
+            "{refused:?}"
+        );
+        let drained = clusterctl(&mesh, &["drain", "b", "--over", "4s", "--force", "--wait"]);
+        assert!(drained.status.success(), "{drained:?}");
+        let limit = SystemTime::now();
+        let only_a_answers = |load: &Load, since: SystemTime| {
+            let has_results = |seen: &Requests| seen.since(since).sent() >= 2 * MIN_REQUESTS;
+            load.wait_until("requests after the drain", TIMEOUT, has_results)
+                .unwrap();
+            let requests = load.requests().unwrap();
+            let recent = requests.since(since);
+            let of_b = recent
+                .iter()
+                .filter(|request| request.cluster() == Some("b"));
+            let late: Vec<_> = of_b
+                .filter_map(|request| request.sent_at().duration_since(since).ok())
+                .collect();
+            assert!(
+                late.is_empty(),
+                "b has answered this long after the drain: {late:?}"
+            );
+            assert_eq!(requests.since(start).failed(), 0, "{requests}");
+        };
+        for load in &loads {
+            only_a_answers(load, limit);
+        }
+        assert_eq!(request_on(&mut open), "b", "an open connection stays");
+        let why = clusterctl(&mesh, &["why", "a/shop/client-a1", "shop/vault:80"]);
+        assert!(
+            String::from_utf8_lossy(&why.stdout).contains("were drained with --force"),
+            "{why:?}"
+        );
+
+        for deployment in [&mut mesh.a, &mut mesh.b] {
+            deployment.restart_apiserver().unwrap();
+            deployment.restart_agent(0).unwrap();
+            deployment.restart_agent(1).unwrap();
+        }
+        mesh.b.lose_store().unwrap();
+        wait_until("cluster b to have its records again", || {
+            let status = mesh.status("b").unwrap();
+            status["peers"][0]["state"] == "synced" && status["drains"][0]["share"] == 0
+        });
+        for load in &loads {
+            only_a_answers(load, limit);
+        }
+
+        let undrained = clusterctl(&mesh, &["undrain", "b"]);
+        assert!(undrained.status.success(), "{undrained:?}");
+        let returned = SystemTime::now();
+        for load in &loads {
+            wait_until_both_answer(load, returned, MIN_REQUESTS);
+            assert_eq!(load.requests().unwrap().since(start).failed(), 0);
         }
     }
 }

@@ -8,7 +8,7 @@ use landbridge_demo::{Mesh, VpnKind, move_node_to_vpn};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, Lab, LabName, Programs, WAIT_TIMEOUT, wait_until};
 
-use crate::kernels::guest;
+use crate::kernels;
 
 /// Allows the port 9100 in both directions, and nothing else.
 const HOST_POLICY: &str = "\
@@ -32,28 +32,6 @@ fn a_node_whose_address_is_on_a_vpn_is_served_and_protected() {
     let mesh = Mesh::start_connected_with(name, Programs::beside_this().unwrap(), "on").unwrap();
 
     check_nodes_with_vpn(&mesh, VpnKind::Tun, &["a1"]);
-}
-
-/// This test runs in a virtual machine, because few build machines have the three drivers.
-#[test]
-fn wireguard_bonds_and_vlans_are_served_and_protected() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let name = LabName::unique("uplinks").unwrap();
-    let programs = Programs::beside_this().unwrap();
-    let mesh = Mesh::start_build(name, None, programs, Default::default(), |lab| {
-        move_node_to_bond(lab, "a2", None);
-        move_node_to_bond(lab, "a3", Some(7));
-    })
-    .unwrap();
-    clusterctl(
-        &mesh,
-        &["connect", "a", "b", "--encryption", "on", "--timeout", "5m"],
-    )
-    .unwrap();
-
-    check_nodes_with_vpn(&mesh, VpnKind::WireGuard, &["a1", "a2", "a3"]);
 }
 
 /// Makes `eth0` of a node in cluster a the port of a bond, and moves the node's addresses to the bond or to a VLAN on top of it.
@@ -106,16 +84,16 @@ fn check_nodes_with_vpn(mesh: &Mesh, kind: VpnKind, nodes: &[&str]) {
     until_masqueraded(mesh, &mesh.lab.host("a1").unwrap(), &router);
     wait_until("a healthy mesh", || clusterctl(mesh, &["status"]));
 
-    guest::pods_reach_pods(mesh);
-    guest::a_global_service_has_backends_in_both_clusters(mesh);
-    guest::pods_are_masqueraded(mesh);
+    kernels::guest::pods_reach_pods(mesh);
+    kernels::guest::a_global_service_has_backends_in_both_clusters(mesh);
+    kernels::guest::pods_are_masqueraded(mesh);
     for node in nodes {
-        guest::a_node_port_reaches_both_clusters(mesh, node);
+        kernels::guest::a_node_port_reaches_both_clusters(mesh, node);
     }
     for node in nodes {
         a_host_policy_applies(mesh, &mesh.lab.host(node).unwrap(), &router);
     }
-    guest::the_service_fails_over(mesh);
+    kernels::guest::the_service_fails_over(mesh);
 }
 
 fn clusterctl(mesh: &Mesh, arguments: &[&str]) -> Result<(), String> {
@@ -191,6 +169,32 @@ fn a_host_policy_applies(mesh: &Mesh, node: &Host, router: &Host) {
             .inside(|| TcpListener::bind((address, ALLOWED_PORT)))
             .unwrap()
             .unwrap();
-        guest::exchange(connect(ALLOWED_PORT, WAIT_TIMEOUT).unwrap(), &listener);
+        kernels::guest::exchange(connect(ALLOWED_PORT, WAIT_TIMEOUT).unwrap(), &listener);
+    }
+}
+
+mod guest {
+    use super::*;
+
+    /// This test runs in a virtual machine, because few build machines have the three drivers.
+    #[test]
+    fn wireguard_bonds_and_vlans_are_served_and_protected() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let name = LabName::unique("uplinks").unwrap();
+        let programs = Programs::beside_this().unwrap();
+        let mesh = Mesh::start_build(name, None, programs, Default::default(), |lab| {
+            move_node_to_bond(lab, "a2", None);
+            move_node_to_bond(lab, "a3", Some(7));
+        })
+        .unwrap();
+        clusterctl(
+            &mesh,
+            &["connect", "a", "b", "--encryption", "on", "--timeout", "5m"],
+        )
+        .unwrap();
+
+        check_nodes_with_vpn(&mesh, VpnKind::WireGuard, &["a1", "a2", "a3"]);
     }
 }

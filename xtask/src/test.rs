@@ -1,7 +1,7 @@
 //! `cargo xtask test`: installs what the selected tests need, and runs them with cargo-nextest.
 //!
 //! ```text
-//! options ─► parts ─► needs ─► setup ─► nextest ─► JUnit report ─┐
+//! selected tests ───► needs ─► setup ─► nextest ─► JUnit report ─┐
 //!                                       cargo test --doc ────────┼─► verdict ─► `N passed, N failed, N skipped`
 //!                                       skip log ────────────────┘
 //! ```
@@ -11,6 +11,7 @@
 
 mod counts;
 mod parts;
+mod selection;
 mod skip_log;
 mod verdict;
 
@@ -28,7 +29,8 @@ use crate::{
     setup::{self, Extra, Linux},
     workspace,
 };
-use parts::{Need, Selection};
+use parts::Need;
+use selection::{PartTest, Selection};
 use skip_log::SkipLog;
 use verdict::Run;
 
@@ -66,12 +68,15 @@ pub(crate) struct Args {
     /// Run only tests whose names contain one of these words, or these parts of --full
     #[arg(value_name = "FILTER")]
     filters: Vec<String>,
-    /// Use large sizes, and add the parts kernels, kubernetes, hubble, prometheus, helm, browser, large and mutations
+    /// Use large sizes, and add the tests in modules named `full`
+    ///
+    /// They form the parts kernels, kubernetes, hubble, prometheus, helm, browser, layer7, mtls,
+    /// interop, dns, encryption, edge, ejections, outages, mutations and large.
     #[arg(long)]
     full: bool,
     /// Run each test in a virtual machine with this kernel of Debian: 6.1, 6.12, 6.18 or 7.3
     ///
-    /// Without a filter, loads the programs, and sends packets between two clusters. Needs neither root nor KVM.
+    /// Without a filter, runs the tests in modules named `guest`. Needs neither root nor KVM.
     #[arg(long, value_name = "SERIES", value_parser = Linux::parse)]
     kernel: Option<Linux>,
     /// Also show the output of tests that pass
@@ -80,14 +85,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let selection = Selection {
-        filters: &args.filters,
-        is_full: args.full,
-        kernel: args.kernel,
-    };
     let is_root = rustix::process::geteuid().is_root();
-    let needs = selection.needs(is_root);
-    let limits = setup::limits(&extras_of(&needs))?;
+    let limits = setup::limits(&[Extra::Tests])?;
     for advice in &limits.advice {
         println!("test: {advice}");
     }
@@ -117,7 +116,24 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
                  `cargo xtask test --kernel 6.12 FILTER` runs them in a virtual machine"
             );
         }
-        prepare(&needs)?;
+
+        setup::install_or_warn(&[Extra::Tests]);
+        build()?;
+        let tests = list_part_tests()?;
+        for pattern in selection::unused_patterns(&tests) {
+            run.problems.push(format!(
+                "no test matches {pattern}: correct xtask/src/test/parts.rs"
+            ));
+        }
+
+        let selection = Selection {
+            tests: &tests,
+            filters: &args.filters,
+            is_full: args.full,
+            kernel: args.kernel,
+        };
+        prepare(&selection.needs(is_root), &limits.advice)?;
+
         run_nextest(args, selection, &mut run)?;
         if args.filters.is_empty() && args.kernel.is_none() {
             run_libtest(args.cargo_test(["--workspace", "--doc"]), &mut run)?;
@@ -139,13 +155,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// What setup installs for all tests of the gate, or for those of `--full`.
 pub(crate) fn extras(is_full: bool) -> Vec<Extra> {
-    extras_of(
-        &Selection {
-            is_full,
-            ..Selection::default()
-        }
-        .needs(true),
-    )
+    extras_of(&selection::all_needs(is_full))
 }
 
 fn extras_of(needs: &[Need]) -> Vec<Extra> {
@@ -161,14 +171,50 @@ fn extras_of(needs: &[Need]) -> Vec<Extra> {
         .collect()
 }
 
-fn prepare(needs: &[Need]) -> anyhow::Result<()> {
-    setup::install_or_warn(&extras_of(needs));
+fn build() -> anyhow::Result<()> {
     // nextest would build the programs, too. But the image and the package need them before. `--tests`
     // alone builds only the programs of crates that have integration tests.
     let mut build = cargo::cargo();
     build.args(["build", "--workspace", "--bins", "--tests"]);
     let status = build.status().context("cannot run cargo")?;
     anyhow::ensure!(status.success(), "`{}` failed", process::describe(&build));
+    Ok(())
+}
+
+/// Returns a nextest command that covers all tests of the workspace.
+fn nextest_command(subcommand: &str) -> anyhow::Result<Command> {
+    let program = setup::nextest(&Cache::open()?)
+        .context("there is no cargo-nextest: run `cargo xtask setup`")?;
+
+    let mut command = cargo::with_cargo_environment(&program);
+    command
+        .args(["nextest", subcommand])
+        .args(["--workspace", "--tests", "--cargo-quiet"]);
+    Ok(command)
+}
+
+fn list_part_tests() -> anyhow::Result<Vec<PartTest>> {
+    let mut list = nextest_command("list")?;
+    list.arg("--message-format=json").stderr(Stdio::inherit());
+    let output = list.output().context("cannot start cargo-nextest")?;
+    anyhow::ensure!(
+        output.status.success(),
+        "`{}` failed",
+        process::describe(&list)
+    );
+
+    selection::parse_listing(&output.stdout).context("cannot parse the test list of cargo-nextest")
+}
+
+/// Installs and builds what the selected tests need.
+fn prepare(needs: &[Need], printed_advice: &[String]) -> anyhow::Result<()> {
+    let extras = extras_of(needs);
+    for advice in setup::limits(&extras)?.advice {
+        if !printed_advice.contains(&advice) {
+            println!("test: {advice}");
+        }
+    }
+    setup::install_or_warn(&extras);
 
     if needs.contains(&Need::Image) {
         images::write_debug()?;
@@ -182,24 +228,14 @@ fn prepare(needs: &[Need]) -> anyhow::Result<()> {
 }
 
 fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::Result<()> {
-    let program = setup::nextest(&Cache::open()?)
-        .context("there is no cargo-nextest: run `cargo xtask setup`")?;
     let profile = match (args.kernel, args.full) {
         (Some(_), _) => "guest",
         (None, true) => "full",
         (None, false) => "default",
     };
 
-    let mut nextest = cargo::with_cargo_environment(&program);
-    nextest.args([
-        "nextest",
-        "run",
-        "--workspace",
-        "--tests",
-        "--cargo-quiet",
-        "--profile",
-        profile,
-    ]);
+    let mut nextest = nextest_command("run")?;
+    nextest.args(["--profile", profile]);
     // `#[ignore]` must not skip a test unnoticed. The verdict reports a run without tests.
     nextest.args([
         "--run-ignored=all",
@@ -247,14 +283,6 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
     if !status.success() && counts.failed == 0 {
         run.problems
             .push(format!("cargo-nextest failed ({status})"));
-    }
-    if status.success() {
-        let unknown = selection
-            .listed_tests()
-            .filter(|test| !report.contains(&format!("<testcase name=\"{test}\"")));
-        run.problems.extend(
-            unknown.map(|test| format!("there is no test {test}: correct xtask/src/test/parts.rs")),
-        );
     }
 
     match skip_log.read()? {

@@ -81,51 +81,6 @@ fn follow(agent: &Agent, name: &str, args: &[&str]) -> Process {
     agent.node.spawn(name, command).unwrap()
 }
 
-#[test]
-fn the_command_line_of_hubble_shows_flows() {
-    if !met(&REQUIREMENTS) {
-        return;
-    }
-    let world = World::start("hubble");
-    let agent = world.start_agent_with("a1", &["--hubble-buffer", "1"]);
-    world.add_pod(&agent, "a1p1");
-    let neighbour = world.add_pod(&agent, "a1p2");
-    until_reached(&world, "a1p1", neighbour);
-    wait_until("flows", || {
-        (flows(&agent, &["--last", "3"]).len() == 3).then_some(())
-    });
-
-    let status = output(&agent, &["status"]);
-    assert!(
-        status.contains("Healthcheck (via unix://") && status.contains(": Ok"),
-        "{status}"
-    );
-    assert!(!status.contains("Connected Nodes"), "{status}");
-    let lines = output(&agent, &["observe", "--last", "100"]);
-    assert!(
-        lines.contains("shop/a1p1") && lines.contains("to-endpoint FORWARDED"),
-        "{lines}"
-    );
-    assert!(GAPS.iter().all(|gap| !lines.contains(gap)), "{lines}");
-    let namespaces = output(&agent, &["list", "namespaces"]);
-    assert!(namespaces.contains("shop"), "{namespaces}");
-
-    let mut watch = agent.node.command(hubble("hubble").unwrap()).unwrap();
-    watch
-        .arg("--server")
-        .arg(server(&agent))
-        .args(["watch", "peers"]);
-    let peers = agent.node.spawn("peers", watch).unwrap();
-    wait_until("this node as a peer", || {
-        peers.log().contains("PEER_ADDED") && peers.log().contains("a/a1")
-    });
-
-    the_flags_select_flows(&agent);
-    a_service_call_names_service_and_backend(&world, &agent, neighbour);
-    a_drop_by_policy_has_its_reason(&world, &agent, neighbour);
-    overwritten_flows_are_reported(&world, &agent, neighbour);
-}
-
 fn the_flags_select_flows(agent: &Agent) {
     let all = flows(agent, &["--all"]);
     let is_from = |flow: &&Value| flow["source"]["pod_name"] == "a1p1";
@@ -281,4 +236,53 @@ fn overwritten_flows_are_reported(world: &World, agent: &Agent, neighbour: Ipv4A
             Err(text)
         }
     });
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn the_command_line_of_hubble_shows_flows() {
+        if !met(&REQUIREMENTS) {
+            return;
+        }
+        let world = World::start("hubble");
+        let agent = world.start_agent_with("a1", &["--hubble-buffer", "1"]);
+        world.add_pod(&agent, "a1p1");
+        let neighbour = world.add_pod(&agent, "a1p2");
+        until_reached(&world, "a1p1", neighbour);
+        wait_until("flows", || {
+            (flows(&agent, &["--last", "3"]).len() == 3).then_some(())
+        });
+
+        let status = output(&agent, &["status"]);
+        assert!(
+            status.contains("Healthcheck (via unix://") && status.contains(": Ok"),
+            "{status}"
+        );
+        assert!(!status.contains("Connected Nodes"), "{status}");
+        let lines = output(&agent, &["observe", "--last", "100"]);
+        assert!(
+            lines.contains("shop/a1p1") && lines.contains("to-endpoint FORWARDED"),
+            "{lines}"
+        );
+        assert!(GAPS.iter().all(|gap| !lines.contains(gap)), "{lines}");
+        let namespaces = output(&agent, &["list", "namespaces"]);
+        assert!(namespaces.contains("shop"), "{namespaces}");
+
+        let mut watch = agent.node.command(hubble("hubble").unwrap()).unwrap();
+        watch
+            .arg("--server")
+            .arg(server(&agent))
+            .args(["watch", "peers"]);
+        let peers = agent.node.spawn("peers", watch).unwrap();
+        wait_until("this node as a peer", || {
+            peers.log().contains("PEER_ADDED") && peers.log().contains("a/a1")
+        });
+
+        the_flags_select_flows(&agent);
+        a_service_call_names_service_and_backend(&world, &agent, neighbour);
+        a_drop_by_policy_has_its_reason(&world, &agent, neighbour);
+        overwritten_flows_are_reported(&world, &agent, neighbour);
+    }
 }

@@ -188,34 +188,6 @@ fn a_cluster_is_drained_unless_a_service_would_lose_its_last_backends() {
 }
 
 #[test]
-fn a_cluster_that_is_down_can_be_drained_by_the_others() {
-    let mut clusters = connected();
-    clusters.stop_last();
-    let run = |args: &[&str]| text(&clusters.clusterctl(args));
-    let (code, error) = run(&["drain", "b"]);
-    assert!(
-        code == Some(1) && error.contains("clusterctl drain b --from a"),
-        "{error}"
-    );
-    let (code, drained) = run(&["drain", "b", "--from", "a"]);
-    assert!(
-        code == Some(0) && drained.contains("drained from cluster a, but not confirmed"),
-        "{drained}"
-    );
-    let drains = &status(&clusters, "a")["drains"];
-    assert!(
-        drains[0]["cluster"] == "b" && drains[0]["onlyHere"] == true,
-        "{drains}"
-    );
-    let (code, undrained) = run(&["undrain", "b"]);
-    assert!(
-        code == Some(5) && undrained.contains("cluster b is in service again"),
-        "{undrained}"
-    );
-    assert_eq!(status(&clusters, "a")["drains"], serde_json::json!([]));
-}
-
-#[test]
 fn weights_hold_for_the_clients_of_all_clusters() {
     let clusters = connected();
     let run = |args: &[&str]| text(&clusters.clusterctl(args));
@@ -291,5 +263,37 @@ fn weights_hold_for_the_clients_of_all_clusters() {
             code == Some(1) && error.contains(expected),
             "{args:?}: {error}"
         );
+    }
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn a_cluster_that_is_down_can_be_drained_by_the_others() {
+        let mut clusters = connected();
+        clusters.stop_last();
+        let run = |args: &[&str]| text(&clusters.clusterctl(args));
+        let (code, error) = run(&["drain", "b"]);
+        assert!(
+            code == Some(1) && error.contains("clusterctl drain b --from a"),
+            "{error}"
+        );
+        let (code, drained) = run(&["drain", "b", "--from", "a"]);
+        assert!(
+            code == Some(0) && drained.contains("drained from cluster a, but not confirmed"),
+            "{drained}"
+        );
+        let drains = &status(&clusters, "a")["drains"];
+        assert!(
+            drains[0]["cluster"] == "b" && drains[0]["onlyHere"] == true,
+            "{drains}"
+        );
+        let (code, undrained) = run(&["undrain", "b"]);
+        assert!(
+            code == Some(5) && undrained.contains("cluster b is in service again"),
+            "{undrained}"
+        );
+        assert_eq!(status(&clusters, "a")["drains"], serde_json::json!([]));
     }
 }

@@ -58,100 +58,6 @@ fn errors_name_the_flag_to_set() {
     assert!(error_line(unknown).contains("--kubeconfig: cannot use /missing"));
 }
 
-#[test]
-fn helm_renders_the_same_objects() {
-    if !met(&[Requirement::Helm]) {
-        return;
-    }
-    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
-    let others = r#"{"apiserver": {"nodeSelector": {"pool": "system"}, "tolerations": [{"key": "system"}]}}"#;
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let path = file.path().to_str().unwrap();
-    let ipv6 = COMPLETE.replace("192.0.2.1", "fd30::1");
-    let ipv6 = ipv6.replace(
-        "IPv4PodCIDRList={10.1.0.0/16}",
-        "IPv6PodCIDRList={fd10:1::/56}",
-    );
-    for (in_file, complete, more) in [
-        ("{}", COMPLETE, "image.pullPolicy=Never"),
-        ("{}", &ipv6, "image.pullPolicy=Never"),
-        (
-            "{}",
-            COMPLETE,
-            "devices=eth0,routingMode=native,policyAuditMode=true",
-        ),
-        (
-            r#"{"prometheus": {"serviceMonitor": {"labels": {"release": "x"}}}}"#,
-            COMPLETE,
-            "prometheus.serviceMonitor.enabled=true,prometheus.prometheusRule.enabled=true,dashboards.enabled=true",
-        ),
-        (
-            r#"{"k8sServicePort": "443", "kubeProxyReplacement": "true", "operator": {"replicas": 1}, "nodeinit": {"enabled": true},
-                "bpf": {"masquerade": true, "lbMapMax": 2097152, "mapSizes": {"backends": 4194304}}, "nodeSelector": {"pool": "a"},
-                "agent": {"resources": {"limits": {"memory": "1Gi"}}}, "extraEnv": [{"name": "A", "value": "b"}], "labels": "!team"}"#,
-            COMPLETE,
-            &format!(
-                "hubble.relay.enabled=true,hubble.ui.enabled=true,image.digest=sha256:{}",
-                "0".repeat(64)
-            ),
-        ),
-        (
-            r#"{"enabled": true, "resources": null, "tolerations": null, "extraEnv": null, "bpf": {"natMax": null}, "devices": ["eth+", "ens+"],
-                "k8sServicePort": "", "podLabels": {"team": "a"}, "podAnnotations": {"a": "b"}, "affinity": {"nodeAffinity": {"a": 1}},
-                "clustermesh": {"apiserver": {"service": {"type": "NodePort", "nodePort": 32379}}}}"#,
-            COMPLETE,
-            &format!(
-                "image.useDigest=false,image.digest=sha256:{}",
-                "0".repeat(64)
-            ),
-        ),
-        (
-            others,
-            COMPLETE,
-            "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x",
-        ),
-    ] {
-        std::fs::write(path, in_file).unwrap();
-        let values = format!("{complete},{more}");
-        let run = |args: &[&str]| {
-            let mut command = Command::new(helm().unwrap());
-            let output = command
-                .args(args)
-                .args([chart, "--values", path, "--set", &values])
-                .output()
-                .unwrap();
-            assert!(output.status.success(), "{output:?}");
-            String::from_utf8(output.stdout).unwrap()
-        };
-        run(&["lint", "--strict"]);
-        let mut by_helm = objects(&run(&[
-            "template",
-            "landbridge",
-            "--namespace",
-            "landbridge-system",
-        ]));
-        let mut printed = objects(&succeed(&[
-            "install", "--print", "--values", path, "--set", &values,
-        ]));
-        // Helm creates these on its own.
-        let is_own = |name: &str| {
-            ["Namespace", "CustomResource", "ConfigMap landbridge-values"]
-                .iter()
-                .any(|kind| name.starts_with(kind))
-        };
-        let kept = by_helm.extract_if(.., |name, _| name.starts_with("CustomResource"));
-        assert_eq!(
-            kept.filter(
-                |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
-            )
-            .count(),
-            5
-        );
-        printed.retain(|name, _| !is_own(name));
-        assert_eq!(by_helm, printed);
-    }
-}
-
 /// Parses manifests. Returns each object by its kind and name.
 fn objects(manifests: &str) -> BTreeMap<String, Value> {
     let documents = manifests
@@ -166,4 +72,102 @@ fn objects(manifests: &str) -> BTreeMap<String, Value> {
             )
         })
         .collect()
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn helm_renders_the_same_objects() {
+        if !met(&[Requirement::Helm]) {
+            return;
+        }
+        let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
+        let others = r#"{"apiserver": {"nodeSelector": {"pool": "system"}, "tolerations": [{"key": "system"}]}}"#;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_str().unwrap();
+        let ipv6 = COMPLETE.replace("192.0.2.1", "fd30::1");
+        let ipv6 = ipv6.replace(
+            "IPv4PodCIDRList={10.1.0.0/16}",
+            "IPv6PodCIDRList={fd10:1::/56}",
+        );
+        for (in_file, complete, more) in [
+            ("{}", COMPLETE, "image.pullPolicy=Never"),
+            ("{}", &ipv6, "image.pullPolicy=Never"),
+            (
+                "{}",
+                COMPLETE,
+                "devices=eth0,routingMode=native,policyAuditMode=true",
+            ),
+            (
+                r#"{"prometheus": {"serviceMonitor": {"labels": {"release": "x"}}}}"#,
+                COMPLETE,
+                "prometheus.serviceMonitor.enabled=true,prometheus.prometheusRule.enabled=true,dashboards.enabled=true",
+            ),
+            (
+                r#"{"k8sServicePort": "443", "kubeProxyReplacement": "true", "operator": {"replicas": 1}, "nodeinit": {"enabled": true},
+                "bpf": {"masquerade": true, "lbMapMax": 2097152, "mapSizes": {"backends": 4194304}}, "nodeSelector": {"pool": "a"},
+                "agent": {"resources": {"limits": {"memory": "1Gi"}}}, "extraEnv": [{"name": "A", "value": "b"}], "labels": "!team"}"#,
+                COMPLETE,
+                &format!(
+                    "hubble.relay.enabled=true,hubble.ui.enabled=true,image.digest=sha256:{}",
+                    "0".repeat(64)
+                ),
+            ),
+            (
+                r#"{"enabled": true, "resources": null, "tolerations": null, "extraEnv": null, "bpf": {"natMax": null}, "devices": ["eth+", "ens+"],
+                "k8sServicePort": "", "podLabels": {"team": "a"}, "podAnnotations": {"a": "b"}, "affinity": {"nodeAffinity": {"a": 1}},
+                "clustermesh": {"apiserver": {"service": {"type": "NodePort", "nodePort": 32379}}}}"#,
+                COMPLETE,
+                &format!(
+                    "image.useDigest=false,image.digest=sha256:{}",
+                    "0".repeat(64)
+                ),
+            ),
+            (
+                others,
+                COMPLETE,
+                "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x",
+            ),
+        ] {
+            std::fs::write(path, in_file).unwrap();
+            let values = format!("{complete},{more}");
+            let run = |args: &[&str]| {
+                let mut command = Command::new(helm().unwrap());
+                let output = command
+                    .args(args)
+                    .args([chart, "--values", path, "--set", &values])
+                    .output()
+                    .unwrap();
+                assert!(output.status.success(), "{output:?}");
+                String::from_utf8(output.stdout).unwrap()
+            };
+            run(&["lint", "--strict"]);
+            let mut by_helm = objects(&run(&[
+                "template",
+                "landbridge",
+                "--namespace",
+                "landbridge-system",
+            ]));
+            let mut printed = objects(&succeed(&[
+                "install", "--print", "--values", path, "--set", &values,
+            ]));
+            // Helm creates these on its own.
+            let is_own = |name: &str| {
+                ["Namespace", "CustomResource", "ConfigMap landbridge-values"]
+                    .iter()
+                    .any(|kind| name.starts_with(kind))
+            };
+            let kept = by_helm.extract_if(.., |name, _| name.starts_with("CustomResource"));
+            assert_eq!(
+                kept.filter(
+                    |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+                )
+                .count(),
+                5
+            );
+            printed.retain(|name, _| !is_own(name));
+            assert_eq!(by_helm, printed);
+        }
+    }
 }

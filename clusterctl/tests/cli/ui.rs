@@ -59,64 +59,68 @@ fn run(mut command: Command) {
     assert!(output.status.success(), "{command:?}: {text}");
 }
 
-#[test]
-fn the_page_works_with_made_up_data() {
-    if met(&[Requirement::Browser]) {
-        let page = page("made-up");
-        run(node(&page, "node", &["node_modules/typescript/bin/tsc"]));
-        run(node(&page, "node", &["test/run.mjs", "pure", "page"]));
-    }
-}
+mod full {
+    use super::*;
 
-#[test]
-fn the_map_shows_the_demo_in_a_browser() {
-    if !met(&[
-        Requirement::Namespaces,
-        Requirement::Ebpf,
-        Requirement::Browser,
-    ]) {
-        return;
+    #[test]
+    fn the_page_works_with_made_up_data() {
+        if met(&[Requirement::Browser]) {
+            let page = page("made-up");
+            run(node(&page, "node", &["node_modules/typescript/bin/tsc"]));
+            run(node(&page, "node", &["test/run.mjs", "pure", "page"]));
+        }
     }
-    let user = Playground::new();
-    user.up();
-    let (code, text) = user.run(&["connect", "a", "b"]);
-    assert_eq!(code, 0, "{text}");
-    let map = Map::open(user.command(&[])).unwrap();
 
-    let address = map
-        .link()
-        .strip_prefix("http://")
-        .unwrap()
-        .split('/')
-        .next()
-        .unwrap();
-    let request = |path: &str| {
-        let mut stream = TcpStream::connect(address).unwrap();
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n"
-        )
-        .unwrap();
-        let mut response = Vec::new();
-        stream.read_to_end(&mut response).unwrap();
-        String::from_utf8_lossy(&response).into_owned()
-    };
-    assert!(request("/").contains("content-security-policy: default-src 'none'"));
-    for data in ["/events", "/flows", "/why?from=a/shop/web-1&to=shop/cart"] {
-        assert!(
-            request(data).starts_with("HTTP/1.1 401"),
-            "{data} needs the token"
+    #[test]
+    fn the_map_shows_the_demo_in_a_browser() {
+        if !met(&[
+            Requirement::Namespaces,
+            Requirement::Ebpf,
+            Requirement::Browser,
+        ]) {
+            return;
+        }
+        let user = Playground::new();
+        user.up();
+        let (code, text) = user.run(&["connect", "a", "b"]);
+        assert_eq!(code, 0, "{text}");
+        let map = Map::open(user.command(&[])).unwrap();
+
+        let address = map
+            .link()
+            .strip_prefix("http://")
+            .unwrap()
+            .split('/')
+            .next()
+            .unwrap();
+        let request = |path: &str| {
+            let mut stream = TcpStream::connect(address).unwrap();
+            write!(
+                stream,
+                "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n"
+            )
+            .unwrap();
+            let mut response = Vec::new();
+            stream.read_to_end(&mut response).unwrap();
+            String::from_utf8_lossy(&response).into_owned()
+        };
+        assert!(request("/").contains("content-security-policy: default-src 'none'"));
+        for data in ["/events", "/flows", "/why?from=a/shop/web-1&to=shop/cart"] {
+            assert!(
+                request(data).starts_with("HTTP/1.1 401"),
+                "{data} needs the token"
+            );
+        }
+
+        let mut test = node(&page("demo"), "node", &["test/run.mjs", "demo"]);
+        // The test cuts links of this user's lab.
+        test.envs(
+            user.command(&[])
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
         );
+        test.env("CLUSTERCTL", CLUSTERCTL)
+            .env("LANDBRIDGE_MAP", map.link());
+        run(test);
     }
-
-    let mut test = node(&page("demo"), "node", &["test/run.mjs", "demo"]);
-    // The test cuts links of this user's lab.
-    test.envs(
-        user.command(&[])
-            .get_envs()
-            .filter_map(|(name, value)| Some((name, value?))),
-    );
-    test.env("CLUSTERCTL", CLUSTERCTL)
-        .env("LANDBRIDGE_MAP", map.link());
-    run(test);
 }

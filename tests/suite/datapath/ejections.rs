@@ -211,82 +211,86 @@ fn udp_flows_leave_an_ejected_backend(stem: &str, routing: Routing) {
     }
 }
 
-#[test]
-fn udp_flows_leave_an_ejected_backend_with_tunnels() {
-    udp_flows_leave_an_ejected_backend("udptunnel", Routing::Overlay);
-}
+mod full {
+    use super::*;
 
-#[test]
-fn udp_flows_leave_an_ejected_backend_with_direct_routing() {
-    udp_flows_leave_an_ejected_backend("udpdirect", Routing::Direct);
-}
-
-#[test]
-fn external_clients_are_counted_and_ejected_by_their_address() {
-    /// A client that gives up sooner says nothing about its backend.
-    const PATIENCE: Duration = Duration::from_millis(600);
-
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
+    #[test]
+    fn udp_flows_leave_an_ejected_backend_with_tunnels() {
+        udp_flows_leave_an_ejected_backend("udptunnel", Routing::Overlay);
     }
-    let mut setup = ServiceWithStandby::new("external", Routing::Overlay);
-    let tunnel_source = setup.mesh.a.host.node_addresses().unwrap().underlay()[0];
-    let senders = [tunnel_source.into()].into();
-    setup.mesh.b.datapath.set_dsr_senders(&senders).unwrap();
 
-    for has_dsr in [false, true] {
-        let case = format!("direct server return: {has_dsr}");
-        let (wan, to) = setup.way(Client::External);
-        let connect = || {
-            let stream = wan.inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT));
-            stream.unwrap()
-        };
-        let ask = || {
-            let mut name = String::new();
-            connect().unwrap().read_to_string(&mut name).unwrap();
-            name
-        };
-        let standby = setup.server("a2");
+    #[test]
+    fn udp_flows_leave_an_ejected_backend_with_direct_routing() {
+        udp_flows_leave_an_ejected_backend("udpdirect", Routing::Direct);
+    }
 
-        let healthy = setup.server("b1");
-        setup.serve(TCP, healthy, standby, has_dsr);
-        assert_eq!(ask(), "b1", "{case}");
-        setup.wait_for(healthy, ConnectResult::Responded, &case);
+    #[test]
+    fn external_clients_are_counted_and_ejected_by_their_address() {
+        /// A client that gives up sooner says nothing about its backend.
+        const PATIENCE: Duration = Duration::from_millis(600);
 
-        let crashed = SocketAddr::new(healthy.ip(), 9);
-        setup.serve(TCP, crashed, standby, has_dsr);
-        assert!(connect().is_err(), "{case}");
-        setup.wait_for(crashed, ConnectResult::Failed, &case);
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let mut setup = ServiceWithStandby::new("external", Routing::Overlay);
+        let tunnel_source = setup.mesh.a.host.node_addresses().unwrap().underlay()[0];
+        let senders = [tunnel_source.into()].into();
+        setup.mesh.b.datapath.set_dsr_senders(&senders).unwrap();
 
-        // The kernel accepts connections for a listener that never reads them.
-        let (host, address) = setup.pod("b1");
-        let listener = host.inside(|| TcpListener::bind((address, 0)));
-        let listener = listener.unwrap().unwrap();
-        let hanging = listener.local_addr().unwrap();
-        setup.serve(TCP, hanging, standby, has_dsr);
-        let mut stream = connect().unwrap();
-        let client = stream.local_addr().unwrap().ip();
-        stream.write_all(b"who?").unwrap();
-        thread::sleep(PATIENCE);
-        drop(stream);
-        let key = setup.wait_for(hanging, ConnectResult::Stalled, &case);
-        assert_eq!(
-            (key.client, key.service),
-            (client.into(), SERVICE),
-            "{case}"
-        );
+        for has_dsr in [false, true] {
+            let case = format!("direct server return: {has_dsr}");
+            let (wan, to) = setup.way(Client::External);
+            let connect = || {
+                let stream = wan.inside(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT));
+                stream.unwrap()
+            };
+            let ask = || {
+                let mut name = String::new();
+                connect().unwrap().read_to_string(&mut name).unwrap();
+                name
+            };
+            let standby = setup.server("a2");
 
-        setup.serve(TCP, healthy, standby, has_dsr);
-        let other = Address::from_ipv4([203, 0, 113, 1]);
-        for (ejected_for, server) in [
-            (other, "b1"),
-            (key.client, "a2"),
-            (BackendKey::OUTSIDE, "a2"),
-        ] {
-            let port = healthy.port().to_be_bytes();
-            let ejected = BackendKey::new(ejected_for, SERVICE, healthy.ip().into(), port);
-            setup.set_allowances(&[(ejected, 0)].into());
-            assert_eq!(ask(), server, "{case}, ejected for {ejected_for:?}");
+            let healthy = setup.server("b1");
+            setup.serve(TCP, healthy, standby, has_dsr);
+            assert_eq!(ask(), "b1", "{case}");
+            setup.wait_for(healthy, ConnectResult::Responded, &case);
+
+            let crashed = SocketAddr::new(healthy.ip(), 9);
+            setup.serve(TCP, crashed, standby, has_dsr);
+            assert!(connect().is_err(), "{case}");
+            setup.wait_for(crashed, ConnectResult::Failed, &case);
+
+            // The kernel accepts connections for a listener that never reads them.
+            let (host, address) = setup.pod("b1");
+            let listener = host.inside(|| TcpListener::bind((address, 0)));
+            let listener = listener.unwrap().unwrap();
+            let hanging = listener.local_addr().unwrap();
+            setup.serve(TCP, hanging, standby, has_dsr);
+            let mut stream = connect().unwrap();
+            let client = stream.local_addr().unwrap().ip();
+            stream.write_all(b"who?").unwrap();
+            thread::sleep(PATIENCE);
+            drop(stream);
+            let key = setup.wait_for(hanging, ConnectResult::Stalled, &case);
+            assert_eq!(
+                (key.client, key.service),
+                (client.into(), SERVICE),
+                "{case}"
+            );
+
+            setup.serve(TCP, healthy, standby, has_dsr);
+            let other = Address::from_ipv4([203, 0, 113, 1]);
+            for (ejected_for, server) in [
+                (other, "b1"),
+                (key.client, "a2"),
+                (BackendKey::OUTSIDE, "a2"),
+            ] {
+                let port = healthy.port().to_be_bytes();
+                let ejected = BackendKey::new(ejected_for, SERVICE, healthy.ip().into(), port);
+                setup.set_allowances(&[(ejected, 0)].into());
+                assert_eq!(ask(), server, "{case}, ejected for {ejected_for:?}");
+            }
         }
     }
 }

@@ -65,35 +65,39 @@ fn sockets_reach_the_current_backend_and_see_the_service(build: Build) -> Result
     Ok(())
 }
 
-#[test]
-fn the_tests_find_every_injected_bug() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let (packets, sockets, flow_cache): (Check, Check, Check) = (
-        packets_match_the_model,
-        sockets_reach_the_current_backend_and_see_the_service,
-        cached_flows_follow_the_policy,
-    );
-    let services: Check = packets_reach_the_current_backend;
-    for check in [packets, sockets, services, flow_cache] {
-        assert_eq!(check(Build::Trial(None)), Ok(()), "without a bug");
-    }
-    for bug in InjectedFault::BUGS {
-        let checks = match bug {
-            InjectedFault::WrongReverseEntry | InjectedFault::StaleBackend => {
-                vec![sockets, services]
+mod full {
+    use super::*;
+
+    #[test]
+    fn the_tests_find_every_injected_bug() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let (packets, sockets, flow_cache): (Check, Check, Check) = (
+            packets_match_the_model,
+            sockets_reach_the_current_backend_and_see_the_service,
+            cached_flows_follow_the_policy,
+        );
+        let services: Check = packets_reach_the_current_backend;
+        for check in [packets, sockets, services, flow_cache] {
+            assert_eq!(check(Build::Trial(None)), Ok(()), "without a bug");
+        }
+        for bug in InjectedFault::BUGS {
+            let checks = match bug {
+                InjectedFault::WrongReverseEntry | InjectedFault::StaleBackend => {
+                    vec![sockets, services]
+                }
+                InjectedFault::StaleFlowCache => vec![flow_cache],
+                _ => vec![packets],
+            };
+            for check in checks {
+                let difference =
+                    check(Build::Trial(Some(bug))).expect_err("no test found the injected bug");
+                println!(
+                    "{bug:?} was found: {}",
+                    difference.lines().next().unwrap_or_default()
+                );
             }
-            InjectedFault::StaleFlowCache => vec![flow_cache],
-            _ => vec![packets],
-        };
-        for check in checks {
-            let difference =
-                check(Build::Trial(Some(bug))).expect_err("no test found the injected bug");
-            println!(
-                "{bug:?} was found: {}",
-                difference.lines().next().unwrap_or_default()
-            );
         }
     }
 }

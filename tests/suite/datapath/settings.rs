@@ -152,10 +152,15 @@ fn every_program_stays_within_the_instruction_budget() {
     assert_programs_load(by_size(&ALL[..5], &ALL), 12_000);
 }
 
-/// For virtual machines, where each load takes seconds. The first two settings have nearly all code between them.
-///
-/// Older verifiers count more than twice as many instructions as the newest one.
-#[test]
-fn the_verifier_accepts_all_programs() {
-    assert_programs_load(by_size(&ALL[..2], &ALL), 25_000);
+mod guest {
+    use super::*;
+
+    /// For virtual machines, where each load takes seconds. The first two settings have nearly all
+    /// code between them.
+    ///
+    /// Older verifiers count more than twice as many instructions as the newest one.
+    #[test]
+    fn the_verifier_accepts_all_programs() {
+        assert_programs_load(by_size(&ALL[..2], &ALL), 25_000);
+    }
 }

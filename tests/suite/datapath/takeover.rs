@@ -168,72 +168,76 @@ fn links(pins: &std::path::Path) -> std::collections::BTreeSet<std::path::PathBu
     found
 }
 
-#[test]
-fn a_new_process_completes_an_interrupted_start() {
-    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
-        return;
-    }
-    let Mesh { lab: _lab, a, b } = Mesh::start("halfway", 1);
-    let (host, pod, own) = (a.host.clone(), a.pods[0].clone(), a.options.clone());
-    drop(a);
-    let all = links(&own.pins);
-    assert_eq!(all.len(), 16);
-    let near = udp(&pod.host, pod.address);
-    let far = udp(&b.pods[0].host, b.pods[0].address);
-    let go_on = || {
-        let mut datapath = host.inside(|| Datapath::open(&own)).unwrap().unwrap();
-        host.inside(|| datapath.attach_endpoint(&pod.interface))
-            .unwrap()
-            .unwrap();
-        assert_eq!(
-            host.inside(|| datapath.attached_endpoints())
-                .unwrap()
-                .unwrap(),
-            [pod.interface.as_str()]
-        );
-    };
-    // Each link is missing once, then all of them, with and without their folders.
-    for missing in &all {
-        std::fs::remove_file(own.pins.join(missing)).unwrap();
-        go_on();
-        assert_eq!(links(&own.pins), all, "{missing:?}");
-        assert!(arrives(&near, &far) && arrives(&far, &near), "{missing:?}");
-    }
-    for missing in &all {
-        std::fs::remove_file(own.pins.join(missing)).unwrap();
-    }
-    go_on();
-    assert_eq!(links(&own.pins), all);
-    for place in ["overlay", "cgroup", "endpoints"] {
-        std::fs::remove_dir_all(version_folder(&own.pins).join(place)).unwrap();
-    }
-    go_on();
-    assert_eq!(links(&own.pins), all);
-    assert!(arrives(&near, &far) && arrives(&far, &near));
+mod full {
+    use super::*;
 
-    // The tunnel interface is a new one, and the cgroup is another.
-    super::fixture::ip(&host, "link del lb_vxlan\n");
-    super::fixture::make_overlay(&host);
-    let index = super::fixture::interface_index(&host, "lb_vxlan");
-    let cgroup = own.cgroup.join("other");
-    std::fs::create_dir(&cgroup).unwrap();
-    let moved = landbridge_bpf_loader::DatapathOptions {
-        cgroup: cgroup.clone(),
-        ..own.clone()
-    };
-    drop(host.inside(|| Datapath::open(&moved)).unwrap().unwrap());
-    let after = links(&own.pins);
-    assert_eq!(after.len(), 16, "the old links are removed: {after:?}");
-    let of_overlay =
-        version_folder("".as_ref()).join(format!("overlay/lb_vxlan@{index}/from_overlay"));
-    assert!(after.contains(&of_overlay), "{after:?}");
-    std::fs::remove_dir(&cgroup).unwrap();
-    go_on();
-    assert_eq!(
-        links(&own.pins)
-            .iter()
-            .filter(|link| all.contains(*link))
-            .count(),
-        14
-    );
+    #[test]
+    fn a_new_process_completes_an_interrupted_start() {
+        if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+            return;
+        }
+        let Mesh { lab: _lab, a, b } = Mesh::start("halfway", 1);
+        let (host, pod, own) = (a.host.clone(), a.pods[0].clone(), a.options.clone());
+        drop(a);
+        let all = links(&own.pins);
+        assert_eq!(all.len(), 16);
+        let near = udp(&pod.host, pod.address);
+        let far = udp(&b.pods[0].host, b.pods[0].address);
+        let go_on = || {
+            let mut datapath = host.inside(|| Datapath::open(&own)).unwrap().unwrap();
+            host.inside(|| datapath.attach_endpoint(&pod.interface))
+                .unwrap()
+                .unwrap();
+            assert_eq!(
+                host.inside(|| datapath.attached_endpoints())
+                    .unwrap()
+                    .unwrap(),
+                [pod.interface.as_str()]
+            );
+        };
+        // Each link is missing once, then all of them, with and without their folders.
+        for missing in &all {
+            std::fs::remove_file(own.pins.join(missing)).unwrap();
+            go_on();
+            assert_eq!(links(&own.pins), all, "{missing:?}");
+            assert!(arrives(&near, &far) && arrives(&far, &near), "{missing:?}");
+        }
+        for missing in &all {
+            std::fs::remove_file(own.pins.join(missing)).unwrap();
+        }
+        go_on();
+        assert_eq!(links(&own.pins), all);
+        for place in ["overlay", "cgroup", "endpoints"] {
+            std::fs::remove_dir_all(version_folder(&own.pins).join(place)).unwrap();
+        }
+        go_on();
+        assert_eq!(links(&own.pins), all);
+        assert!(arrives(&near, &far) && arrives(&far, &near));
+
+        // The tunnel interface is a new one, and the cgroup is another.
+        crate::datapath::fixture::ip(&host, "link del lb_vxlan\n");
+        crate::datapath::fixture::make_overlay(&host);
+        let index = crate::datapath::fixture::interface_index(&host, "lb_vxlan");
+        let cgroup = own.cgroup.join("other");
+        std::fs::create_dir(&cgroup).unwrap();
+        let moved = landbridge_bpf_loader::DatapathOptions {
+            cgroup: cgroup.clone(),
+            ..own.clone()
+        };
+        drop(host.inside(|| Datapath::open(&moved)).unwrap().unwrap());
+        let after = links(&own.pins);
+        assert_eq!(after.len(), 16, "the old links are removed: {after:?}");
+        let of_overlay =
+            version_folder("".as_ref()).join(format!("overlay/lb_vxlan@{index}/from_overlay"));
+        assert!(after.contains(&of_overlay), "{after:?}");
+        std::fs::remove_dir(&cgroup).unwrap();
+        go_on();
+        assert_eq!(
+            links(&own.pins)
+                .iter()
+                .filter(|link| all.contains(*link))
+                .count(),
+            14
+        );
+    }
 }

@@ -81,69 +81,73 @@ impl EncryptionScene {
     }
 }
 
-#[test]
-fn every_way_is_encrypted_whatever_happens_to_a_node() {
-    let Some(mut scene) = EncryptionScene::start("ways", &Settings::default()) else {
-        return;
-    };
-    scene.mesh.a.apply("web.yaml", &service(1)).unwrap();
-    scene.mesh.b.apply("web.yaml", &service(2)).unwrap();
-    scene.mesh.a.apply("names.yaml", NAMES).unwrap();
-    wait_until("the proxy", || {
-        scene.host("a1").find_process("landbridge-proxy")
-    });
-    let wire = scene.capture("wan", "b");
-    scene.encrypt("");
-    scene.assert_all_ways_work("connecting");
-    // Until the agent has noticed it, there may be fragments.
-    for node in ["a2", "b2"] {
-        scene.shell(node, "ip link set lb_wg mtu 1000");
-        let link = || {
-            scene
-                .host(node)
-                .run("ip", ["link", "show", "lb_wg", "up"])
-                .unwrap()
-                .stdout
+mod full {
+    use super::*;
+
+    #[test]
+    fn every_way_is_encrypted_whatever_happens_to_a_node() {
+        let Some(mut scene) = EncryptionScene::start("ways", &Settings::default()) else {
+            return;
         };
-        wait_until("the MTU to return", || {
-            String::from_utf8_lossy(&link()).contains(" mtu 14")
+        scene.mesh.a.apply("web.yaml", &service(1)).unwrap();
+        scene.mesh.b.apply("web.yaml", &service(2)).unwrap();
+        scene.mesh.a.apply("names.yaml", NAMES).unwrap();
+        wait_until("the proxy", || {
+            scene.host("a1").find_process("landbridge-proxy")
         });
-    }
-    scene.assert_all_ways_work("the device got another MTU");
-    assert!(!wire.has(*SECRET));
-    let wire = scene.capture("wan", "b");
-    for (trouble, script) in [
-        (
-            "strict reverse path filters",
-            "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 >$f; done",
-        ),
-        ("the device was set down", "ip link set lb_wg down"),
-        (
-            "a network manager removed the rules",
-            "ip rule flush; ip rule add pref 32766 lookup main",
-        ),
-        (
-            "the uplink lost its link",
-            "route=$(ip route show default); ip link set eth0 down; ip link set eth0 up; ip route replace $route",
-        ),
-    ] {
+        let wire = scene.capture("wan", "b");
+        scene.encrypt("");
+        scene.assert_all_ways_work("connecting");
+        // Until the agent has noticed it, there may be fragments.
         for node in ["a2", "b2"] {
-            scene.shell(node, script);
+            scene.shell(node, "ip link set lb_wg mtu 1000");
+            let link = || {
+                scene
+                    .host(node)
+                    .run("ip", ["link", "show", "lb_wg", "up"])
+                    .unwrap()
+                    .stdout
+            };
+            wait_until("the MTU to return", || {
+                String::from_utf8_lossy(&link()).contains(" mtu 14")
+            });
         }
-        scene.assert_all_ways_work(trouble);
+        scene.assert_all_ways_work("the device got another MTU");
+        assert!(!wire.has(*SECRET));
+        let wire = scene.capture("wan", "b");
+        for (trouble, script) in [
+            (
+                "strict reverse path filters",
+                "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 >$f; done",
+            ),
+            ("the device was set down", "ip link set lb_wg down"),
+            (
+                "a network manager removed the rules",
+                "ip rule flush; ip rule add pref 32766 lookup main",
+            ),
+            (
+                "the uplink lost its link",
+                "route=$(ip route show default); ip link set eth0 down; ip link set eth0 up; ip route replace $route",
+            ),
+        ] {
+            for node in ["a2", "b2"] {
+                scene.shell(node, script);
+            }
+            scene.assert_all_ways_work(trouble);
+        }
+        let keys = scene
+            .host("a2")
+            .data_folder()
+            .unwrap()
+            .join("agent/wireguard-keys.json");
+        for (trouble, script) in [
+            ("a new disk", "rm"),
+            ("a damaged key", "truncate --size=20"),
+        ] {
+            scene.shell("a2", &format!("{script} {}", keys.display()));
+            scene.mesh.a.restart_agent(1).unwrap();
+            scene.assert_all_ways_work(trouble);
+        }
+        assert!(!wire.assert_has_no_secret());
     }
-    let keys = scene
-        .host("a2")
-        .data_folder()
-        .unwrap()
-        .join("agent/wireguard-keys.json");
-    for (trouble, script) in [
-        ("a new disk", "rm"),
-        ("a damaged key", "truncate --size=20"),
-    ] {
-        scene.shell("a2", &format!("{script} {}", keys.display()));
-        scene.mesh.a.restart_agent(1).unwrap();
-        scene.assert_all_ways_work(trouble);
-    }
-    assert!(!wire.assert_has_no_secret());
 }

@@ -93,158 +93,163 @@ impl L7Scene {
     }
 }
 
-#[test]
-fn status_counts_crashes_but_not_upgrades_and_clean_stops() {
-    let flags = Flags {
-        agents: &["--wireguard=user-space"],
-        ..Flags::default()
-    };
-    let Some(mut scene) = L7Scene::start("crashes", flags, "") else {
-        return;
-    };
-    scene.open_gateway(&[]);
-    let [to, _] = gateway(80);
-    scene.wait_until_served_by(0, "client-a1", to);
+mod full {
+    use super::*;
 
-    // An upgrade leaves the first proxy draining a WebSocket. Then its successor crashes.
-    let first = scene.pid_of("a1", PROXY);
-    let mut socket = scene.connect("client-a1", to);
-    let upgrade = "GET /shop|Connection: Upgrade|Upgrade: websocket";
-    assert_eq!(socket.ask(upgrade).unwrap().status(), 101);
-    let mut successor = start_successor(&scene.host("a1"), None, &["--supervised"]).unwrap();
-    wait_until("the successor to take over", || {
-        successor.log().contains("proxy started")
-    });
-    scene.wait_until_status_lacks("crashed");
-    // While it is suspended, the draining proxy cannot exit by itself in the moment without a successor.
-    send_signal(first, Signal::STOP);
-    successor.kill().unwrap();
-    scene.expect("status a", "node a1: landbridge-proxy crashed or hung once");
-    scene.wait_until_served_by(0, "client-a1", to);
-    assert!(
-        scene.host("a1").processes().contains(&first),
-        "the agent should leave a draining proxy alone"
-    );
-
-    // Neither a kill at the end of a drain nor a clean stop counts, but a hang does.
-    send_signal(first, Signal::KILL);
-    scene.wait_for_exit("a1", first);
-    let stopped = scene.pid_of("a1", PROXY);
-    send_signal(stopped, Signal::TERM);
-    scene.wait_for_exit("a1", stopped);
-    scene.wait_until_served_by(0, "client-a1", to);
-    let hanging = scene.pid_of("a1", PROXY);
-    send_signal(hanging, Signal::STOP);
-    scene.wait_for_exit("a1", hanging);
-    scene.wait_until_served_by(0, "client-a1", to);
-    scene.expect("status a", "landbridge-proxy crashed or hung 2 times");
-
-    // The third crash happens while no agent runs.
-    for program in [AGENT, PROXY] {
-        send_signal(scene.pid_of("a1", program), Signal::KILL);
-    }
-    scene.mesh.a.restart_agent(0).unwrap();
-    scene.expect("check a", "landbridge-proxy crashed or hung 3 times");
-
-    send_signal(scene.pid_of("a2", WIREGUARD), Signal::KILL);
-    scene.expect(
-        "status a",
-        "node a2: landbridge-wireguard crashed or hung once",
-    );
-}
-
-#[test]
-fn an_agent_replaces_hanging_programs_that_it_has_not_started() {
-    let flags = Flags {
-        agents: &["--wireguard=user-space"],
-        ..Flags::default()
-    };
-    let Some(mut scene) = L7Scene::start("hangs", flags, "") else {
-        return;
-    };
-    scene.open_gateway(&[]);
-    let [to, _] = gateway(80);
-    scene.wait_until_served_by(0, "client-a1", to);
-    let pids = [PROXY, WIREGUARD].map(|program| scene.pid_of("a1", program));
-    scene.mesh.a.restart_agent(0).unwrap();
-
-    for pid in pids {
-        send_signal(pid, Signal::STOP);
-        scene.wait_for_exit("a1", pid);
+    #[test]
+    fn status_counts_crashes_but_not_upgrades_and_clean_stops() {
+        let flags = Flags {
+            agents: &["--wireguard=user-space"],
+            ..Flags::default()
+        };
+        let Some(mut scene) = L7Scene::start("crashes", flags, "") else {
+            return;
+        };
+        scene.open_gateway(&[]);
+        let [to, _] = gateway(80);
         scene.wait_until_served_by(0, "client-a1", to);
+
+        // An upgrade leaves the first proxy draining a WebSocket. Then its successor crashes.
+        let first = scene.pid_of("a1", PROXY);
+        let mut socket = scene.connect("client-a1", to);
+        let upgrade = "GET /shop|Connection: Upgrade|Upgrade: websocket";
+        assert_eq!(socket.ask(upgrade).unwrap().status(), 101);
+        let mut successor = start_successor(&scene.host("a1"), None, &["--supervised"]).unwrap();
+        wait_until("the successor to take over", || {
+            successor.log().contains("proxy started")
+        });
+        scene.wait_until_status_lacks("crashed");
+        // While it is suspended, the draining proxy cannot exit by itself in the moment without a
+        // successor.
+        send_signal(first, Signal::STOP);
+        successor.kill().unwrap();
+        scene.expect("status a", "node a1: landbridge-proxy crashed or hung once");
+        scene.wait_until_served_by(0, "client-a1", to);
+        assert!(
+            scene.host("a1").processes().contains(&first),
+            "the agent should leave a draining proxy alone"
+        );
+
+        // Neither a kill at the end of a drain nor a clean stop counts, but a hang does.
+        send_signal(first, Signal::KILL);
+        scene.wait_for_exit("a1", first);
+        let stopped = scene.pid_of("a1", PROXY);
+        send_signal(stopped, Signal::TERM);
+        scene.wait_for_exit("a1", stopped);
+        scene.wait_until_served_by(0, "client-a1", to);
+        let hanging = scene.pid_of("a1", PROXY);
+        send_signal(hanging, Signal::STOP);
+        scene.wait_for_exit("a1", hanging);
+        scene.wait_until_served_by(0, "client-a1", to);
+        scene.expect("status a", "landbridge-proxy crashed or hung 2 times");
+
+        // The third crash happens while no agent runs.
+        for program in [AGENT, PROXY] {
+            send_signal(scene.pid_of("a1", program), Signal::KILL);
+        }
+        scene.mesh.a.restart_agent(0).unwrap();
+        scene.expect("check a", "landbridge-proxy crashed or hung 3 times");
+
+        send_signal(scene.pid_of("a2", WIREGUARD), Signal::KILL);
+        scene.expect(
+            "status a",
+            "node a2: landbridge-wireguard crashed or hung once",
+        );
     }
-    scene.wait_until_status_lacks("does not respond");
-}
 
-#[test]
-fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
-    let Some(mut scene) = L7Scene::start("gwdead", Flags::default(), "") else {
-        return;
-    };
-    scene.open_gateway(&[]);
-    // The addresses move until all nodes serve the Gateway.
-    scene.expect("bpf ipcache list a/a1", "door.gateway.a3");
-    scene.pid_of("a3", PROXY);
+    #[test]
+    fn an_agent_replaces_hanging_programs_that_it_has_not_started() {
+        let flags = Flags {
+            agents: &["--wireguard=user-space"],
+            ..Flags::default()
+        };
+        let Some(mut scene) = L7Scene::start("hangs", flags, "") else {
+            return;
+        };
+        scene.open_gateway(&[]);
+        let [to, _] = gateway(80);
+        scene.wait_until_served_by(0, "client-a1", to);
+        let pids = [PROXY, WIREGUARD].map(|program| scene.pid_of("a1", program));
+        scene.mesh.a.restart_agent(0).unwrap();
 
-    for to in gateway(80) {
-        for fault in [Signal::KILL, Signal::STOP] {
-            for (index, pod) in CLIENT_PODS.iter().enumerate() {
-                scene.wait_until_served_by(index, pod, to);
-            }
-            scene.wait_until_status_lacks("Gateway");
-            let owner = wait_until("the owner", || scene.serving_node(OUTSIDE, to));
-            let agent = scene.pid_of(NODES[owner], AGENT);
-            let proxy = scene.pid_of(NODES[owner], PROXY);
+        for pid in pids {
+            send_signal(pid, Signal::STOP);
+            scene.wait_for_exit("a1", pid);
+            scene.wait_until_served_by(0, "client-a1", to);
+        }
+        scene.wait_until_status_lacks("does not respond");
+    }
 
-            // Without the agent alone, the address and the open connections stay.
-            let mut open = scene.connect(OUTSIDE, to);
-            assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
-            send_signal(agent, fault);
-            scene.expect("status a", "serves it only while its proxy lives");
-            scene.assert_only_answer_is_from(owner, to);
-            assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
+    #[test]
+    fn the_address_of_a_gateway_leaves_a_node_without_agent_and_proxy() {
+        let Some(mut scene) = L7Scene::start("gwdead", Flags::default(), "") else {
+            return;
+        };
+        scene.open_gateway(&[]);
+        // The addresses move until all nodes serve the Gateway.
+        scene.expect("bpf ipcache list a/a1", "door.gateway.a3");
+        scene.pid_of("a3", PROXY);
 
-            let earlier_takeovers = scene.count_takeovers(to);
-            send_signal(proxy, fault);
-            let standby = wait_until("another node to serve the address", || {
-                scene
-                    .serving_node(OUTSIDE, to)
-                    .filter(|node| *node != owner)
-            });
-            scene.assert_only_answer_is_from(standby, to);
-            let takeover = format!("node {} has taken over {}", NODES[standby], to.ip());
-            assert!(
-                scene
-                    .expect("status a", &takeover)
-                    .contains("Gateway shop/door")
-            );
-            assert_eq!(
-                scene.count_takeovers(to),
-                earlier_takeovers + 1,
-                "the standby should keep {to} once it has taken it"
-            );
-
-            if fault == Signal::KILL {
-                // On the dead node, connection retries take a pod to another node.
-                for pod in CLIENT_PODS {
-                    wait_until(&format!("the Gateway to serve {pod}"), || {
-                        scene.serving_node(pod, to)
-                    });
+        for to in gateway(80) {
+            for fault in [Signal::KILL, Signal::STOP] {
+                for (index, pod) in CLIENT_PODS.iter().enumerate() {
+                    scene.wait_until_served_by(index, pod, to);
                 }
-                scene.mesh.a.restart_agent(owner).unwrap();
-            } else {
-                // The standby gives the address back, although the owner still has no agent.
-                send_signal(proxy, Signal::CONT);
-                scene.wait_until_status_lacks("has taken over");
+                scene.wait_until_status_lacks("Gateway");
+                let owner = wait_until("the owner", || scene.serving_node(OUTSIDE, to));
+                let agent = scene.pid_of(NODES[owner], AGENT);
+                let proxy = scene.pid_of(NODES[owner], PROXY);
+
+                // Without the agent alone, the address and the open connections stay.
+                let mut open = scene.connect(OUTSIDE, to);
+                assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
+                send_signal(agent, fault);
+                scene.expect("status a", "serves it only while its proxy lives");
                 scene.assert_only_answer_is_from(owner, to);
-                send_signal(agent, Signal::CONT);
+                assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
+
+                let earlier_takeovers = scene.count_takeovers(to);
+                send_signal(proxy, fault);
+                let standby = wait_until("another node to serve the address", || {
+                    scene
+                        .serving_node(OUTSIDE, to)
+                        .filter(|node| *node != owner)
+                });
+                scene.assert_only_answer_is_from(standby, to);
+                let takeover = format!("node {} has taken over {}", NODES[standby], to.ip());
+                assert!(
+                    scene
+                        .expect("status a", &takeover)
+                        .contains("Gateway shop/door")
+                );
+                assert_eq!(
+                    scene.count_takeovers(to),
+                    earlier_takeovers + 1,
+                    "the standby should keep {to} once it has taken it"
+                );
+
+                if fault == Signal::KILL {
+                    // On the dead node, connection retries take a pod to another node.
+                    for pod in CLIENT_PODS {
+                        wait_until(&format!("the Gateway to serve {pod}"), || {
+                            scene.serving_node(pod, to)
+                        });
+                    }
+                    scene.mesh.a.restart_agent(owner).unwrap();
+                } else {
+                    // The standby gives the address back, although the owner still has no agent.
+                    send_signal(proxy, Signal::CONT);
+                    scene.wait_until_status_lacks("has taken over");
+                    scene.assert_only_answer_is_from(owner, to);
+                    send_signal(agent, Signal::CONT);
+                }
+                scene.wait_until_status_lacks("Gateway");
+                scene.wait_until_served_by(owner, OUTSIDE, to);
+                println!(
+                    "{to}, {fault:?}: from {} to {} and back",
+                    NODES[owner], NODES[standby]
+                );
             }
-            scene.wait_until_status_lacks("Gateway");
-            scene.wait_until_served_by(owner, OUTSIDE, to);
-            println!(
-                "{to}, {fault:?}: from {} to {} and back",
-                NODES[owner], NODES[standby]
-            );
         }
     }
 }

@@ -228,57 +228,61 @@ fn start_grpc_server(host: &Host) -> Process {
     server
 }
 
-#[test]
-fn h2spec_passes_through_the_proxy() {
-    let Some(scene) = start("h2spec") else {
-        return;
-    };
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    for pod in SERVER_PODS {
-        runtime.spawn(serve_http(scene.listen(pod, SERVER_PORT)));
-    }
+mod full {
+    use super::*;
 
-    let mut failures = Vec::new();
-    for mode in [Mode::IngressRules, Mode::LoadBalancing, Mode::Gateway] {
-        let path = scene.switch_to(mode);
-        scene.wait_for(path.client, path.target, "GET /", 200);
-
-        let report = scene.run_h2spec(&path);
-        let summary = report.lines().last().unwrap_or_default();
-        println!("{mode:?}: {summary}");
-        let details = report.split_once("Failures:").map_or("", |(_, rest)| rest);
-        let expected_failures = usize::from(details.contains(INVALID_PREFACE));
-        if !summary.ends_with(&format!(" {expected_failures} failed")) {
-            failures.push(format!("{mode:?}: {summary}{details}"));
+    #[test]
+    fn h2spec_passes_through_the_proxy() {
+        let Some(scene) = start("h2spec") else {
+            return;
+        };
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        for pod in SERVER_PODS {
+            runtime.spawn(serve_http(scene.listen(pod, SERVER_PORT)));
         }
-    }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-}
 
-#[test]
-fn grpc_interop_tests_pass_through_the_proxy() {
-    let Some(scene) = start("grpcinterop") else {
-        return;
-    };
-    let _servers = SERVER_PODS.map(|pod| start_grpc_server(&scene.host(pod)));
+        let mut failures = Vec::new();
+        for mode in [Mode::IngressRules, Mode::LoadBalancing, Mode::Gateway] {
+            let path = scene.switch_to(mode);
+            scene.wait_for(path.client, path.target, "GET /", 200);
 
-    let mut failures = Vec::new();
-    for mode in [
-        Mode::IngressRules,
-        Mode::LoadBalancing,
-        Mode::Gateway,
-        Mode::Mtls,
-    ] {
-        let path = scene.switch_to(mode);
-        wait_until(&format!("a first call with {mode:?}"), || {
-            scene.run_grpc_case(&path, "empty_unary")
-        });
-
-        for case in GRPC_CASES {
-            if let Err(error) = scene.run_grpc_case(&path, case) {
-                failures.push(format!("{mode:?}, {case}: {error}"));
+            let report = scene.run_h2spec(&path);
+            let summary = report.lines().last().unwrap_or_default();
+            println!("{mode:?}: {summary}");
+            let details = report.split_once("Failures:").map_or("", |(_, rest)| rest);
+            let expected_failures = usize::from(details.contains(INVALID_PREFACE));
+            if !summary.ends_with(&format!(" {expected_failures} failed")) {
+                failures.push(format!("{mode:?}: {summary}{details}"));
             }
         }
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
     }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+
+    #[test]
+    fn grpc_interop_tests_pass_through_the_proxy() {
+        let Some(scene) = start("grpcinterop") else {
+            return;
+        };
+        let _servers = SERVER_PODS.map(|pod| start_grpc_server(&scene.host(pod)));
+
+        let mut failures = Vec::new();
+        for mode in [
+            Mode::IngressRules,
+            Mode::LoadBalancing,
+            Mode::Gateway,
+            Mode::Mtls,
+        ] {
+            let path = scene.switch_to(mode);
+            wait_until(&format!("a first call with {mode:?}"), || {
+                scene.run_grpc_case(&path, "empty_unary")
+            });
+
+            for case in GRPC_CASES {
+                if let Err(error) = scene.run_grpc_case(&path, case) {
+                    failures.push(format!("{mode:?}, {case}: {error}"));
+                }
+            }
+        }
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
+    }
 }

@@ -163,116 +163,6 @@ pub(super) fn only_the_proxies_see_the_bytes(scene: &mut L7Scene) {
     assert!(is_readable());
 }
 
-#[test]
-fn every_way_to_a_pod_has_mtls_or_is_dropped() {
-    for (stem, agents, connect) in [
-        ("mtlsways", &[][..], " --encryption off"),
-        ("mtlsdirect", &["--routing", "direct"], ""),
-    ] {
-        let Some(mut scene) = L7Scene::start(
-            stem,
-            Flags {
-                agents,
-                apiservers: &[],
-            },
-            connect,
-        ) else {
-            return;
-        };
-        for node in 1..=3 {
-            let (pods, node) = (format!("10.1.{node}.0/24"), format!("172.30.1.{node}"));
-            scene
-                .host("wan")
-                .run("ip", ["route", "add", &pods, "via", &node])
-                .unwrap();
-        }
-        scene.start_balanced();
-        scene.open_gateway(&[]);
-        let mut balanced =
-            scene.connect_balanced("client-a1", balancing::service(balancing::HTTP)[0]);
-        let mut from_before = scene.connect("client-a1", scene.at("web-b1"));
-        assert_eq!(from_before.ask("GET /").unwrap().status(), 200);
-        let is_readable = |client: &mut Client, request: &str| {
-            scene.is_readable("a1", |text| {
-                for _ in 0..8 {
-                    assert_eq!(
-                        client
-                            .ask(&format!("{request}|Word: {text}"))
-                            .unwrap()
-                            .status(),
-                        200,
-                        "{stem} {request}"
-                    );
-                }
-            })
-        };
-        assert!(is_readable(&mut balanced, "GET /"));
-
-        // The client's cluster requires it, and the servers of b have no policy.
-        scene
-            .mesh
-            .a
-            .apply("mtls.yaml", &required("client", "egress", &json!([])))
-            .unwrap();
-        for server in ["web-a1", "web-a2", "web-b1", "web-b2"] {
-            scene.wait_for_mtls("client-a1", (server, PORT), true);
-        }
-        assert!(
-            from_before.ask("GET /").is_err(),
-            "a plain connection should be reset"
-        );
-        wait_until("the pools to have mTLS", || {
-            !is_readable(&mut balanced, "GET /")
-        });
-        assert!(!is_readable(
-            &mut scene.connect("client-a1", scene.at("web-b1")),
-            "GET /"
-        ));
-
-        // The servers require it of all, with rules for requests.
-        let rules = json!([{"fromEntities": ["all"], "authentication": {"mode": "required"}, "toPorts": http(&json!([{"method": "GET"}]))}]);
-        for cluster in [&scene.mesh.a, &scene.mesh.b] {
-            cluster
-                .apply("mtls.yaml", &policy_with("web", "ingress", &rules))
-                .unwrap();
-        }
-        for server in ["web-a1", "web-a2", "web-b1", "web-b2"] {
-            scene.wait_for("client-a1", scene.at(server), "PUT /", 403);
-            scene.wait_for_mtls("client-a1", (server, PORT), true);
-        }
-        let mut through_gateway = scene.connect("client-a1", gateway::gateway(80)[0]);
-        wait_until("the Gateway to use mTLS", || {
-            (0..8).all(|_| through_gateway.ask("GET /shop").unwrap().status() == 200)
-        });
-        assert!(!is_readable(&mut through_gateway, "GET /shop"));
-        assert_eq!(
-            scene
-                .clusterctl("why a/shop/client-a1 b/shop/web-b1:8080")
-                .code,
-            Some(3),
-            "ports stay closed"
-        );
-        assert_eq!(
-            scene.status("a1", scene.at("web-a1"), "PUT /"),
-            200,
-            "the node is always allowed"
-        );
-        expect_drop(&scene, "a3", ("a", "web-a1"));
-
-        // With few ports for each hop, many connections must still keep their own entries.
-        let mut many: Vec<_> = (0..300)
-            .map(|_| scene.connect("client-a1", scene.at("web-b1")))
-            .collect();
-        for _ in 0..2 {
-            assert!(
-                many.iter_mut()
-                    .all(|client| client.ask("GET /").unwrap().status() == 200)
-            );
-            many.truncate(150);
-        }
-    }
-}
-
 fn expect_drop(scene: &L7Scene, from: &str, (cluster, to): (&str, &str)) {
     let (before, server) = (
         scene
@@ -296,122 +186,236 @@ fn expect_drop(scene: &L7Scene, from: &str, (cluster, to): (&str, &str)) {
     );
 }
 
-#[test]
-fn go_spiffe_is_accepted_only_with_the_certificate_of_its_pod() {
-    let Some(scene) = met(&[Requirement::Spiffe])
-        .then(|| L7Scene::start("mtlsgo", Flags::default(), ""))
-        .flatten()
-    else {
-        return;
-    };
-    // This node never learns the rule, so its pods can send what they like.
-    scene.signal("a1", "landbridge-agent", Signal::STOP);
-    scene
-        .mesh
-        .b
-        .apply("mtls.yaml", &required("web", "ingress", &port(PORT)))
-        .unwrap();
-    scene.wait_for_mtls("client-a2", ("web-b1", PORT), true);
-    expect_drop(&scene, "client-a1", ("b", "web-b1"));
-    let file = |name: &str, text: &Value| -> PathBuf {
-        let path = scene.mesh.lab.data().join(name);
-        fs::write(&path, text.as_str().unwrap()).unwrap();
-        path
-    };
-    let ca = file(
-        "ca.pem",
-        &scene.proxy_file("a2", "rules.json")["rules"]["trustDomains"]["2"]["cas"][0],
-    );
-    let call = |pod: &str| {
-        let (svid, mut command) = (
-            scene.svid(pod),
-            scene.host("client-a1").command(spiffe().unwrap()).unwrap(),
-        );
-        command
-            .args([scene.at("web-b1").to_string(), id("b")])
-            .arg(&ca);
-        command.args([
-            file("svid.pem", &svid["certificate"]),
-            file("key.pem", &svid["key"]),
-        ]);
-        String::from_utf8(command.output().unwrap().stdout).unwrap()
-    };
-    assert_eq!(call("client-a2"), format!("{}\nTLS 1.3 200 OK\n", id("a")));
-    for (pod, reason) in [
-        (
-            "web-a2",
-            "the certificate of the peer is not for its identity",
-        ),
-        ("client-b2", "the handshake has failed"),
-    ] {
-        let answer = call(pod);
-        assert!(
-            answer.starts_with("spiffe://") && !answer.contains("200 OK"),
-            "{pod}: {answer}"
-        );
-        scene.expect(
-            "observe b --verdict DROPPED --type l7",
-            &format!("no mTLS: {reason}"),
-        );
+mod full {
+    use super::*;
+
+    #[test]
+    fn every_way_to_a_pod_has_mtls_or_is_dropped() {
+        for (stem, agents, connect) in [
+            ("mtlsways", &[][..], " --encryption off"),
+            ("mtlsdirect", &["--routing", "direct"], ""),
+        ] {
+            let Some(mut scene) = L7Scene::start(
+                stem,
+                Flags {
+                    agents,
+                    apiservers: &[],
+                },
+                connect,
+            ) else {
+                return;
+            };
+            for node in 1..=3 {
+                let (pods, node) = (format!("10.1.{node}.0/24"), format!("172.30.1.{node}"));
+                scene
+                    .host("wan")
+                    .run("ip", ["route", "add", &pods, "via", &node])
+                    .unwrap();
+            }
+            scene.start_balanced();
+            scene.open_gateway(&[]);
+            let mut balanced =
+                scene.connect_balanced("client-a1", balancing::service(balancing::HTTP)[0]);
+            let mut from_before = scene.connect("client-a1", scene.at("web-b1"));
+            assert_eq!(from_before.ask("GET /").unwrap().status(), 200);
+            let is_readable = |client: &mut Client, request: &str| {
+                scene.is_readable("a1", |text| {
+                    for _ in 0..8 {
+                        assert_eq!(
+                            client
+                                .ask(&format!("{request}|Word: {text}"))
+                                .unwrap()
+                                .status(),
+                            200,
+                            "{stem} {request}"
+                        );
+                    }
+                })
+            };
+            assert!(is_readable(&mut balanced, "GET /"));
+
+            // The client's cluster requires it, and the servers of b have no policy.
+            scene
+                .mesh
+                .a
+                .apply("mtls.yaml", &required("client", "egress", &json!([])))
+                .unwrap();
+            for server in ["web-a1", "web-a2", "web-b1", "web-b2"] {
+                scene.wait_for_mtls("client-a1", (server, PORT), true);
+            }
+            assert!(
+                from_before.ask("GET /").is_err(),
+                "a plain connection should be reset"
+            );
+            wait_until("the pools to have mTLS", || {
+                !is_readable(&mut balanced, "GET /")
+            });
+            assert!(!is_readable(
+                &mut scene.connect("client-a1", scene.at("web-b1")),
+                "GET /"
+            ));
+
+            // The servers require it of all, with rules for requests.
+            let rules = json!([{"fromEntities": ["all"], "authentication": {"mode": "required"}, "toPorts": http(&json!([{"method": "GET"}]))}]);
+            for cluster in [&scene.mesh.a, &scene.mesh.b] {
+                cluster
+                    .apply("mtls.yaml", &policy_with("web", "ingress", &rules))
+                    .unwrap();
+            }
+            for server in ["web-a1", "web-a2", "web-b1", "web-b2"] {
+                scene.wait_for("client-a1", scene.at(server), "PUT /", 403);
+                scene.wait_for_mtls("client-a1", (server, PORT), true);
+            }
+            let mut through_gateway = scene.connect("client-a1", gateway::gateway(80)[0]);
+            wait_until("the Gateway to use mTLS", || {
+                (0..8).all(|_| through_gateway.ask("GET /shop").unwrap().status() == 200)
+            });
+            assert!(!is_readable(&mut through_gateway, "GET /shop"));
+            assert_eq!(
+                scene
+                    .clusterctl("why a/shop/client-a1 b/shop/web-b1:8080")
+                    .code,
+                Some(3),
+                "ports stay closed"
+            );
+            assert_eq!(
+                scene.status("a1", scene.at("web-a1"), "PUT /"),
+                200,
+                "the node is always allowed"
+            );
+            expect_drop(&scene, "a3", ("a", "web-a1"));
+
+            // With few ports for each hop, many connections must still keep their own entries.
+            let mut many: Vec<_> = (0..300)
+                .map(|_| scene.connect("client-a1", scene.at("web-b1")))
+                .collect();
+            for _ in 0..2 {
+                assert!(
+                    many.iter_mut()
+                        .all(|client| client.ask("GET /").unwrap().status() == 200)
+                );
+                many.truncate(150);
+            }
+        }
     }
-    scene.signal("a1", "landbridge-agent", Signal::CONT);
-    scene.wait_for("client-a1", scene.at("web-b1"), "GET /", 200);
-}
 
-#[test]
-fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
-    let Some(mut scene) = L7Scene::start("mtlslife", Flags::default(), "") else {
-        return;
-    };
-    let policy = required("web", "ingress", &port(PORT));
-    scene.mesh.b.apply("mtls.yaml", &policy).unwrap();
-    scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
-    let (server, first) = (scene.at("web-b1"), scene.svid("client-a1"));
-    let mut open = scene.connect("client-a1", server);
-    let mut both_work = |scene: &L7Scene| {
-        assert_eq!(open.ask("GET /").unwrap().status(), 200);
-        scene.wait_for("client-a1", server, "GET /", 200);
-    };
-    both_work(&scene);
-    scene.mesh.a.restart_agent(0).unwrap();
-    scene.mesh.b.lose_store().unwrap();
-    scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
-    both_work(&scene);
-    assert!(
-        scene.svid("client-a1") == first,
-        "the agent should keep its certificates"
-    );
-    wait_until("the metric", || {
+    #[test]
+    fn go_spiffe_is_accepted_only_with_the_certificate_of_its_pod() {
+        let Some(scene) = met(&[Requirement::Spiffe])
+            .then(|| L7Scene::start("mtlsgo", Flags::default(), ""))
+            .flatten()
+        else {
+            return;
+        };
+        // This node never learns the rule, so its pods can send what they like.
+        scene.signal("a1", "landbridge-agent", Signal::STOP);
         scene
-            .metrics("a1")
-            .contains("expiry_timestamp_seconds{certificate=\"workloads\"}")
-    });
-    scene.mesh.b.delete("mtls.yaml").unwrap();
-    scene.wait_for_mtls("client-a1", ("web-b1", PORT), false);
-    both_work(&scene);
+            .mesh
+            .b
+            .apply("mtls.yaml", &required("web", "ingress", &port(PORT)))
+            .unwrap();
+        scene.wait_for_mtls("client-a2", ("web-b1", PORT), true);
+        expect_drop(&scene, "client-a1", ("b", "web-b1"));
+        let file = |name: &str, text: &Value| -> PathBuf {
+            let path = scene.mesh.lab.data().join(name);
+            fs::write(&path, text.as_str().unwrap()).unwrap();
+            path
+        };
+        let ca = file(
+            "ca.pem",
+            &scene.proxy_file("a2", "rules.json")["rules"]["trustDomains"]["2"]["cas"][0],
+        );
+        let call = |pod: &str| {
+            let (svid, mut command) = (
+                scene.svid(pod),
+                scene.host("client-a1").command(spiffe().unwrap()).unwrap(),
+            );
+            command
+                .args([scene.at("web-b1").to_string(), id("b")])
+                .arg(&ca);
+            command.args([
+                file("svid.pem", &svid["certificate"]),
+                file("key.pem", &svid["key"]),
+            ]);
+            String::from_utf8(command.output().unwrap().stdout).unwrap()
+        };
+        assert_eq!(call("client-a2"), format!("{}\nTLS 1.3 200 OK\n", id("a")));
+        for (pod, reason) in [
+            (
+                "web-a2",
+                "the certificate of the peer is not for its identity",
+            ),
+            ("client-b2", "the handshake has failed"),
+        ] {
+            let answer = call(pod);
+            assert!(
+                answer.starts_with("spiffe://") && !answer.contains("200 OK"),
+                "{pod}: {answer}"
+            );
+            scene.expect(
+                "observe b --verdict DROPPED --type l7",
+                &format!("no mTLS: {reason}"),
+            );
+        }
+        scene.signal("a1", "landbridge-agent", Signal::CONT);
+        scene.wait_for("client-a1", scene.at("web-b1"), "GET /", 200);
+    }
 
-    scene.mesh.b.apply("mtls.yaml", &policy).unwrap();
-    scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
-    let before = scene.svid("client-a1");
-    let CommandOutput { code, text } = scene.clusterctl("replace-ca a");
-    assert_eq!(code, Some(0), "{text}");
-    wait_until("a certificate of the new CA", || {
-        scene.svid("client-a1")["key"] != before["key"]
-    });
-    wait_until("the end of the former CA", || {
-        assert_eq!(scene.status("client-a1", server, "GET /"), 200);
-        open.ask("GET /").is_err()
-    });
+    #[test]
+    fn connections_outlive_agents_apiservers_and_rules_but_not_the_trust() {
+        let Some(mut scene) = L7Scene::start("mtlslife", Flags::default(), "") else {
+            return;
+        };
+        let policy = required("web", "ingress", &port(PORT));
+        scene.mesh.b.apply("mtls.yaml", &policy).unwrap();
+        scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
+        let (server, first) = (scene.at("web-b1"), scene.svid("client-a1"));
+        let mut open = scene.connect("client-a1", server);
+        let mut both_work = |scene: &L7Scene| {
+            assert_eq!(open.ask("GET /").unwrap().status(), 200);
+            scene.wait_for("client-a1", server, "GET /", 200);
+        };
+        both_work(&scene);
+        scene.mesh.a.restart_agent(0).unwrap();
+        scene.mesh.b.lose_store().unwrap();
+        scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
+        both_work(&scene);
+        assert!(
+            scene.svid("client-a1") == first,
+            "the agent should keep its certificates"
+        );
+        wait_until("the metric", || {
+            scene
+                .metrics("a1")
+                .contains("expiry_timestamp_seconds{certificate=\"workloads\"}")
+        });
+        scene.mesh.b.delete("mtls.yaml").unwrap();
+        scene.wait_for_mtls("client-a1", ("web-b1", PORT), false);
+        both_work(&scene);
 
-    let mut open = scene.connect("client-a1", server);
-    assert_eq!(open.ask("GET /").unwrap().status(), 200);
-    let CommandOutput { code, text } = scene.clusterctl("disconnect a b --force");
-    assert_eq!(code, Some(0), "{text}");
-    assert_eq!(
-        open.read().unwrap_err().kind(),
-        io::ErrorKind::ConnectionReset
-    );
-    wait_until("b to forget the CA of a", || {
-        scene.proxy_file("b1", "rules.json")["rules"]["trustDomains"]["1"].is_null()
-    });
+        scene.mesh.b.apply("mtls.yaml", &policy).unwrap();
+        scene.wait_for_mtls("client-a1", ("web-b1", PORT), true);
+        let before = scene.svid("client-a1");
+        let CommandOutput { code, text } = scene.clusterctl("replace-ca a");
+        assert_eq!(code, Some(0), "{text}");
+        wait_until("a certificate of the new CA", || {
+            scene.svid("client-a1")["key"] != before["key"]
+        });
+        wait_until("the end of the former CA", || {
+            assert_eq!(scene.status("client-a1", server, "GET /"), 200);
+            open.ask("GET /").is_err()
+        });
+
+        let mut open = scene.connect("client-a1", server);
+        assert_eq!(open.ask("GET /").unwrap().status(), 200);
+        let CommandOutput { code, text } = scene.clusterctl("disconnect a b --force");
+        assert_eq!(code, Some(0), "{text}");
+        assert_eq!(
+            open.read().unwrap_err().kind(),
+            io::ErrorKind::ConnectionReset
+        );
+        wait_until("b to forget the CA of a", || {
+            scene.proxy_file("b1", "rules.json")["rules"]["trustDomains"]["1"].is_null()
+        });
+    }
 }

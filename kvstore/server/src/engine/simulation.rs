@@ -166,24 +166,6 @@ fn histories_are_linearizable_despite_faults() {
     }
 }
 
-/// These bugs show only in a cluster, or after a power failure during writes.
-#[test]
-fn planted_bugs_are_detected() {
-    let bugs: [(PlantedBug, plan::Plan); 4] = [
-        (PlantedBug::StaleReadOnDeposedLeader, plan::partitions),
-        (PlantedBug::LeaseExpiredEarly, plan::phases),
-        (PlantedBug::ReplyBeforeFsync, plan::phases),
-        (PlantedBug::RejoinsWithoutData, plan::lost_disks),
-    ];
-    for (bug, phases) in bugs {
-        plant(Some(bug));
-        let detected = (1..=20).find_map(|seed| Some((seed, run::run(seed, phases(seed)).err()?)));
-        plant(None);
-        let (seed, error) = detected.unwrap_or_else(|| panic!("{bug:?} was not detected"));
-        println!("{bug:?} was detected with seed {seed}: {error:.300}");
-    }
-}
-
 /// A member that starts without its data has forgotten its votes and the writes that it acknowledged.
 #[test]
 fn acknowledged_writes_survive_lost_disks() {
@@ -381,4 +363,27 @@ fn requests_continue_soon_after_the_election_timeout() {
     println!("{times:?}");
     let fastest = times.iter().min().unwrap().as_millis();
     assert!((850..1250).contains(&fastest), "{times:?}");
+}
+
+mod full {
+    use super::*;
+
+    /// These bugs show only in a cluster, or after a power failure during writes.
+    #[test]
+    fn planted_bugs_are_detected() {
+        let bugs: [(PlantedBug, plan::Plan); 4] = [
+            (PlantedBug::StaleReadOnDeposedLeader, plan::partitions),
+            (PlantedBug::LeaseExpiredEarly, plan::phases),
+            (PlantedBug::ReplyBeforeFsync, plan::phases),
+            (PlantedBug::RejoinsWithoutData, plan::lost_disks),
+        ];
+        for (bug, phases) in bugs {
+            plant(Some(bug));
+            let detected =
+                (1..=20).find_map(|seed| Some((seed, run::run(seed, phases(seed)).err()?)));
+            plant(None);
+            let (seed, error) = detected.unwrap_or_else(|| panic!("{bug:?} was not detected"));
+            println!("{bug:?} was detected with seed {seed}: {error:.300}");
+        }
+    }
 }

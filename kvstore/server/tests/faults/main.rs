@@ -83,25 +83,6 @@ mod planted {
         assert!(error.contains(text), "{error}");
     }
 
-    #[test]
-    fn a_stale_read_on_a_deposed_leader_is_detected() {
-        let kinds: [plan::Kind; 2] = [plan::Fault::CutOff, plan::Fault::Deaf];
-        assert_detected(
-            PlantedBug::StaleReadOnDeposedLeader,
-            &kinds,
-            "before this request was sent",
-        );
-    }
-
-    #[test]
-    fn a_lease_that_expires_early_is_detected() {
-        assert_detected(
-            PlantedBug::LeaseExpiredEarly,
-            &plan::KINDS,
-            "has a time to live of",
-        );
-    }
-
     fn value(engine: &Engine) -> Option<Vec<u8>> {
         let found =
             engine.read(|store| store.range(&RangeRequest::new(KeyRange::Single("k".into()))));
@@ -153,5 +134,28 @@ mod planted {
             drop(engines);
             members.shutdown().await;
         });
+    }
+
+    mod full {
+        use super::*;
+
+        #[test]
+        fn a_stale_read_on_a_deposed_leader_is_detected() {
+            let kinds: [plan::Kind; 2] = [plan::Fault::CutOff, plan::Fault::Deaf];
+            assert_detected(
+                PlantedBug::StaleReadOnDeposedLeader,
+                &kinds,
+                "before this request was sent",
+            );
+        }
+
+        #[test]
+        fn a_lease_that_expires_early_is_detected() {
+            assert_detected(
+                PlantedBug::LeaseExpiredEarly,
+                &plan::KINDS,
+                "has a time to live of",
+            );
+        }
     }
 }

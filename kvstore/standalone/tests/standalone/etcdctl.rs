@@ -68,23 +68,9 @@ fn newer_etcdctl() -> Option<Etcdctl> {
 }
 
 #[test]
-fn system_etcdctl_prints_the_same_as_for_etcd() {
-    if let Some(etcdctl) = system_etcdctl() {
-        compare_all(&etcdctl);
-    }
-}
-
-#[test]
 fn newer_etcdctl_prints_the_same_as_for_etcd() {
     if let Some(etcdctl) = newer_etcdctl() {
         compare_all(&etcdctl);
-    }
-}
-
-#[test]
-fn system_etcdctl_prints_the_same_for_three_members() {
-    if let Some(etcdctl) = system_etcdctl() {
-        compare(&etcdctl, CLUSTER, 3);
     }
 }
 
@@ -126,4 +112,22 @@ fn compare(etcdctl: &Etcdctl, script: &str, size: usize) {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn system_etcdctl_prints_the_same_as_for_etcd() {
+        if let Some(etcdctl) = system_etcdctl() {
+            compare_all(&etcdctl);
+        }
+    }
+
+    #[test]
+    fn system_etcdctl_prints_the_same_for_three_members() {
+        if let Some(etcdctl) = system_etcdctl() {
+            compare(&etcdctl, CLUSTER, 3);
+        }
+    }
 }
