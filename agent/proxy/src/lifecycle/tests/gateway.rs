@@ -103,11 +103,11 @@ impl<'a> GatewaySetup<'a> {
 
 /// Returns a node with a Gateway whose only listener has this protocol.
 pub(super) fn node_with_listener(protocol: &str, backends: &[Listener]) -> Node {
-    let scene = GatewaySetup {
+    let setup = GatewaySetup {
         protocol,
         ..GatewaySetup::http(backends)
     };
-    scene.start()
+    setup.start()
 }
 
 pub(super) fn gateway_address() -> SocketAddr {
@@ -221,11 +221,11 @@ async fn a_path_is_changed_only_if_a_backend_could_read_it_as_that_of_another_ru
         (&rewriting, "/..%2Fother", None),
     ] {
         let backends = [Web::default().listener()];
-        let scene = GatewaySetup {
+        let setup = GatewaySetup {
             rules: rules.clone(),
             ..GatewaySetup::http(&backends)
         };
-        let node = scene.start();
+        let node = setup.start();
 
         let response = connect(&node, "192.0.2.1")
             .ask(&format!("GET {target}"))
@@ -272,11 +272,11 @@ async fn a_response_without_a_length_tells_an_http_1_0_client_that_the_connectio
 #[tokio::test(start_paused = true)]
 async fn an_http_1_0_request_without_a_host_reaches_the_backend() {
     let backends = [Web::http2(10).listener()];
-    let scene = GatewaySetup {
+    let setup = GatewaySetup {
         has_http2_backend: true,
         ..GatewaySetup::http(&backends)
     };
-    let node = scene.start();
+    let node = setup.start();
     let mut client = connect(&node, "192.0.2.1");
 
     client.send("GET /healthz HTTP/1.0\r\n\r\n").await;
@@ -290,11 +290,11 @@ async fn an_http_1_0_request_without_a_host_reaches_the_backend() {
 #[tokio::test(start_paused = true)]
 async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
     let backends = [Listener::Refuses, Listener::Silent, echo()];
-    let scene = GatewaySetup {
+    let setup = GatewaySetup {
         protocol: "tcp",
         ..GatewaySetup::http(&backends)
     };
-    let node = scene.start();
+    let node = setup.start();
 
     let mut clients = [(); 3].map(|()| connect(&node, "192.0.2.1"));
     for client in &mut clients {
@@ -312,11 +312,11 @@ async fn a_tcp_route_retries_and_is_reset_with_its_gateway() {
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_take_all_connections_of_a_tcp_route() {
     let backends = [echo()];
-    let scene = GatewaySetup {
+    let setup = GatewaySetup {
         protocol: "tcp",
         ..GatewaySetup::http(&backends)
     };
-    let node = scene.start();
+    let node = setup.start();
 
     let mut open = Vec::new();
     for _ in 0..MAX_REQUESTS {
@@ -383,7 +383,7 @@ async fn a_self_signed_backend_works_if_it_is_trusted_and_otherwise_shows_the_re
         ),
     ] {
         let backends = [server];
-        let scene = GatewaySetup {
+        let setup = GatewaySetup {
             trusted: Some(if is_trusted {
                 certificate
             } else {
@@ -391,7 +391,7 @@ async fn a_self_signed_backend_works_if_it_is_trusted_and_otherwise_shows_the_re
             }),
             ..GatewaySetup::http(&backends)
         };
-        let node = scene.start();
+        let node = setup.start();
 
         let response = connect(&node, "192.0.2.1").ask("GET /").await;
         let Some(reason) = reason else {
@@ -435,12 +435,12 @@ fn with_tls_backend<F: Future<Output = ()> + Send + 'static>(
         });
     }))];
 
-    let scene = GatewaySetup {
+    let setup = GatewaySetup {
         trusted: Some(own.cert.pem()),
         has_http2_backend,
         ..GatewaySetup::http(&backends)
     };
-    scene.start()
+    setup.start()
 }
 
 #[tokio::test(start_paused = true)]
