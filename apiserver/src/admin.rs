@@ -69,7 +69,6 @@ use self::access::{Caller, Role, for_caller};
 pub use self::join::serve_invited;
 use self::socket::Listeners;
 pub use self::traffic::publish_client_views;
-pub(crate) use self::traffic::unix_millis;
 
 use landbridge_objects::LatestObjects;
 use landbridge_pki::Pki;

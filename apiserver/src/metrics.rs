@@ -11,11 +11,11 @@ use landbridge_daemon::metrics::encoding::DescriptorEncoder;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{ClientTraffic, Drains, Ramp, Validity};
 use landbridge_pki::Pki;
 use tokio::sync::watch;
 
-use crate::admin::unix_millis;
 use crate::backup::BackupState;
 use crate::peers::PeerStates;
 use crate::peers::key_files::KeyFiles;

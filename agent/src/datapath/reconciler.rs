@@ -37,6 +37,7 @@ use landbridge_daemon::chain;
 use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::FeedEvent;
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{
     FailoverReport, IpPrefix, NamespacedName, NodeEpochs, WireGuardKind,
 };
@@ -344,7 +345,7 @@ impl Reconciler {
         }
 
         let change_at_millis = self.mesh.next_traffic_change()?;
-        let remaining_millis = change_at_millis.saturating_sub(unix_millis());
+        let remaining_millis = change_at_millis.saturating_sub(unix_millis(SystemTime::now()));
         Some(Duration::from_millis(
             u64::try_from(remaining_millis).unwrap_or_default(),
         ))
@@ -621,7 +622,7 @@ impl Reconciler {
     }
 
     fn write_maps(&mut self) -> Pass {
-        self.mesh.set_time(unix_millis());
+        self.mesh.set_time(unix_millis(SystemTime::now()));
         self.mesh
             .set_required_epochs(self.endpoints.required_epochs());
         let pass = self.mesh.pass(self.datapath.maps());
@@ -909,14 +910,6 @@ fn pause_after(pass: Duration, scope: PassScope) -> Duration {
         (pass * BATCH_FACTOR).min(BATCH_PAUSE)
     };
     pass.clamp(batching_pause, MAX_PAUSE)
-}
-
-/// The time in milliseconds since 1970.
-pub(crate) fn unix_millis() -> i64 {
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Formats the first [`MAX_REPORTED`] problems, followed by the number of omitted problems.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{ClientKey, Validity};
 use rcgen::PublicKeyData;
 use sha2::{Digest, Sha256};
@@ -237,14 +238,6 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
         }
         _ => None,
     }
-}
-
-/// Converts a time to seconds since the Unix epoch.
-pub fn unix_seconds(time: SystemTime) -> i64 {
-    let since = time
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
 /// Why a certificate is not valid for its purpose.

@@ -40,7 +40,7 @@ use rcgen::{CertificateParams, KeyPair};
 use tokio::sync::watch;
 
 pub use authority::{Authority, AuthorityFiles, blocks};
-pub use certificate::{Certificate, CertificateError, unix_seconds};
+pub use certificate::{Certificate, CertificateError};
 pub use foreign_ca::sign_with_foreign_ca;
 pub use issue::{ADMIN_VALIDITY, AGENT_VALIDITY, PEER_VALIDITY, replica_user};
 pub use landbridge_kvstore_schema::store_name;

@@ -17,6 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{AddPeerRequest, AddPeerResponse, DescribeClusterResponse};
 use landbridge_kvstore_client::KvClient;
+use landbridge_kvstore_schema::unix_time::{unix_micros, unix_seconds};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
     ObjectName, Peer, TunnelProtocol, used_ca_key,
@@ -71,10 +72,6 @@ impl AdminContext {
             .ok_or(AdminError::Starting)?;
         let addresses = self.addresses(&nodes.records);
         let reports = reports(&self.store, &mut Vec::new()).await?;
-        let clock_micros = now
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_micros();
 
         Ok(DescribeClusterResponse {
             name: self.config.cluster().to_string(),
@@ -98,7 +95,7 @@ impl AdminContext {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            clock_micros: i64::try_from(clock_micros).unwrap_or(i64::MAX),
+            clock_micros: unix_micros(now),
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
             can_encrypt: !self.is_chained(),
@@ -646,11 +643,5 @@ fn confirm_timeout_seconds(requested_seconds: u32) -> Result<u32, AdminError> {
 
 /// Returns the time `seconds` from now, in seconds since 1970.
 pub(super) fn deadline(now: SystemTime, seconds: u32) -> i64 {
-    let now = now
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs();
-    i64::try_from(now)
-        .unwrap_or(i64::MAX)
-        .saturating_add(seconds.into())
+    unix_seconds(now).saturating_add(seconds.into())
 }

@@ -22,6 +22,7 @@ use std::time::SystemTime;
 use landbridge_api::admin::{
     DrainRequest, DrainResponse, DrainStatus, SetWeightsRequest, SetWeightsResponse,
 };
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, DrainNote, Drains, LandbridgeKey, LandbridgeRecord, LoadBalancing,
     LocalService, NamespacedName, ObjectName, Ramp,
@@ -495,14 +496,6 @@ fn duration(millis: u64) -> Result<i64, AdminError> {
         return Err(AdminError::Duration);
     }
     i64::try_from(millis).map_err(|_| AdminError::Duration)
-}
-
-pub(crate) fn unix_millis(now: SystemTime) -> i64 {
-    let now = now
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_millis();
-    i64::try_from(now).unwrap_or(i64::MAX)
 }
 
 /// Converts weights to shares in thousandths. A positive weight gets at least one thousandth.

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
 use landbridge_objects::addresses::Ipam;
 use landbridge_objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
 use landbridge_objects::{Node, Objects, Pod, Service};
-use landbridge_pki::unix_seconds;
 use serde_json::Value;
 
 use super::ClusterFacts;

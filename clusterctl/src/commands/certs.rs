@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use landbridge_api::admin::{CertificateStatus, GetStatusResponse};
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_output::{Listing, Tone, escaped};
 use serde_json::json;
 
@@ -44,7 +45,7 @@ impl Certs {
             .map_or(0, |min| i64::try_from(min.as_secs()).unwrap_or(i64::MAX));
 
         self.reading.run(SUMMARY, |answers| {
-            let now = seconds_since_1970();
+            let now = unix_seconds(SystemTime::now());
             let mut certificates = answers
                 .clusters
                 .iter()
@@ -119,13 +120,6 @@ fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i6
     } else {
         renewal.to_owned()
     }
-}
-
-pub(crate) fn seconds_since_1970() -> i64 {
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ use landbridge_api::admin::{
     DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest,
     RequestCertificateRequest, SignCertificateRequest,
 };
+use landbridge_kvstore_schema::unix_time::unix_micros;
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tokio::sync::Mutex;
 use tokio::time::{Instant as Deadline, sleep};
@@ -791,11 +792,11 @@ impl Side {
         let warm_up = api.describe_cluster(DescribeClusterRequest {}).await;
         warm_up.map_err(|status| api.error(&status))?;
 
-        let sent_at = now_micros();
+        let sent_at = unix_micros(SystemTime::now());
         let response = api.describe_cluster(DescribeClusterRequest {}).await;
         let description = response.map_err(|status| api.error(&status))?;
         // The cluster read its clock about halfway through the call.
-        let now = i64::midpoint(sent_at, now_micros());
+        let now = i64::midpoint(sent_at, unix_micros(SystemTime::now()));
         Ok(Self {
             api,
             shared: Rc::default(),
@@ -918,12 +919,4 @@ impl Side {
 
 fn millis(micros: u64) -> String {
     format!("{}.{} ms", micros / 1_000, micros % 1_000 / 100)
-}
-
-/// Microseconds since 1970, by this machine's clock.
-fn now_micros() -> i64 {
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    i64::try_from(now.as_micros()).unwrap_or(i64::MAX)
 }

@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use anyhow::{Context as _, bail};
@@ -11,12 +11,12 @@ use clap::{Args, Subcommand};
 use landbridge_api::invites::invites_client::InvitesClient;
 use landbridge_api::invites::{CreateRequest, ListRequest, ListResponse, RevokeRequest};
 use landbridge_kvstore_schema::IpPrefix;
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_output::{Format, Listing, Mark, eprintln, escaped, print_line};
 use serde_json::json;
 
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
-use crate::commands::certs::seconds_since_1970;
 use crate::commands::connect::{Encryption, JoinOptions, join};
 use crate::runtime;
 use crate::terminal::cells::{in_cluster, time_left};
@@ -254,7 +254,7 @@ fn listing(responses: &Responses<ListResponse>) -> anyhow::Result<Listing> {
 fn minutes_left(expires: i64) -> String {
     const TWO_HOURS: i64 = 7200;
 
-    let now = seconds_since_1970();
+    let now = unix_seconds(SystemTime::now());
     match expires.saturating_sub(now) {
         seconds @ 1..TWO_HOURS => format!("{} minutes", (seconds + 59) / 60),
         _ => time_left(now, expires),

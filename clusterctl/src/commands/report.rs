@@ -15,7 +15,7 @@ mod redaction;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use clap::Args;
@@ -27,6 +27,7 @@ use kube::api::{ListParams, LogParams};
 use kube::{Api, ResourceExt as _};
 use landbridge_api::admin::GetStatusRequest;
 use landbridge_api::maps::Map;
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_output::{Mark, print_line, strip_colors};
 
 use self::redaction::Redaction;
@@ -35,7 +36,6 @@ use crate::client::contexts::{Access, ClusterContext};
 use crate::client::kubernetes::{api_error, client};
 use crate::client::mesh::Member;
 use crate::commands::bpf;
-use crate::commands::certs::seconds_since_1970;
 use crate::commands::check::report_text;
 use crate::commands::observe::last_drops;
 use crate::terminal::reading::{Asking, SUMMARY};
@@ -87,7 +87,7 @@ struct ReportFile {
 
 impl Report {
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
-        let now = seconds_since_1970();
+        let now = unix_seconds(SystemTime::now());
         let name = format!("landbridge-report-{now}");
         let path = self
             .output

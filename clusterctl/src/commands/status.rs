@@ -6,14 +6,15 @@ mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use clap::Args;
 use landbridge_api::admin::{GetStatusRequest, GetStatusResponse, ReplicaStatus};
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_output::{API_VERSION, Format, Mark, Tone, escaped, print_paged, table};
 use serde::Serialize;
 
 use crate::TimedOut;
-use crate::commands::certs::seconds_since_1970;
 use crate::commands::services::list::services_without_backends;
 use crate::commands::{certs, nodes, peers, services};
 use crate::terminal::cells::{list, time_left};
@@ -182,7 +183,7 @@ fn details(answers: &Answers) -> anyhow::Result<Vec<String>> {
     let lists = [
         nodes::listing(answers)?,
         peers::listing(answers)?,
-        certs::listing(answers, seconds_since_1970())?,
+        certs::listing(answers, unix_seconds(SystemTime::now()))?,
         services::list::listing(answers, |_, _| true)?,
     ];
     let tables = lists.iter().map(|list| list.render(Format::Wide, &[]));
@@ -214,7 +215,7 @@ fn cluster_table(clusters: &[GetStatusResponse]) -> String {
         "CERTIFICATES",
         "VERSION",
     ];
-    let now = seconds_since_1970();
+    let now = unix_seconds(SystemTime::now());
     section(&HEADER, clusters, |cluster| vec![cluster_row(cluster, now)])
 }
 

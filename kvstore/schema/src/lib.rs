@@ -30,6 +30,7 @@ mod landbridge;
 mod name;
 mod prefix;
 mod rejection;
+pub mod unix_time;
 
 pub use address_range::{AddressRange, InvalidAddressRange};
 pub use cilium::{

@@ -8,10 +8,11 @@ use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_agent_mesh::{DrainedBackend, DrainedBackends};
 use landbridge_daemon::chain;
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{DrainedConnections, NamespacedName, Ramp};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -19,7 +20,6 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::diagnosis::Diagnosis;
-use crate::datapath::reconciler::unix_millis;
 use crate::datapath::view::{NodeView, QueryError};
 use crate::host::network_namespace;
 
@@ -80,7 +80,7 @@ impl DrainedSockets {
             })
             .collect();
 
-        let now = unix_millis();
+        let now = unix_millis(SystemTime::now());
         let finished_schedules = backends
             .iter()
             .filter_map(|backend| Some(backend.close?.end))

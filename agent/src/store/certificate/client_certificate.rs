@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, anyhow};
 use landbridge_kvstore_client::TlsFiles;
 use landbridge_kvstore_schema::Validity;
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use x509_parser::pem::Pem;
 
 use super::read;
@@ -51,7 +52,7 @@ impl ClientCertificate {
 
     /// Returns whether the certificate has to be renewed.
     pub(super) fn is_due(&self, now: SystemTime) -> bool {
-        self.validity.is_due_for_renewal(seconds(now)) || self.used_ca.is_none()
+        self.validity.is_due_for_renewal(unix_seconds(now)) || self.used_ca.is_none()
     }
 }
 
@@ -94,14 +95,6 @@ impl CertificateState {
         }
         self.latest.as_ref().and_then(|(_, state)| state.clone())
     }
-}
-
-pub(super) fn seconds(now: SystemTime) -> i64 {
-    let now = now
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs();
-    i64::try_from(now).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 use std::time::{Duration, SystemTime};
 
 use landbridge_kvstore_client::{KvClient, TlsFiles};
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{
     LandbridgeRecord, ObjectName, StoreEndpoints, agent_certificate_key,
 };
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::client_certificate::{ClientCertificate, seconds};
+use super::client_certificate::ClientCertificate;
 use super::{read, request_for, write_private};
 
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -101,7 +102,7 @@ impl CertificateRenewal {
         };
 
         let renewed = std::str::from_utf8(&answer.value)?;
-        let now = seconds(now);
+        let now = unix_seconds(now);
         let candidate = ClientCertificate::parse(renewed, &read(&self.files.ca)?)?;
         let is_later =
             candidate.validity.until > current.validity.until || !current.validity.contains(now);

@@ -16,6 +16,7 @@ use anyhow::{Context as _, anyhow};
 use landbridge_agent_mesh::WantedCertificates;
 use landbridge_daemon::files;
 use landbridge_kvstore_client::{FeedEvent, KvClient};
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{
     LandbridgeRecord as _, NamespacedName, ObjectName, Validity, WorkloadCertificates,
     WorkloadRequest, WorkloadRequests,
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::client_certificate::{ClientCertificate, seconds};
+use super::client_certificate::ClientCertificate;
 use super::request_for;
 use crate::node::NodeContext;
 
@@ -250,7 +251,7 @@ fn due<'a>(
 ) -> BTreeMap<u32, &'a NamespacedName> {
     let is_current = |svid: &Svid| {
         ClientCertificate::parse(&svid.certificate, &wanted.ca).is_ok_and(|parsed| {
-            !parsed.validity.is_due_for_renewal(seconds(now))
+            !parsed.validity.is_due_for_renewal(unix_seconds(now))
                 && (parsed.used_ca.is_some() || wanted.ca.is_empty())
         })
     };

@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 use landbridge_api::faults::fault::Target;
 use landbridge_api::faults::{ActiveFault, Fault, StoreLeader};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_pki::store_name;
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
-use super::super::traffic::unix_millis;
 use crate::store::{ISOLATION, Isolation, client_files};
 
 /// The minimum number of store members that still leaves a quorum when the leader is isolated.

@@ -7,11 +7,11 @@ use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
 use landbridge_api::checks::{self, Check};
 use landbridge_daemon::{chain, latest};
 use landbridge_kvstore_client::KvClient;
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{
     Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport,
     ObjectName, Peer, TrafficRecords,
 };
-use landbridge_pki::unix_seconds;
 
 use super::super::AdminContext;
 use super::super::error::AdminError;

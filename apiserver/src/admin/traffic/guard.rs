@@ -16,12 +16,12 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{DrainResponse, ServiceUser};
 use landbridge_kvstore_peers::state::PeerState;
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{ClusterName, Drains, NamespacedName, Proposal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::last_backends::{Part, last_backends, needed_by_cilium};
-use super::unix_millis;
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
 

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use landbridge_kvstore_client::{KeyValue, KvClient};
+use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{
     Area, ClientTraffic, ClusterEndpointSlice, ClusterId, ClusterName, ClusterService, Drains,
     IpFamily, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, NamespacedName, Node,
@@ -33,11 +34,7 @@ impl EndpointRecords {
         users: &[SliceUser<'_>],
         now: SystemTime,
     ) -> Desired {
-        let now = now
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_millis();
-        let now = i64::try_from(now).unwrap_or(i64::MAX);
+        let now = unix_millis(now);
 
         let mut desired = Desired::new();
         for user in users {

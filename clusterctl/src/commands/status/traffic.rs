@@ -1,11 +1,12 @@
 //! Drains, weights and failovers in the tables of `clusterctl status`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::SystemTime;
 
 use landbridge_api::admin::{DrainStatus, FailoverStatus, GetStatusResponse, WeightStatus};
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_output::{Tone, escaped};
 
-use crate::commands::certs::seconds_since_1970;
 use crate::commands::drain::progress::{open_connections, resets};
 use crate::commands::drain::{Part, time_until, undo_of};
 use crate::commands::services::health::Health;
@@ -99,8 +100,8 @@ fn note(drain: &DrainStatus) -> String {
         return "-".to_owned();
     }
 
-    let seconds =
-        u64::try_from(seconds_since_1970() - drain.since_millis / 1000).unwrap_or_default();
+    let seconds = u64::try_from(unix_seconds(SystemTime::now()) - drain.since_millis / 1000)
+        .unwrap_or_default();
     let age = [(86_400, "d"), (3600, "h"), (60, "m")]
         .into_iter()
         .find(|(unit, _)| seconds >= *unit);
