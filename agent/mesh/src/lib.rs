@@ -93,4 +93,4 @@ pub use services::per_request::{
 pub use services::reserved_ports::PortSettings;
 pub use services::slow_start::SlowStarts;
 pub use services::stale_connections::BackendEvents;
-pub use services::{BackendCount, HealthCheck, ServiceSummary};
+pub use services::{BackendCount, FrontendRoom, HealthCheck, ServiceSummary};

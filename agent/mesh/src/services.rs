@@ -671,11 +671,11 @@ fn has_no_backends(service: &LocalService, frontends: &BTreeMap<ServiceKey, Serv
 /// Reserves a frontend's entries in the `backends` and `tables` maps. Returns `None` on success, or
 /// the name of the map that is full.
 fn take_room(spec: &ServiceSpec, room: &mut MapLimits) -> Option<&'static str> {
-    let (positions, groups) = room_of(spec);
-    let Some(backends) = room.backends.checked_sub(positions) else {
+    let needed_room = spec.room();
+    let Some(backends) = room.backends.checked_sub(needed_room.backends) else {
         return Some("backends");
     };
-    let Some(tables) = room.tables.checked_sub(groups) else {
+    let Some(tables) = room.tables.checked_sub(needed_room.tables) else {
         return Some("tables");
     };
     room.backends = backends;
@@ -743,42 +743,44 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
     is_only_for_weights
 }
 
-/// Returns the number of entries that a frontend needs in the `backends` and `tables` maps.
-fn room_of(spec: &ServiceSpec) -> (usize, usize) {
-    let keeps_positions = spec.settings.affinity_seconds > 0;
-    let positions = spec.backends.len()
-        * if keeps_positions {
-            MAX_POSITIONS_PER_BACKEND
-        } else {
-            1
-        }
-        + spec.standby.len();
-
-    // Backends with weight 0 have no slots in the lookup table.
-    let weights = || {
-        spec.backends
-            .iter()
-            .map(|backend| backend.weight)
-            .filter(|weight| *weight > 0)
-    };
-    let has_table = keeps_positions
-        || needs_table(spec.settings.algorithm, spec.backends.len())
-        || weights().min() != weights().max();
-    let table_len = if has_table {
-        maglev::table_len(weights()).unwrap_or_default()
-    } else {
-        0
-    };
-    (
-        positions,
-        usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX),
-    )
+/// The number of entries that a frontend needs in the `backends` and `tables` maps.
+#[derive(Clone, Copy, Debug)]
+pub struct FrontendRoom {
+    pub backends: usize,
+    pub tables: usize,
 }
 
 impl ServiceSpec {
     /// The most entries that the frontend can need in the maps `backends` and `tables`.
-    pub fn room(&self) -> (usize, usize) {
-        room_of(self)
+    pub fn room(&self) -> FrontendRoom {
+        let keeps_positions = self.settings.affinity_seconds > 0;
+        let positions = self.backends.len()
+            * if keeps_positions {
+                MAX_POSITIONS_PER_BACKEND
+            } else {
+                1
+            }
+            + self.standby.len();
+
+        // Backends with weight 0 have no slots in the lookup table.
+        let weights = || {
+            self.backends
+                .iter()
+                .map(|backend| backend.weight)
+                .filter(|weight| *weight > 0)
+        };
+        let has_table = keeps_positions
+            || needs_table(self.settings.algorithm, self.backends.len())
+            || weights().min() != weights().max();
+        let table_len = if has_table {
+            maglev::table_len(weights()).unwrap_or_default()
+        } else {
+            0
+        };
+        FrontendRoom {
+            backends: positions,
+            tables: usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX),
+        }
     }
 }
 

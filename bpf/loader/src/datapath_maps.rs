@@ -29,7 +29,7 @@ use crate::map_specs::{
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
-use crate::services::{ServiceMaps, Services};
+use crate::services::{ServiceMaps, Services, UsedEntries};
 use crate::typed_map::{Entries as _, KernelMap, TypedMap};
 
 /// The maps that the agent reads and writes, with a method for each.
@@ -149,7 +149,7 @@ impl DatapathMaps {
     }
 
     /// Number of entries in use in the `BACKENDS` and `MAGLEV` maps.
-    pub fn used_by_services(&self) -> (u32, u32) {
+    pub fn used_by_services(&self) -> UsedEntries {
         self.services.used()
     }
 

@@ -100,7 +100,7 @@ pub use pinned_ipcache::{PinnedIpcache, pinned_entries};
 pub use pinned_memory::{memory_of_maps, pinned_memory};
 pub use prefilter::PrefilterMap;
 pub use proxy_maps::ProxyMaps;
-pub use services::Services;
+pub use services::{Services, UsedEntries};
 pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};
 #[cfg(feature = "trial")]
 pub use trial::{Trial, TrialAction, TrialPacket, TrialResult};

@@ -27,6 +27,13 @@ pub struct Services<'a> {
     pub(crate) maps: &'a mut ServiceMaps,
 }
 
+/// The number of entries that services use in the `BACKENDS` array and in the `MAGLEV` tables.
+#[derive(Clone, Copy, Debug)]
+pub struct UsedEntries {
+    pub backends: u32,
+    pub tables: u32,
+}
+
 /// The maps of services and the allocators for their arrays.
 pub(crate) struct ServiceMaps {
     services: KernelMap<ServiceKey, ServiceEntry>,
@@ -78,9 +85,11 @@ impl ServiceMaps {
     }
 
     /// Returns the number of used entries in the `BACKENDS` and `MAGLEV` arrays.
-    pub(crate) fn used(&self) -> (u32, u32) {
-        let backends = self.backends.len() - self.backend_ranges.free_len();
-        (backends, self.tables.len() - self.table_ranges.free_len())
+    pub(crate) fn used(&self) -> UsedEntries {
+        UsedEntries {
+            backends: self.backends.len() - self.backend_ranges.free_len(),
+            tables: self.tables.len() - self.table_ranges.free_len(),
+        }
     }
 
     /// Writes backends and lookup tables to free ranges, for all `services` or for none.

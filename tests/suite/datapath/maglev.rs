@@ -53,7 +53,7 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
             .all(|backend| backend.weight == backends[0].weight)
         {
             assert_eq!(
-                mesh.a.datapath.used_by_services().1,
+                mesh.a.datapath.used_by_services().tables,
                 0,
                 "equal weights need no table"
             );

@@ -6,9 +6,7 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, NamespacedName};
 
-use super::{
-    Services, failover, first_id, has_no_backends, next_id, room_of, settings_of, take_room,
-};
+use super::{Services, failover, first_id, has_no_backends, next_id, settings_of, take_room};
 use crate::services::frontends::{self, frontends_of};
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
@@ -264,7 +262,7 @@ impl Services<'_> {
 }
 
 fn give_back_room(spec: &ServiceSpec, room: &mut MapLimits) {
-    let (positions, groups) = room_of(spec);
-    room.backends = room.backends.saturating_add(positions);
-    room.tables = room.tables.saturating_add(groups);
+    let needed_room = spec.room();
+    room.backends = room.backends.saturating_add(needed_room.backends);
+    room.tables = room.tables.saturating_add(needed_room.tables);
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapWrite, ServiceSpec};
 use landbridge_bpf_loader::{
-    Datapath, DatapathError, DatapathMaps, LargerMaps, MapError, MapSizes,
+    Datapath, DatapathError, DatapathMaps, LargerMaps, MapError, MapSizes, UsedEntries,
 };
 use landbridge_bpf_maps::identity;
 use landbridge_bpf_verdict::packet::protocol::UDP;
@@ -189,19 +189,19 @@ impl Maps {
                 MapWrite::UpsertIpcache(..) => ipcache += 1,
                 MapWrite::UpsertPolicy(..) => policy += 1,
                 MapWrite::SetService(_, spec) => {
-                    let (backend_entries, table_entries) = spec.room();
+                    let room = spec.room();
                     services += 1;
-                    backends += backend_entries;
-                    tables += table_entries;
+                    backends += room.backends;
+                    tables += room.tables;
                     self.has_affinity |= spec.settings.affinity_seconds > 0;
                 }
                 _ => {}
             }
         }
 
-        let (used_backends, used_tables) = self.datapath.used_by_services();
-        let needed_backends = len(backends).saturating_add(used_backends);
-        let needed_tables = len(tables).saturating_add(used_tables);
+        let used_entries = self.datapath.used_by_services();
+        let needed_backends = len(backends).saturating_add(used_entries.backends);
+        let needed_tables = len(tables).saturating_add(used_entries.tables);
 
         // Reserve twice the need: hash maps are faster while they are half empty, and the arrays
         // have gaps between services.
@@ -348,7 +348,7 @@ impl Maps {
             services,
             ..
         } = &self.actual;
-        let (backends, tables) = self.datapath.used_by_services();
+        let UsedEntries { backends, tables } = self.datapath.used_by_services();
 
         let usage = [
             ("ipcache", len(ipcache.len()), sizes.ipcache),
