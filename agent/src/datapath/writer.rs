@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
-use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps};
-use landbridge_bpf_maps::{Address, Direction, Endpoint, Reason, TrafficCount};
+use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps, TrafficCounter};
+use landbridge_bpf_maps::{Address, Endpoint, Reason};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EdgeReport, IpPrefix, MapUsage};
 use tokio::task::block_in_place;
@@ -69,7 +69,7 @@ pub(crate) struct DatapathWriter {
 #[derive(Clone, Debug)]
 pub(crate) struct DatapathStats {
     /// Dropped packets since the maps were created, by reason and direction.
-    pub(crate) drops: Vec<(Reason, Direction, TrafficCount)>,
+    pub(crate) drops: Vec<TrafficCounter>,
     pub(crate) maps: Vec<MapUsage>,
     /// The state of the uplinks, and the number of packets that XDP has accelerated.
     pub(crate) edge: EdgeReport,
@@ -485,8 +485,8 @@ impl DatapathWriter {
         let counts = block_in_place(|| self.maps.datapath.counts())?;
         let accelerated = counts
             .iter()
-            .filter(|(reason, ..)| *reason == Reason::ACCELERATED)
-            .map(|(.., count)| count.packets)
+            .filter(|counter| counter.reason == Reason::ACCELERATED)
+            .map(|counter| counter.count.packets)
             .sum();
         let edge = EdgeReport {
             uplinks: self.uplink_reports(),
@@ -495,7 +495,7 @@ impl DatapathWriter {
         };
         let drops = counts
             .into_iter()
-            .filter(|(reason, _, _)| reason.0 >= FIRST_DROP_REASON)
+            .filter(|counter| counter.reason.0 >= FIRST_DROP_REASON)
             .collect();
         Ok(DatapathStats {
             drops,

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join3;
-use landbridge_bpf_maps::{Direction, Reason, TrafficCount};
+use landbridge_bpf_loader::TrafficCounter;
+use landbridge_bpf_maps::Direction;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
@@ -294,7 +295,12 @@ fn without_measurements(report: &NodeReport) -> NodeReport {
     state
 }
 
-fn drop_count((reason, direction, count): (Reason, Direction, TrafficCount)) -> DropCount {
+fn drop_count(counter: TrafficCounter) -> DropCount {
+    let TrafficCounter {
+        reason,
+        direction,
+        count,
+    } = counter;
     DropCount {
         reason: reason.0,
         name: reason.name().to_owned(),

@@ -65,6 +65,14 @@ pub struct DatapathMaps {
     metrics: PerCpuArray<MapData, TrafficCount>,
 }
 
+/// The traffic that the datapath has forwarded or dropped for one reason, in one direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TrafficCounter {
+    pub reason: Reason,
+    pub direction: Direction,
+    pub count: TrafficCount,
+}
+
 impl DatapathMaps {
     /// Takes the maps out of a loaded object. Returns `None` if the entries of services are inconsistent.
     pub(crate) fn take(object: &mut Ebpf, sizes: &MapSizes) -> Result<Option<Self>, DatapathError> {
@@ -359,13 +367,17 @@ impl DatapathMaps {
     ///
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to read the map.
-    pub fn counts(&self) -> Result<Vec<(Reason, Direction, TrafficCount)>, DatapathError> {
+    pub fn counts(&self) -> Result<Vec<TrafficCounter>, DatapathError> {
         let mut counts = Vec::new();
         for reason in (0..=u8::MAX).map(Reason) {
             for direction in [Direction::Ingress, Direction::Egress] {
                 let sum = self.count(reason, direction)?;
                 if sum != TrafficCount::default() {
-                    counts.push((reason, direction, sum));
+                    counts.push(TrafficCounter {
+                        reason,
+                        direction,
+                        count: sum,
+                    });
                 }
             }
         }

@@ -81,7 +81,7 @@ mod xdp;
 
 pub use backend_health::BackendHealth;
 pub use datapath::{Datapath, DatapathOptions, LargerMaps, PlannedGrowth};
-pub use datapath_maps::DatapathMaps;
+pub use datapath_maps::{DatapathMaps, TrafficCounter};
 pub use error::{DatapathError, MapError};
 pub use events::{DatapathEvent, Events, LostEvents, Subscription};
 pub use gateway_addresses::GatewayAddressMap;

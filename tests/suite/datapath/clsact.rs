@@ -132,7 +132,7 @@ fn a_node_can_switch_between_tcx_and_clsact_under_traffic() {
         .counts()
         .unwrap()
         .into_iter()
-        .find(|(reason, ..)| *reason != Reason::FORWARDED);
+        .find(|counter| counter.reason != Reason::FORWARDED);
     assert_eq!(dropped, None);
     host.inside(|| datapath.detach_endpoint(&pod.interface))
         .unwrap()

@@ -528,8 +528,8 @@ impl Node {
         let counts = self.datapath.counts().unwrap();
         let count = counts
             .iter()
-            .find(|(r, d, _)| (*r, *d) == (reason, direction));
-        count.map_or(0, |(_, _, count)| count.packets)
+            .find(|counter| counter.reason == reason && counter.direction == direction);
+        count.map_or(0, |counter| counter.count.packets)
     }
 
     /// Returns all drop counters as text, for messages.
@@ -538,10 +538,11 @@ impl Node {
             .counts()
             .unwrap()
             .iter()
-            .filter(|(reason, ..)| *reason != Reason::FORWARDED)
-            .fold(String::new(), |mut text, (reason, direction, count)| {
-                let name = reason.name();
-                let _ = write!(text, "{name} {direction:?} {} ", count.packets);
+            .filter(|counter| counter.reason != Reason::FORWARDED)
+            .fold(String::new(), |mut text, counter| {
+                let name = counter.reason.name();
+                let direction = counter.direction;
+                let _ = write!(text, "{name} {direction:?} {} ", counter.count.packets);
                 text
             })
     }

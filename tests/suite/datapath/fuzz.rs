@@ -395,7 +395,7 @@ fn compare(
 fn counts(trial: &Trial) -> Counts {
     let counts = trial.maps.counts().unwrap().into_iter();
     counts
-        .map(|(reason, direction, count)| ((reason, direction), count))
+        .map(|counter| ((counter.reason, counter.direction), counter.count))
         .collect()
 }
 

@@ -189,10 +189,12 @@ fn every_packet_is_counted_once_on_each_side() {
     let forwarded = |node: &super::fixture::Node| {
         let counts = node.datapath.counts().unwrap();
         let of = |direction| {
-            let count = counts
-                .iter()
-                .find(|(reason, d, _)| (*reason, *d) == (Reason::FORWARDED, direction));
-            count.map_or((0, 0), |(_, _, count)| (count.packets, count.bytes))
+            let count = counts.iter().find(|counter| {
+                (counter.reason, counter.direction) == (Reason::FORWARDED, direction)
+            });
+            count.map_or((0, 0), |counter| {
+                (counter.count.packets, counter.count.bytes)
+            })
         };
         [of(Direction::Egress), of(Direction::Ingress)]
     };

@@ -78,10 +78,10 @@ fn another_process_takes_over_under_traffic() {
         .counts()
         .unwrap()
         .iter()
-        .filter(|(reason, direction, _)| {
-            (*reason, *direction) == (Reason::FORWARDED, Direction::Egress)
+        .filter(|counter| {
+            (counter.reason, counter.direction) == (Reason::FORWARDED, Direction::Egress)
         })
-        .map(|(_, _, count)| count.packets)
+        .map(|counter| counter.count.packets)
         .sum();
     let sent = rounds.load(Ordering::Relaxed);
     assert!(
@@ -98,7 +98,7 @@ fn another_process_takes_over_under_traffic() {
         .counts()
         .unwrap()
         .into_iter()
-        .filter(|(reason, ..)| *reason != Reason::FORWARDED)
+        .filter(|counter| counter.reason != Reason::FORWARDED)
         .collect();
     assert_eq!(drops, []);
 }

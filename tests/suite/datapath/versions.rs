@@ -108,7 +108,7 @@ fn take_over_from(schema: u32) {
                 .counts()
                 .unwrap()
                 .iter()
-                .any(|(reason, ..)| *reason == Reason::INVALID_SOURCE)
+                .any(|counter| counter.reason == Reason::INVALID_SOURCE)
         });
         datapath
             .endpoints()

@@ -116,8 +116,8 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
     let counts = all[1].cluster.datapaths[0].counts()?;
     let in_xdp: u64 = counts
         .iter()
-        .filter(|(reason, ..)| *reason == Reason::ACCELERATED)
-        .map(|(.., count)| count.packets)
+        .filter(|counter| counter.reason == Reason::ACCELERATED)
+        .map(|counter| counter.count.packets)
         .sum();
     let sent =
         u64::from(scale.repeats) * u64::from(CONNECTIONS) * (PACKETS_PER_CONNECTION as u64 + 1);
