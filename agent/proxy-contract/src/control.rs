@@ -100,8 +100,10 @@ pub struct Handover {
     pub sender: Sender,
     /// The network namespace of the proxy.
     pub namespace: OwnedFd,
-    /// The BPF maps that the proxy writes, as the loader's `ProxyMaps::fds` returns them.
-    pub maps: [OwnedFd; 2],
+    /// The `PROXY` map, in which the proxy refreshes its liveness.
+    pub proxy_map: OwnedFd,
+    /// The `NAMED_ADDRESSES` map, to which the proxy adds the addresses that DNS rules allow.
+    pub addresses_map: OwnedFd,
     /// The sockets that receive packets: one for TCP, one for held packets, and those for each UDP port.
     pub listeners: Vec<OwnedFd>,
 }
@@ -250,12 +252,14 @@ impl Handover {
         let mut fds = message.fds.into_iter();
         let mut next_fd = || fds.next().ok_or(io::ErrorKind::UnexpectedEof);
         let namespace = next_fd()?;
-        let maps = [next_fd()?, next_fd()?];
+        let proxy_map = next_fd()?;
+        let addresses_map = next_fd()?;
 
         Ok(Self {
             sender: serde_json::from_slice(message.payload)?,
             namespace,
-            maps,
+            proxy_map,
+            addresses_map,
             listeners: fds.collect(),
         })
     }
@@ -266,9 +270,8 @@ impl Handover {
     /// # Errors
     /// If the other side has left.
     pub fn send(&self, stream: impl AsFd) -> io::Result<()> {
-        let fds = [&self.namespace]
+        let fds = [&self.namespace, &self.proxy_map, &self.addresses_map]
             .into_iter()
-            .chain(&self.maps)
             .chain(&self.listeners);
         // The limit leaves room for the sockets of both IP families of each UDP port.
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();

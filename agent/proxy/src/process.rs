@@ -168,7 +168,10 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let mut handover = wait_for_handover(&folder);
     handover.sender = Sender::this_version(args.supervised);
 
-    let maps = ProxyMaps::from_fds([handover.maps[0].try_clone()?, handover.maps[1].try_clone()?])?;
+    let maps = ProxyMaps::from_fds(
+        handover.proxy_map.try_clone()?,
+        handover.addresses_map.try_clone()?,
+    )?;
     confine(&handover.namespace)
         .context("cannot enter the network namespace: it needs CAP_SYS_ADMIN and CAP_NET_RAW")?;
 

@@ -145,11 +145,11 @@ impl ProxyKeeper {
             ..maps.proxy()?
         })?;
 
-        let [first, second] = maps.fds().map(|fd| fd.try_clone_to_owned());
         let handover = Handover {
             sender: this_version,
             namespace,
-            maps: [first?, second?],
+            proxy_map: maps.proxy_fd().try_clone_to_owned()?,
+            addresses_map: maps.addresses_fd().try_clone_to_owned()?,
             listeners,
         };
 

@@ -43,15 +43,21 @@ impl ProxyMaps {
         })
     }
 
-    /// Opens the maps from file descriptors, in the order that [`ProxyMaps::fds`] returns.
-    pub fn from_fds([proxy, addresses]: [OwnedFd; 2]) -> Result<Self, MapError> {
+    /// Opens the maps from the file descriptors that another process has passed.
+    pub fn from_fds(proxy: OwnedFd, addresses: OwnedFd) -> Result<Self, MapError> {
         let proxy = MapData::from_fd(proxy).map_err(MapError::reading(PROXY))?;
         let addresses = MapData::from_fd(addresses).map_err(MapError::reading(NAMED_ADDRESSES))?;
         Self::new(Map::Array(proxy), Map::HashMap(addresses))
     }
 
-    pub fn fds(&self) -> [BorrowedFd<'_>; 2] {
-        [self.proxy.map(), self.addresses.map()].map(|map| map.fd().as_fd())
+    /// Returns the file descriptor of the `PROXY` map.
+    pub fn proxy_fd(&self) -> BorrowedFd<'_> {
+        self.proxy.map().fd().as_fd()
+    }
+
+    /// Returns the file descriptor of the `NAMED_ADDRESSES` map.
+    pub fn addresses_fd(&self) -> BorrowedFd<'_> {
+        self.addresses.map().fd().as_fd()
     }
 
     /// Returns the current time in the coarse unit that the proxy maps use for timestamps.
