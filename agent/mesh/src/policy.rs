@@ -235,20 +235,20 @@ impl Policies {
         self.rule_sets.find(set)?.for_proxy()
     }
 
-    /// Returns whether the DNS rules of a rule set allow a name (`None` if there are no DNS rules),
-    /// and the numbers of the `toFQDNs` selectors that match the name.
-    pub(crate) fn about_name(&self, set: PolicySet, name: &str) -> (Option<bool>, Vec<u32>) {
-        let Some(rules) = self.rule_sets.find(set) else {
-            return (None, Vec::new());
-        };
-        let selectors = rules
-            .selectors
-            .iter()
-            .filter(|selector| selector.matches(name));
-        (
-            rules.allows_query(name),
-            selectors.map(proxy_rules::number_of).collect(),
-        )
+    /// Returns whether the DNS rules of a rule set allow a name, or `None` if it has no DNS rules.
+    pub(crate) fn allows_query(&self, set: PolicySet, name: &str) -> Option<bool> {
+        self.rule_sets.find(set)?.allows_query(name)
+    }
+
+    /// Returns the numbers of the `toFQDNs` selectors in a rule set that match a name.
+    pub(crate) fn matching_selectors(&self, set: PolicySet, name: &str) -> Vec<u32> {
+        self.rule_sets
+            .find(set)
+            .into_iter()
+            .flat_map(|rules| &rules.selectors)
+            .filter(|selector| selector.matches(name))
+            .map(proxy_rules::number_of)
+            .collect()
     }
 
     /// Looks up a `toFQDNs` selector of a rule set by its number.

@@ -393,7 +393,7 @@ impl Mesh {
             let selectors = seen
                 .server_name
                 .as_ref()
-                .map(|name| policies.about_name(set, name).1)
+                .map(|name| policies.matching_selectors(set, name))
                 .unwrap_or_default();
             let allowed = proxied
                 .find(&lookup(peer), &selectors, self.identity_bits())
@@ -433,7 +433,7 @@ impl Mesh {
         };
         let allows_by_default = policies.allow_by_default(subject, direction);
         let is_refused = |name: &String| {
-            !allows_by_default && policies.about_name(egress, name).0 == Some(false)
+            !allows_by_default && policies.allows_query(egress, name) == Some(false)
         };
         match (explanation.verdict, &seen.server_name) {
             (Some(PolicyVerdict::Deny), _) => (Effect::Dropped, explanation.policies),
@@ -444,7 +444,8 @@ impl Mesh {
                 (Effect::Allowed, explanation.policies)
             }
             (_, Some(name)) => {
-                let (may_ask, selectors) = policies.about_name(egress, name);
+                let may_ask = policies.allows_query(egress, name);
+                let selectors = policies.matching_selectors(egress, name);
                 match allowing_policies(selectors) {
                     Some(names) if may_ask.is_some() => (Effect::Allowed, names),
                     _ => (Effect::Dropped, explanation.policies),

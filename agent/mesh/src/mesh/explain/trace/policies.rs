@@ -184,7 +184,8 @@ impl Mesh {
                 self.identity_bits(),
             )
         };
-        let (may_ask, selectors) = self.policies.about_name(endpoint.egress, name);
+        let may_ask = self.policies.allows_query(endpoint.egress, name);
+        let selectors = self.policies.matching_selectors(endpoint.egress, name);
         let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
         let needs_selector =
             is_outside && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
