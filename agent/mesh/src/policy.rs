@@ -105,7 +105,7 @@ pub(crate) struct Policies {
     resolved: BTreeMap<NamespacedName, BTreeMap<BTreeSet<NamedPort>, Option<Arc<ResolvedPolicy>>>>,
     /// The IP families of local pods ([`PolicyContext::pod_families`]) for which the rules in
     /// `resolved` were computed.
-    pod_families: [bool; 2],
+    pod_families: IpFamilies,
     /// The selectors of the rules in `resolved`.
     selectors: SelectorCache,
     /// The identities that the selectors in `by_address` match, considering only their conditions
@@ -151,6 +151,13 @@ struct ResolvedPolicy {
     egress_default_allow: bool,
 }
 
+/// A set of IP families.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IpFamilies {
+    pub(crate) ipv4: bool,
+    pub(crate) ipv6: bool,
+}
+
 /// Clusters and identities that selectors can match.
 pub(crate) struct PolicyContext<'a> {
     pub(crate) local: &'a LocalNode,
@@ -163,7 +170,7 @@ pub(crate) struct PolicyContext<'a> {
     /// Addresses of the backends of services in rules, see [`Policies::refer_to`].
     pub(crate) backends: BTreeMap<&'a NamespacedName, BTreeSet<IpAddr>>,
     /// Whether pods of this node have IPv4 and IPv6 addresses.
-    pub(crate) pod_families: [bool; 2],
+    pub(crate) pod_families: IpFamilies,
     pub(crate) limits: MapLimits,
 }
 
@@ -457,9 +464,9 @@ impl Policies {
             .iter()
             .map(|(subject, rules)| (subject.clone(), self.endpoint_rules(rules)))
             .collect();
-        let (mut entries, blocks) = self.rule_sets.entries();
-        self.add_known_identities(&mut entries, context);
-        (rules_by_subject, (entries, blocks))
+        let mut rule_maps = self.rule_sets.entries();
+        self.add_known_identities(&mut rule_maps.policy, context);
+        (rules_by_subject, rule_maps)
     }
 
     /// Updates `records` with the current addresses of the peers that are matched by address.

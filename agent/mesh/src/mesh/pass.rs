@@ -104,7 +104,7 @@ impl Mesh {
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
         let encrypted = self.all_encrypted(&topology);
-        let (endpoints, (policy, ip_blocks)) = self.endpoints_and_policy(&topology);
+        let (endpoints, rule_maps) = self.endpoints_and_policy(&topology);
         let ipcache = self.all_addresses(&topology, &endpoints);
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
         let (services, sources) = self.all_services(&topology);
@@ -113,14 +113,14 @@ impl Mesh {
         MapContents {
             ipcache,
             cidrs,
-            ip_blocks,
+            ip_blocks: rule_maps.ip_blocks,
             routers,
             nodes,
             encrypted,
             exemptions: self.hosts.exemptions.clone(),
             node_addresses: self.hosts.node_addresses.clone(),
             endpoints,
-            policy,
+            policy: rule_maps.policy,
             sources,
             services,
         }
@@ -240,8 +240,10 @@ impl Mesh {
             actual: actual_part,
         }: &mut Difference,
     ) {
-        (desired.endpoints, (desired.policy, desired.ip_blocks)) =
-            self.endpoints_and_policy(topology);
+        let (endpoints, rule_maps) = self.endpoints_and_policy(topology);
+        desired.endpoints = endpoints;
+        desired.policy = rule_maps.policy;
+        desired.ip_blocks = rule_maps.ip_blocks;
         actual_part.endpoints.clone_from(&actual.endpoints);
         actual_part.policy.clone_from(&actual.policy);
         actual_part.ip_blocks.clone_from(&actual.ip_blocks);

@@ -15,7 +15,7 @@ use super::named_ports::{self, Receivers};
 use super::proxy_rules::{RuleList, number_of};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
-use super::{PolicyContext, ResolvedPolicy, port_range, selector, unknown_pods_of};
+use super::{IpFamilies, PolicyContext, ResolvedPolicy, port_range, selector, unknown_pods_of};
 use crate::maps::protocol_numbers;
 
 impl PolicyContext<'_> {
@@ -173,12 +173,15 @@ impl PolicyContext<'_> {
             })
         };
 
-        let [ipv4, ipv6] = self.pod_families;
-        let is_covered = [ipv4 && covers(true), ipv6 && covers(false)];
+        let IpFamilies { ipv4, ipv6 } = self.pod_families;
+        let covered_families = IpFamilies {
+            ipv4: ipv4 && covers(true),
+            ipv6: ipv6 && covers(false),
+        };
         if deny {
-            is_covered != [false; 2]
+            covered_families.ipv4 || covered_families.ipv6
         } else {
-            (ipv4 || ipv6) && is_covered == self.pod_families
+            (ipv4 || ipv6) && covered_families == self.pod_families
         }
     }
 

@@ -19,10 +19,10 @@ use super::proxy_rules::{NameSelector, ProxyRuleSet, RuleList, key_of, number_of
 use crate::address_ranges::cidr_key;
 
 /// Contents of the `POLICY` and `IP_BLOCKS` maps.
-pub(crate) type RuleMaps = (
-    BTreeMap<PolicyKey, PolicyEntry>,
-    BTreeMap<BlockKey, BlockEntry>,
-);
+pub(crate) struct RuleMaps {
+    pub(crate) policy: BTreeMap<PolicyKey, PolicyEntry>,
+    pub(crate) ip_blocks: BTreeMap<BlockKey, BlockEntry>,
+}
 
 /// The L7 rules of a policy key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -483,7 +483,10 @@ impl RuleSets {
                 .iter()
                 .map(|(cidr, entry)| (BlockKey::new(*set, cidr_key(*cidr)), *entry))
         });
-        (entries.collect(), blocks.collect())
+        RuleMaps {
+            policy: entries.collect(),
+            ip_blocks: blocks.collect(),
+        }
     }
 }
 

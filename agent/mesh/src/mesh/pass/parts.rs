@@ -15,7 +15,7 @@ use landbridge_kvstore_schema::{
 use crate::nodes::ipcache::{self, Ipcache};
 use crate::nodes::numbers;
 use crate::nodes::topology::{MeshNode, Topology};
-use crate::policy::{EndpointRules, HOST, Policies, Subject};
+use crate::policy::{EndpointRules, HOST, IpFamilies, Policies, Subject};
 use crate::records::RemoteService;
 use crate::services::{ServicesInMaps, host_ports, node_ports};
 use crate::{Mesh, OtherCni, Problem, ServiceSpec, policy};
@@ -362,8 +362,10 @@ impl Mesh {
                 .collect(),
             topology,
             backends,
-            pod_families: [IpAddr::is_ipv4, IpAddr::is_ipv6]
-                .map(|is_in_family| self.observed.endpoints.keys().any(is_in_family)),
+            pod_families: IpFamilies {
+                ipv4: self.observed.endpoints.keys().any(IpAddr::is_ipv4),
+                ipv6: self.observed.endpoints.keys().any(IpAddr::is_ipv6),
+            },
             limits: self.settings.limits,
         };
         policies.rule_sets_of(pods, &context)
