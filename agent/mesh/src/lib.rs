@@ -85,7 +85,7 @@ pub use services::outliers::inquiries::{
     DatagramCounts, Inquiry, InquiryAnswer, InquiryClient, InquiryMessage,
 };
 pub use services::outliers::{
-    BackendId, BackendResults, CalledService, EjectionDetails, EjectionKey, Outliers,
+    BackendId, BackendResults, CalledService, ConnectTotals, EjectionDetails, EjectionKey, Outliers,
 };
 pub use services::per_request::{
     BalancedBackend, BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget,

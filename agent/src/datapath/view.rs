@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_agent_mesh::{
-    AddressName, Arrival, BackendEvents, CalledService, Departure, DrainedBackends,
+    AddressName, Arrival, BackendEvents, CalledService, ConnectTotals, Departure, DrainedBackends,
     EjectionDetails, EjectionKey, FirstPacket, Inquiry, Mesh, MeshNode, NodeRef, PolicyExplanation,
     PolicyFinding, PolicyLookup, Preview, Question, SeenConnection, ServiceAddressError,
 };
@@ -29,8 +29,7 @@ use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClusterName, ConnectErrors, FailoverReport, Labels, NamespacedName, RecordError,
-    ServiceReport,
+    AppliedDrains, ClusterName, FailoverReport, Labels, NamespacedName, RecordError, ServiceReport,
 };
 use landbridge_proxy_contract::control::{Folder, Request};
 use serde::de::DeserializeOwned;
@@ -83,7 +82,7 @@ pub(crate) struct SyncStatus {
 pub(crate) struct ServiceHealth {
     pub(crate) reports: BTreeMap<NamespacedName, ServiceReport>,
     /// The number of accepted connections and of errors since the agent first saw each service.
-    pub(crate) totals: BTreeMap<NamespacedName, (u64, ConnectErrors)>,
+    pub(crate) totals: BTreeMap<NamespacedName, ConnectTotals>,
     pub(crate) ejected: BTreeMap<EjectionKey, EjectionDetails>,
 }
 

@@ -98,32 +98,29 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
 /// Encodes the connection results and backend health of the services that local clients call.
 fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) -> fmt::Result {
     let label = |service: &NamespacedName| ("called_service", service.to_string());
-    let results = health
-        .totals
-        .iter()
-        .flat_map(|(service, (accepted, errors))| {
-            let ConnectErrors {
-                refused,
-                unanswered,
-                stalled,
-                failed,
-                server_errors,
-            } = *errors;
-            [
-                ("accepted", *accepted),
-                ("refused", refused),
-                ("unanswered", unanswered),
-                ("stalled", stalled),
-                ("failed", failed),
-                ("server_error", server_errors),
-            ]
-            .map(|(result, count)| {
-                (
-                    [label(service), ("result", result.to_owned())],
-                    ConstCounter::new(count),
-                )
-            })
-        });
+    let results = health.totals.iter().flat_map(|(service, totals)| {
+        let ConnectErrors {
+            refused,
+            unanswered,
+            stalled,
+            failed,
+            server_errors,
+        } = totals.errors;
+        [
+            ("accepted", totals.accepted),
+            ("refused", refused),
+            ("unanswered", unanswered),
+            ("stalled", stalled),
+            ("failed", failed),
+            ("server_error", server_errors),
+        ]
+        .map(|(result, count)| {
+            (
+                [label(service), ("result", result.to_owned())],
+                ConstCounter::new(count),
+            )
+        })
+    });
     let help = "Results of TCP connections to a service, of its requests with lb-l7, and of sampled UDP datagrams. Refused and unanswered count tries; failed, connections without a try left";
     encode_samples(
         encoder,

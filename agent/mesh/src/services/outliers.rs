@@ -24,13 +24,13 @@ use std::time::{Duration, Instant};
 
 use landbridge_bpf_maps::{Address, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, Ejection, EjectionCause, NamespacedName, PassiveHealth,
-    ServiceReport,
+    ClusterName, Ejection, EjectionCause, NamespacedName, PassiveHealth, ServiceReport,
 };
 
 use self::ejections::{EjectedBackend, Ejections};
 use self::inquiries::{DatagramCounts, Inquiry, InquiryAnswer, InquiryClient, RecentDatagrams};
 use self::settlement::Settlement;
+pub use self::statistics::ConnectTotals;
 use self::statistics::Statistics;
 use crate::services::backend_weights::Destination;
 
@@ -103,7 +103,7 @@ pub struct BackendResults {
     /// as a connection.
     pub connects: ConnectStats,
     /// The number of requests that failed with a server error. See
-    /// [`ConnectErrors::server_errors`].
+    /// [`ConnectErrors::server_errors`](landbridge_kvstore_schema::ConnectErrors::server_errors).
     pub server_errors: u64,
 }
 
@@ -522,7 +522,7 @@ impl Outliers {
     }
 
     /// Returns the accepted connections and the errors of each service since it became known.
-    pub fn totals(&self) -> BTreeMap<NamespacedName, (u64, ConnectErrors)> {
+    pub fn totals(&self) -> BTreeMap<NamespacedName, ConnectTotals> {
         self.services
             .values()
             .map(|service| (service.called.name.clone(), service.statistics.totals()))

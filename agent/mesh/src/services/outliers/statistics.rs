@@ -29,6 +29,13 @@ const SILENCE_GRACE: Duration = Duration::from_secs(5);
 /// time. The period is long, because most applications have a request that always fails.
 const SERVER_ERROR_GRACE: Duration = Duration::from_mins(1);
 
+/// The accepted connections and the errors of a service since it became known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectTotals {
+    pub accepted: u64,
+    pub errors: ConnectErrors,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Statistics {
     /// The intervals of the last [`WINDOW`], oldest first.
@@ -38,8 +45,7 @@ pub(super) struct Statistics {
     /// The client hosts for which a backend was ejected although it works for other hosts, each
     /// with the cause and the last time that this was observed.
     troublemakers: BTreeMap<Client, (EjectionCause, Instant)>,
-    total_accepted: u64,
-    total_errors: ConnectErrors,
+    totals: ConnectTotals,
 }
 
 #[derive(Clone, Debug)]
@@ -102,8 +108,8 @@ impl Statistics {
         by_client.truncate(MAX_CLIENTS);
         by_client.shrink_to_fit();
 
-        self.total_accepted += u64::try_from(accepted.values().sum::<i64>()).unwrap_or_default();
-        self.total_errors += all_errors;
+        self.totals.accepted += u64::try_from(accepted.values().sum::<i64>()).unwrap_or_default();
+        self.totals.errors += all_errors;
         if !accepted.is_empty() || all_errors != ConnectErrors::default() {
             self.recent.push_back(Interval {
                 at: now,
@@ -133,8 +139,8 @@ impl Statistics {
     }
 
     /// Returns the accepted connections and the errors since the service became known.
-    pub(super) const fn totals(&self) -> (u64, ConnectErrors) {
-        (self.total_accepted, self.total_errors)
+    pub(super) const fn totals(&self) -> ConnectTotals {
+        self.totals
     }
 
     /// Returns a report with the counts of the last [`WINDOW`].
