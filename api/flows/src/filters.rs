@@ -39,14 +39,17 @@ struct Sides {
 }
 
 impl Filters {
-    /// Encodes the filters for a request. Returns the allow list and the deny list.
-    pub fn encode(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-        let shown = self
-            .shown
+    /// Encodes the filters that select flows, for a request.
+    pub fn allow_list(&self) -> Vec<Vec<u8>> {
+        self.shown
             .encode()
             .filter(|filter| !filter.is_empty())
-            .collect();
-        (shown, self.hidden.iter().flat_map(Sides::encode).collect())
+            .collect()
+    }
+
+    /// Encodes the filters that hide flows, for a request.
+    pub fn deny_list(&self) -> Vec<Vec<u8>> {
+        self.hidden.iter().flat_map(Sides::encode).collect()
     }
 
     fn read(matches: &ArgMatches) -> Result<Self, Error> {
@@ -252,8 +255,7 @@ mod tests {
                 .map(|filter| FlowFilter::decode(&filter[..]).unwrap())
                 .collect::<Vec<_>>()
         };
-        let (shown, hidden) = filters.encode();
-        Ok((decode(shown), decode(hidden)))
+        Ok((decode(filters.allow_list()), decode(filters.deny_list())))
     }
 
     #[test]

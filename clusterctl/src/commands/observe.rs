@@ -171,7 +171,6 @@ impl Observe {
     }
 
     fn request(&self) -> GetFlowsRequest {
-        let (whitelist, blacklist) = self.filters.encode();
         let has_selection = self.all || self.follow || self.since.is_some() || self.until.is_some();
         let number = self
             .first
@@ -184,8 +183,8 @@ impl Observe {
             follow: self.follow,
             since: self.since.map(Into::into),
             until: self.until.map(Into::into),
-            whitelist,
-            blacklist,
+            whitelist: self.filters.allow_list(),
+            blacklist: self.filters.deny_list(),
             field_mask: (!self.field_mask.is_empty()).then(|| FieldMask {
                 paths: self.field_mask.clone(),
             }),

@@ -73,10 +73,9 @@ impl MonitorArgs {
             anyhow!("cannot connect to the agent at {socket}: {error}; check that it runs, that you are root, and --socket")
         })?;
 
-        let (whitelist, blacklist) = self.filters.encode();
         let request = MonitorRequest {
-            whitelist,
-            blacklist,
+            whitelist: self.filters.allow_list(),
+            blacklist: self.filters.deny_list(),
             arrivals: self.arrivals,
         };
         let refused =
