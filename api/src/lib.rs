@@ -67,9 +67,13 @@ pub mod certificates {
     ///
     /// Source: Cilium `pkg/hubble/peer/types`, `pkg/hubble/relay/defaults`.
     pub fn hubble_names(node: &str, cluster: &str) -> [String; 2] {
+        ["hubble-peer", node].map(|name| hubble_server_name(name, cluster))
+    }
+
+    /// Returns the TLS server name that a client expects from the Hubble server of a node.
+    pub fn hubble_server_name(node: &str, cluster: &str) -> String {
         let label = |name: &str| name.replace('.', "-");
-        ["hubble-peer", node]
-            .map(|name| format!("{}.{}.hubble-grpc.cilium.io", label(name), label(cluster)))
+        format!("{}.{}.hubble-grpc.cilium.io", label(node), label(cluster))
     }
 
     pub use crate::generated::landbridge::certificates::v1;

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use landbridge_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_server_name;
 use landbridge_kvstore_schema::{AddressType, ClusterName, Node, NodeAddress, ObjectName};
 use landbridge_pki::Pki;
 use tonic::transport::Channel;
@@ -133,7 +133,7 @@ impl AgentConnections {
 
 impl Inner {
     fn open(&self, node: &ObjectName, addresses: Vec<SocketAddr>) -> Channel {
-        let [_, name] = hubble_names(node.as_str(), self.cluster.as_str());
+        let name = hubble_server_name(node.as_str(), self.cluster.as_str());
         let credentials = Arc::clone(&self.credentials);
         mutual_tls::channel(move || {
             let addresses = addresses.clone();

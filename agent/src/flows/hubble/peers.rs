@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
 use landbridge_agent_mesh::MeshNode;
-use landbridge_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_server_name;
 use landbridge_api::hubble::peer::peer_server::Peer;
 use landbridge_api::hubble::peer::{
     ChangeNotification, ChangeNotificationType, NotifyRequest, Tls,
@@ -96,7 +96,7 @@ impl Subscription {
     }
 
     fn notification(&self, node: &MeshNode) -> ChangeNotification {
-        let [_, server_name] = hubble_names(node.name.node.as_str(), node.name.cluster.as_str());
+        let server_name = hubble_server_name(node.name.node.as_str(), node.name.cluster.as_str());
         ChangeNotification {
             name: node.name.to_string(),
             address: SocketAddr::new(node.underlay, self.port).to_string(),

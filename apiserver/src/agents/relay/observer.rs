@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::stream::{Stream, StreamExt};
-use landbridge_api::certificates::hubble_names;
+use landbridge_api::certificates::hubble_server_name;
 use landbridge_api::hubble::observer::observer_server::Observer;
 use landbridge_api::hubble::observer::{
     GetEventsRequest, GetEventsResponse, GetFlowsRequest, GetFlowsResponse, GetNamespacesRequest,
@@ -176,7 +176,7 @@ impl RelayService {
             .as_ref()
             .and_then(|node| self.servers.agents.address(node));
         let tls = node.map(|node| {
-            let [_, server_name] = hubble_names(node.as_str(), cluster.as_str());
+            let server_name = hubble_server_name(node.as_str(), cluster.as_str());
             Tls {
                 enabled: true,
                 server_name,
