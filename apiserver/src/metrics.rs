@@ -230,7 +230,7 @@ impl MetricSources {
         let label = |name: &String| ("peer", name.clone());
 
         let states = peers.iter().flat_map(|(name, peer)| {
-            let (current, _) = peer.summary(now);
+            let current = peer.name();
             let sample = move |state: &'static str| {
                 let labels = [label(name), ("state", state.to_owned())];
                 (labels, ConstGauge::new(i64::from(state == current)))

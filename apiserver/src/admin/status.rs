@@ -240,7 +240,6 @@ fn drops(report: &NodeReport) -> Vec<DropCount> {
 
 fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerStatus {
     let state = &peer.state;
-    let (summary, message) = state.summary(now);
     let records = |kind| {
         count(
             state
@@ -262,8 +261,8 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
     PeerStatus {
         name: name.to_string(),
         id: peer.record.id.into(),
-        state: summary.to_owned(),
-        message,
+        state: state.name().to_owned(),
+        message: state.message(now),
         confirmed: peer.record.unconfirmed_until.is_none(),
         revision: state.revision,
         mirrored_revision: state.mirrored_revision,

@@ -82,28 +82,43 @@ impl PeerState {
         }
     }
 
-    /// Returns the state as one of [`PeerState::NAMES`], and the reason if it is not `synced`.
-    pub fn summary(&self, now: Instant) -> (&'static str, String) {
-        if let Some(outage) = &self.outage {
-            let seconds = now.saturating_duration_since(outage.since).as_secs();
-            return (
-                "unreachable",
-                format!(
-                    "no response from its store for {seconds} s: {}",
-                    outage.message
-                ),
-            );
+    /// Returns whether the peer is reachable and its records are synced.
+    pub fn is_synced(&self) -> bool {
+        self.outage.is_none() && matches!(self.phase, Phase::Synced)
+    }
+
+    /// Returns the state as one of [`PeerState::NAMES`].
+    pub fn name(&self) -> &'static str {
+        if self.outage.is_some() {
+            return "unreachable";
         }
-        match &self.phase {
-            Phase::Connecting { waiting_for } => {
-                ("connecting", format!("waiting for {waiting_for}"))
-            }
-            Phase::Syncing { waiting_for } => ("syncing", format!("waiting for {waiting_for}")),
-            Phase::Synced => ("synced", String::new()),
+
+        match self.phase {
+            Phase::Connecting { .. } => "connecting",
+            Phase::Syncing { .. } => "syncing",
+            Phase::Synced => "synced",
         }
     }
 
-    /// All names that [`PeerState::summary`] returns.
+    /// Returns why the peer is not synced, or an empty string if it is synced.
+    pub fn message(&self, now: Instant) -> String {
+        if let Some(outage) = &self.outage {
+            let seconds = now.saturating_duration_since(outage.since).as_secs();
+            return format!(
+                "no response from its store for {seconds} s: {}",
+                outage.message
+            );
+        }
+
+        match &self.phase {
+            Phase::Connecting { waiting_for } | Phase::Syncing { waiting_for } => {
+                format!("waiting for {waiting_for}")
+            }
+            Phase::Synced => String::new(),
+        }
+    }
+
+    /// All names that [`PeerState::name`] returns.
     pub const NAMES: [&str; 4] = ["connecting", "syncing", "synced", "unreachable"];
 }
 

@@ -202,7 +202,7 @@ fn sync_problems(
     problems: &mut Problems,
 ) {
     let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
-        peer.state.summary(snapshot.now).0 == "synced" && !report.datapath.synced.contains(name)
+        peer.state.is_synced() && !report.datapath.synced.contains(name)
     };
     for (cluster, _) in snapshot
         .peers
@@ -252,8 +252,9 @@ fn peer_problems(
     peer: &PeerSnapshot,
     problems: &mut Problems,
 ) {
-    let (state, message) = peer.state.summary(snapshot.now);
-    if state != "synced" {
+    if !peer.state.is_synced() {
+        let state = peer.state.name();
+        let message = peer.state.message(snapshot.now);
         let is_forgotten = peer.record.is_cilium && message.contains("permission denied");
         let hint = if is_forgotten {
             "; after an upgrade of Cilium's chart, run clusterctl connect again"

@@ -150,11 +150,10 @@ struct PeerSummary {
 
 impl PeerSummary {
     fn new(state: &PeerState, now: Instant) -> Self {
-        let (name, message) = state.summary(now);
-        let (first, rest) = name.split_at(1);
+        let (first, rest) = state.name().split_at(1);
         Self {
             reason: first.to_uppercase() + rest,
-            message,
+            message: state.message(now),
             revisions_behind: state
                 .revision
                 .saturating_sub(state.mirrored_revision)
