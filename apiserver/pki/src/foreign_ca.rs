@@ -42,7 +42,8 @@ impl SigningKey for ForeignKey {
 /// # Errors
 /// [`RequestError`] if the request, the CA or its key cannot be used.
 pub fn sign_with_foreign_ca(
-    (ca, ca_key): (&str, &str),
+    ca: &str,
+    ca_key: &str,
     user: &str,
     request: &str,
     now: SystemTime,

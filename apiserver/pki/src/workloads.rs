@@ -91,7 +91,8 @@ impl Pki {
     /// [`RequestError`] as for [`Pki::sign_request`].
     pub fn sign_workload_request(
         &self,
-        (identity, id): (u32, &SpiffeId),
+        identity: u32,
+        id: &SpiffeId,
         request: &str,
         now: SystemTime,
     ) -> Result<String, RequestError> {

@@ -135,7 +135,7 @@ impl WorkloadIssuer {
                 .map_err(str::to_owned)
                 .and_then(|id| {
                     self.pki
-                        .sign_workload_request((*identity, &id), request, SystemTime::now())
+                        .sign_workload_request(*identity, &id, request, SystemTime::now())
                         .map_err(|error| chain(&error))
                 });
             debug!(%node, %pod, identity, refusal = signed.as_ref().err(), "request for the certificate of a pod");

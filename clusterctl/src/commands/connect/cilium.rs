@@ -153,8 +153,10 @@ impl Cilium {
     }
 
     pub(super) fn sign_certificate(&self, peer: &str, request: &str) -> anyhow::Result<String> {
+        let ca = self.installation.ca()?;
         let signed = sign_with_foreign_ca(
-            self.installation.ca()?,
+            ca.certificate,
+            ca.key,
             &peer_files::user(peer),
             request,
             SystemTime::now(),

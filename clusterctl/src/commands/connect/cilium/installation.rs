@@ -83,6 +83,12 @@ pub(super) struct Installation {
     pub(super) routers: Vec<IpAddr>,
 }
 
+/// The certificate and the private key of Cilium's CA, in PEM format.
+pub(super) struct CaPem<'a> {
+    pub(super) certificate: &'a str,
+    pub(super) key: &'a str,
+}
+
 impl Installation {
     pub(super) fn name(&self) -> &str {
         self.setting("cluster-name").unwrap_or("default")
@@ -114,7 +120,7 @@ impl Installation {
     }
 
     /// Returns the certificate of the CA, and its key.
-    pub(super) fn ca(&self) -> anyhow::Result<(&str, &str)> {
+    pub(super) fn ca(&self) -> anyhow::Result<CaPem<'_>> {
         // cert-manager names the files `tls.crt` and `tls.key` instead of `ca.crt` and `ca.key`.
         let pair = |name| {
             self.ca
@@ -124,7 +130,7 @@ impl Installation {
         let (certificate, key) = ["ca", "tls"].into_iter().find_map(pair).context(
             "the Secret cilium-ca lacks ca.crt or ca.key: put the CA of its store there",
         )?;
-        Ok((certificate, key))
+        Ok(CaPem { certificate, key })
     }
 
     /// Returns Cilium's CA, after checking that a certificate from this CA could read the store.
@@ -132,7 +138,8 @@ impl Installation {
         let first_certificate = |chain: &str| {
             Certificate::from_pem(chain.split_inclusive(PEM_END).next().unwrap_or_default())
         };
-        let ca = first_certificate(self.ca()?.0).and_then(|ca| ca.check_ca(now).map(|()| ca));
+        let ca =
+            first_certificate(self.ca()?.certificate).and_then(|ca| ca.check_ca(now).map(|()| ca));
         let ca = ca.map_err(|error| match error {
             CertificateError::OtherCa { .. } => {
                 anyhow!("the Secret cilium-ca has an intermediate CA: give its store a self-signed one with tls.ca")
