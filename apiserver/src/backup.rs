@@ -87,12 +87,20 @@ pub struct BackupState {
     waiting_for: watch::Receiver<Option<String>>,
 }
 
+/// What a starting replica knows about its store, which decides what [`Backup::restore`] does.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreFacts {
+    /// Whether the cluster has never run, so that there was no data to lose.
+    pub is_new_cluster: bool,
+    /// Whether the records may be older than the records that agents and peers have seen.
+    pub may_be_old: bool,
+    /// Whether the store is an external etcd.
+    pub is_external: bool,
+}
+
 impl Backup {
     /// Fills `store` from the backup if it has lost its data. With several replicas, the store
     /// leader restores the data while the other replicas wait.
-    ///
-    /// `is_new_cluster` means that the cluster has never run, so there was no data to lose.
-    /// `may_be_old` means that no other replica has newer records than this replica.
     ///
     /// # Errors
     /// If the copies cannot be read, or the store does not respond.
@@ -100,10 +108,15 @@ impl Backup {
         copies: Copies,
         store: &KvClient,
         origin: Origin,
-        is_new_cluster: bool,
-        may_be_old: bool,
-        (is_external, leads): (bool, impl Fn() -> bool),
+        facts: StoreFacts,
+        leads: impl Fn() -> bool,
     ) -> anyhow::Result<Self> {
+        let StoreFacts {
+            is_new_cluster,
+            may_be_old,
+            is_external,
+        } = facts;
+
         let needs_restore =
             || rebuild::needs_restore(store, is_external.then_some(&origin.keyspace.cluster));
         while !leads() && needs_restore().await? {

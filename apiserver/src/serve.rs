@@ -34,7 +34,7 @@ use crate::admin::{self, AdminContext};
 use crate::agents::certificates::{AgentCertificates, WorkloadIssuer, renew_agent_certificates};
 use crate::agents::relay::{self, Relay};
 use crate::agents::{AGENT_PORT, AgentConnections};
-use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, Writers};
+use crate::backup::{Backup, BackupState, Copies, Folder, KubernetesObjects, StoreFacts, Writers};
 use crate::config::{Config, ObjectSource};
 use crate::controllers::{
     GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs,
@@ -550,14 +550,12 @@ async fn restore_records(
     };
 
     let leads = || lock.is_some() || members.leads();
-    let restored = Backup::restore(
-        copies,
-        store.client(),
-        origin,
-        data_dir.is_new(),
-        store.may_be_old(),
-        (config.etcd.is_some(), leads),
-    );
+    let store_facts = StoreFacts {
+        is_new_cluster: data_dir.is_new(),
+        may_be_old: store.may_be_old(),
+        is_external: config.etcd.is_some(),
+    };
+    let restored = Backup::restore(copies, store.client(), origin, store_facts, leads);
     let restored = restored.await;
     if let Some(lock) = lock {
         lock.revoke().await?;

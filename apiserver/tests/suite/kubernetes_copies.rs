@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use kube::CustomResourceExt;
 use landbridge_apiserver::backup::{
-    Backup, BackupState, Copies, KubernetesObjects, MeshPeer, Writers,
+    Backup, BackupState, Copies, KubernetesObjects, MeshPeer, StoreFacts, Writers,
 };
 use landbridge_apiserver::store::data_dir::DataDir;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
@@ -69,16 +69,14 @@ impl Apiserver {
             has_replicas: false,
         };
         let is_new = data_dir.is_new();
-        let backup = Backup::restore(
-            copies,
-            &client,
-            origin.clone(),
-            is_new,
-            false,
-            (false, || true),
-        )
-        .await
-        .unwrap();
+        let store_facts = StoreFacts {
+            is_new_cluster: is_new,
+            may_be_old: false,
+            is_external: false,
+        };
+        let backup = Backup::restore(copies, &client, origin.clone(), store_facts, || true)
+            .await
+            .unwrap();
         let mut tasks = Tasks::new();
         let records = LocalRecords::watch(
             &client,
