@@ -8,7 +8,6 @@
 //! | [`admin`], [`invites`], [`manifests`], [`policies`] | apiserver | `clusterctl` |
 //! | [`certificates`] | apiserver | agents |
 
-pub mod checks;
 pub mod fault_rules;
 pub mod policy_crds;
 

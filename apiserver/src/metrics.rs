@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime};
 
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_daemon::metrics::collector::Collector;
 use landbridge_daemon::metrics::encoding::DescriptorEncoder;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;

@@ -13,7 +13,7 @@ mod written_rules;
 
 use std::collections::BTreeSet;
 
-use landbridge_api::checks::{self, Check};
+use landbridge_checks::{self as checks, Check};
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, HttpRule, IpPrefix, Layer7Rules, PolicyPeer, Selector,
 };

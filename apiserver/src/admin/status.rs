@@ -28,7 +28,7 @@ use landbridge_api::admin::{
     CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths,
     Path, PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
 };
-use landbridge_api::checks::Check;
+use landbridge_checks::Check;
 use landbridge_kvstore_schema::{
     AddressType, ClusterId, ClusterName, EncryptionMode, Kind, LocalService, NamespacedName, Node,
     NodeReport, ObjectName, Peer, TrafficRecords, Validity, count_backends,

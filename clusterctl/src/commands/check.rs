@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::anyhow;
 use clap::Args;
-use landbridge_api::checks::{self, Check, Part};
+use landbridge_checks::{self as checks, Check, Part};
 use landbridge_output::{API_VERSION, Mark, Tone, escaped, print_line};
 use serde::Serialize;
 

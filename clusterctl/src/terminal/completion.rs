@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Command;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate, complete};
 use landbridge_api::admin::GetStatusRequest;
-use landbridge_api::checks::{ALL, Check};
+use landbridge_checks::{ALL, Check};
 use landbridge_output::print_line;
 use tokio::time::timeout;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
     DnsPattern, DnsRule, Entity, IpPrefix, LabelExpression, LabelOperator, PolicyPeer, PolicyPort,
     PolicyRule, Protocol, Selector,

@@ -1,7 +1,7 @@
 //! Converts findings to the API response, which locates each finding by file, line and column.
 
-use landbridge_api::checks;
 use landbridge_api::policies::{File, Finding, LintResponse};
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::ClusterName;
 
 use super::{Facts, Workloads, lint};

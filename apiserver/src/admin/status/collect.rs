@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
 
 use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
-use landbridge_api::checks::{self, Check};
+use landbridge_checks::{self as checks, Check};
 use landbridge_daemon::{chain, latest};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::unix_time::unix_seconds;

@@ -1,6 +1,6 @@
 //! Describes recent crashes of the proxy and of WireGuard in user space. A crash is a warning, and a crash loop is a problem.
 
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{ObjectName, RecentCrashes};
 
 use super::StatusSnapshot;

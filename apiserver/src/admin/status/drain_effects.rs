@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use landbridge_api::admin::{DrainEffect, DrainStatus, ServiceUser};
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
     ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName,
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use landbridge_api::admin::{EdgeStatus, UplinkStatus};
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{EdgeReport, NodeReport, ObjectName, UplinkReport};
 
 use super::problem_list::Problems;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::EncryptedPaths;
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
 use landbridge_objects::addresses::comma_separated;
 

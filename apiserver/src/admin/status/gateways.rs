@@ -1,6 +1,6 @@
 //! Names the Gateways that depend on a node whose agent is down.
 
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
 use landbridge_objects::gateway::SERVICE_PREFIX;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use landbridge_api::admin::LinkStatus;
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{ClusterName, NodeReport, ObjectName, PathFault, PathReport};
 
 use super::problem_list::{Problems, nodes};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use landbridge_api::checks::Check;
+use landbridge_checks::Check;
 use landbridge_kvstore_schema::ObjectName;
 
 /// The problems of a cluster, with the checks that failed.

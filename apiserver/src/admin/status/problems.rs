@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::DrainStatus;
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{ClusterName, MapUsage, NodeReport, ObjectName, Validity};
 
 use super::problem_list::Problems;

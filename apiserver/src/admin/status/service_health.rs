@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use landbridge_api::admin::{EjectedBackend, ServiceHealth};
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
     ClusterName, ConnectErrors, Ejection, Failover, NamespacedName, NodeReport, ObjectName,
     ServiceReport,

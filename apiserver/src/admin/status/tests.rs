@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use landbridge_api::checks;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
     CredentialsReport, DatapathReport, Drains, EncryptionMode, LocalBackend, MapUsage, MaxClusters,
     PathReport, Ramp, RecentCrashes,

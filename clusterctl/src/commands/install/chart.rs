@@ -125,7 +125,7 @@ mod tests {
 
     use clap::CommandFactory as _;
     use kube::ResourceExt;
-    use landbridge_api::checks;
+    use landbridge_checks as checks;
 
     use super::*;
     use crate::commands::install::values;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
-use landbridge_api::checks;
 use landbridge_api::policies::File;
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::IpPrefix;
 use landbridge_objects::policy_lint::lint_files;
 use serde::Serialize;
