@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::{Stream, StreamExt, stream};
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_client::{Backoff, Feed, FeedEvent, KvClient};
 use landbridge_kvstore_schema::{ClusterName, Grantee, Origin, Peer, Policy};
@@ -222,8 +223,8 @@ impl BackupState {
         }
     }
 
-    /// Returns the current problems, one sentence each.
-    pub fn problems(&self) -> Vec<String> {
+    /// Returns the current problems.
+    pub fn problems(&self) -> Vec<Problem> {
         let waiting_for = self.waiting_for.borrow().as_ref().map(|missing| {
             format!(
                 "the store had lost its data and is being rebuilt; agents keep their state and get no \
@@ -236,7 +237,11 @@ impl BackupState {
                  data: {error}"
             )
         });
-        waiting_for.into_iter().chain(copy_error).collect()
+        waiting_for
+            .into_iter()
+            .chain(copy_error)
+            .map(|text| Problem::new(&checks::BACKUP, text))
+            .collect()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Defines the diagnostic checks of a cluster. Each check has a code, which is the same in
 //! `clusterctl`, in logs and in the documentation.
 //!
-//! An apiserver reports problems with the code of the failed check. `clusterctl explain CODE` prints the text below.
+//! A component that finds something wrong reports a [`Problem`] with the code of the failed check.
+//! `clusterctl explain CODE` prints the explanation of that check.
 
 use std::fmt;
 
@@ -39,6 +40,30 @@ pub struct Check {
     pub healthy: &'static str,
     /// What a failure means for traffic, its usual causes, and what to do.
     pub explanation: &'static str,
+}
+
+/// One reason why a check fails.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Problem {
+    /// The code of the failed check. A newer component may report a code that [`find`] does not
+    /// know. Such a code is passed on unchanged.
+    pub code: String,
+    /// A sentence that says what is wrong and, if possible, what to do.
+    pub text: String,
+}
+
+impl Problem {
+    pub fn new(check: &Check, text: impl Into<String>) -> Self {
+        Self {
+            code: check.code.to_owned(),
+            text: text.into(),
+        }
+    }
+
+    /// Whether the problem names its check. Apiservers that predate check codes send only a text.
+    pub fn has_code(&self) -> bool {
+        !self.code.is_empty()
+    }
 }
 
 macro_rules! checks {

@@ -15,10 +15,10 @@ mod encryption;
 mod failovers;
 mod gateways;
 mod links;
-mod problem_list;
 mod problems;
 mod replicas;
 mod service_health;
+mod summary;
 pub(super) mod traffic;
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use landbridge_api::admin::{
     CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths,
     Path, PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
 };
-use landbridge_checks::Check;
+use landbridge_checks::Problem;
 use landbridge_kvstore_schema::{
     AddressType, ClusterId, ClusterName, EncryptionMode, Kind, LocalService, NamespacedName, Node,
     NodeReport, ObjectName, Peer, TrafficRecords, Validity, count_backends,
@@ -58,8 +58,8 @@ pub(super) struct StatusSnapshot {
     pub(super) traffic: TrafficRecords,
     /// Certificates of this apiserver.
     pub(super) certificates: Vec<(String, Validity)>,
-    /// Problems that were found earlier, one sentence each.
-    pub(super) other_problems: Vec<(&'static Check, String)>,
+    /// The problems that other parts of the apiserver have found.
+    pub(super) other_problems: Vec<Problem>,
     /// The current time in seconds since the Unix epoch.
     pub(super) now_seconds: i64,
     pub(super) now: Instant,
@@ -81,7 +81,7 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
     let mut warnings = crashes::warnings(snapshot);
     warnings.extend(service_health::unknown_clusters(snapshot));
 
-    GetStatusResponse {
+    let mut response = GetStatusResponse {
         cluster: snapshot.cluster.to_string(),
         id: snapshot.id.get().into(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -116,8 +116,6 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
                 .filter(|service| service.global)
                 .count(),
         ),
-        problems: problems.texts,
-        problem_codes: problems.codes,
         replicas: snapshot.replicas.clone(),
         certificates: certificates(snapshot),
         drains,
@@ -127,7 +125,10 @@ pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> 
         service_health: service_health::service_health(&snapshot.reports),
         encryption: snapshot.encryption.name().to_owned(),
         warnings,
-    }
+        ..GetStatusResponse::default()
+    };
+    response.set_problems(problems);
+    response
 }
 
 fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_server::CompactionMode;
 use landbridge_kvstore_server::engine::{AlarmKind, Command, Engine, ProposeError};
 use landbridge_kvstore_store::Store;
@@ -40,23 +41,24 @@ pub struct StoreSpace {
 }
 
 impl StoreSpace {
-    /// Returns a problem message if more than 80% of the store's size limit is in use.
-    pub fn problem(self) -> Option<String> {
+    /// Returns a problem if more than 80% of the store's size limit is in use.
+    pub fn problem(self) -> Option<Problem> {
         let Self {
             used,
             limit,
             is_etcd_full,
         } = self;
         if is_etcd_full {
-            return Some(ETCD_IS_FULL.to_owned());
+            return Some(Problem::new(&checks::STORE_SPACE, ETCD_IS_FULL));
         }
         self.uses_more_than(NEARLY_FULL_PERCENT).then(|| {
-            format!(
+            let text = format!(
                 "the store has {} of {} MiB, and refuses writes when it is full; delete objects that are no \
                  longer needed, or disconnect a cluster",
                 used >> 20,
                 limit >> 20
-            )
+            );
+            Problem::new(&checks::STORE_SPACE, text)
         })
     }
 
@@ -187,7 +189,7 @@ mod tests {
             .problem()
         };
         assert_eq!(problem(1600), None);
-        assert!(problem(1700).unwrap().contains("1700 of 2048 MiB"));
+        assert!(problem(1700).unwrap().text.contains("1700 of 2048 MiB"));
         assert_eq!(StoreSpace::default().problem(), None, "not measured yet");
     }
 }

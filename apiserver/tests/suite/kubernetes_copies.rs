@@ -172,6 +172,7 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
             .backup
             .problems()
             .into_iter()
+            .map(|problem| problem.text)
             .find(|problem| problem.contains("kubectl apply"))
     })
     .await;
@@ -294,6 +295,7 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
             .backup
             .problems()
             .into_iter()
+            .map(|problem| problem.text)
             .find(|problem| problem.contains("kubectl delete secret"))
     })
     .await;

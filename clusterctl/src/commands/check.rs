@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::anyhow;
 use clap::Args;
-use landbridge_checks::{self as checks, Check, Part};
+use landbridge_checks::{self as checks, Check, Part, Problem};
 use landbridge_output::{API_VERSION, Mark, Tone, escaped, print_line};
 use serde::Serialize;
 
@@ -53,12 +53,13 @@ struct Outcome {
     /// Describes the state in which the check passes.
     description: String,
     /// The problems that the check found. The list is empty if the check has passed.
-    problems: Vec<Problem>,
+    problems: Vec<Finding>,
 }
 
+/// A problem as the report lists it below its check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Problem {
+struct Finding {
     /// The cluster that has the problem. Empty if no single cluster reported it.
     cluster: String,
     message: String,
@@ -109,35 +110,32 @@ pub(crate) fn report_text(answers: &Answers) -> String {
 
 /// Returns the result of each check, sorted by code.
 fn outcomes(answers: &Answers) -> Vec<Outcome> {
-    let mut problems: BTreeMap<String, Vec<Problem>> = BTreeMap::new();
-    let mut add = |code: &str, cluster: &str, message: String| {
-        let problem = Problem {
+    let mut problems: BTreeMap<String, Vec<Finding>> = BTreeMap::new();
+    let mut add = |cluster: &str, problem: Problem| {
+        let finding = Finding {
             cluster: cluster.to_owned(),
-            message,
+            message: problem.text,
         };
-        problems.entry(code.to_owned()).or_default().push(problem);
+        problems.entry(problem.code).or_default().push(finding);
     };
 
     for cluster in &answers.clusters {
-        for (code, message) in cluster.problem_codes.iter().zip(&cluster.problems) {
-            add(code, &cluster.cluster, message.clone());
+        for problem in cluster.iter_problems().filter(Problem::has_code) {
+            add(&cluster.cluster, problem);
         }
     }
     for unreachable in &answers.unreachable {
-        add(checks::RESPONSE.code, "", unreachable.reason.clone());
+        add("", Problem::new(&checks::RESPONSE, &unreachable.reason));
     }
     for (cluster, peer) in one_way_connections(answers) {
-        let message = format!(
+        let text = format!(
             "{peer} does not have {cluster} as its peer; run clusterctl connect {cluster} {peer}"
         );
-        add(checks::CONNECTED.code, cluster, message);
+        add(cluster, Problem::new(&checks::CONNECTED, text));
     }
     for service in services_without_backends(answers) {
-        add(
-            checks::BACKENDS.code,
-            "",
-            format!("service {service} has no healthy backend"),
-        );
+        let text = format!("service {service} has no healthy backend");
+        add("", Problem::new(&checks::BACKENDS, text));
     }
 
     // Policy checks belong to `clusterctl policy lint`.
@@ -205,7 +203,7 @@ fn text(outcomes: &[Outcome]) -> String {
             (Mark::Warning, Tone::Warning)
         };
         lines.push(format!("  {mark} {code} {}", tone.paint(description)));
-        for Problem { cluster, message } in &outcome.problems {
+        for Finding { cluster, message } in &outcome.problems {
             let cluster = if cluster.is_empty() {
                 String::new()
             } else {

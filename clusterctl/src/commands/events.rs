@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_api::admin::FailoverStatus;
+use landbridge_checks::Problem;
 use landbridge_output::{Format, Mark, escaped, print_line};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -166,10 +167,14 @@ fn state(answers: &Answers, previous_state: &State) -> State {
 
     let mut state = State::new();
     for status in &answers.clusters {
-        for (code, problem) in status.problem_codes.iter().zip(&status.problems) {
+        for problem in status.iter_problems().filter(Problem::has_code) {
             state.insert(
-                key(&status.cluster, code, &without_digits(problem)),
-                problem.clone(),
+                key(
+                    &status.cluster,
+                    &problem.code,
+                    &without_digits(&problem.text),
+                ),
+                problem.text,
             );
         }
 

@@ -328,20 +328,14 @@ fn problems(answers: &Answers) -> String {
 }
 
 fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {
-    let mut by_code: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    // An older apiserver reports problems without their check codes.
-    let codes = cluster
-        .problem_codes
-        .iter()
-        .map(String::as_str)
-        .chain(std::iter::repeat(""));
-    for (problem, code) in cluster.problems.iter().zip(codes) {
-        by_code.entry(code).or_default().push(problem);
+    let mut by_code: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for problem in cluster.iter_problems() {
+        by_code.entry(problem.code).or_default().push(problem.text);
     }
 
     let name = escaped(&cluster.cluster);
     let mut lines = Vec::new();
-    for (code, problems) in by_code {
+    for (code, problems) in &by_code {
         let shown = problems.iter().take(MAX_OF_A_KIND);
         lines.extend(
             shown.map(|problem| format!("{} cluster {name}: {}", Mark::Bad, escaped(problem))),

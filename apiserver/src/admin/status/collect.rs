@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
 
 use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
-use landbridge_checks::{self as checks, Check};
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::{chain, latest};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::unix_time::unix_seconds;
@@ -102,10 +102,14 @@ impl AdminContext {
             other_problems.extend(
                 String::from_utf8_lossy(&record.value)
                     .lines()
-                    .map(|text| (&checks::OBJECTS, text.to_owned())),
+                    .map(|text| Problem::new(&checks::OBJECTS, text)),
             );
         }
-        other_problems.extend(unreadable.into_iter().map(|text| (&checks::RECORDS, text)));
+        other_problems.extend(
+            unreadable
+                .into_iter()
+                .map(|text| Problem::new(&checks::RECORDS, text)),
+        );
 
         let snapshot = StatusSnapshot {
             cluster: self.config.cluster().clone(),
@@ -137,32 +141,21 @@ impl AdminContext {
     }
 
     /// Returns the problems that other parts of the apiserver have found.
-    fn other_problems(&self) -> Vec<(&'static Check, String)> {
-        let mut problems: Vec<(&Check, String)> = Vec::new();
-        problems.extend(
-            self.backup
-                .problems()
-                .into_iter()
-                .map(|text| (&checks::BACKUP, text)),
-        );
-        problems.extend(
-            self.store_space
-                .borrow()
-                .problem()
-                .map(|text| (&checks::STORE_SPACE, text)),
-        );
+    fn other_problems(&self) -> Vec<Problem> {
+        let mut problems = self.backup.problems();
+        problems.extend(self.store_space.borrow().problem());
         problems.extend(
             self.source_problems
                 .borrow()
                 .iter()
-                .map(|text| (&checks::OBJECTS, text.clone())),
+                .map(|text| Problem::new(&checks::OBJECTS, text)),
         );
         if self.pki.is_being_replaced() {
             let text = format!(
                 "the replacement of the CA is not complete; clusterctl replace-ca {} continues it",
                 self.config.cluster()
             );
-            problems.push((&checks::CA_REPLACEMENT, text));
+            problems.push(Problem::new(&checks::CA_REPLACEMENT, text));
         }
         problems
     }

@@ -1,17 +1,19 @@
 //! Describes recent crashes of the proxy and of WireGuard in user space. A crash is a warning, and a crash loop is a problem.
 
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ObjectName, RecentCrashes};
 
 use super::StatusSnapshot;
-use super::problem_list::Problems;
 
-pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for (node, report) in &snapshot.reports {
         for (program, crashes) in &report.crashes {
             if crashes.is_crash_loop() {
                 let text = describe(node, program, *crashes, snapshot.now_seconds);
-                problems.push(&checks::CRASHES, format!("{text}; see its log"));
+                problems.push(Problem::new(
+                    &checks::CRASHES,
+                    format!("{text}; see its log"),
+                ));
             }
         }
     }

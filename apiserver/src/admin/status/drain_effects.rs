@@ -4,13 +4,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use landbridge_api::admin::{DrainEffect, DrainStatus, ServiceUser};
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{
     ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName,
 };
 
 use super::StatusSnapshot;
-use super::problem_list::Problems;
 use crate::admin::traffic::{confirmations, needed_by_cilium};
 
 /// A finished drain is reported as a problem if the nodes have not confirmed it within this time.
@@ -207,7 +206,11 @@ impl<'a> ClientViews<'a> {
 }
 
 /// Reports a problem for each drain that has not taken effect.
-pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], problems: &mut Problems) {
+pub(super) fn problems(
+    snapshot: &StatusSnapshot,
+    drains: &[DrainStatus],
+    problems: &mut Vec<Problem>,
+) {
     let describe = |cluster: &str, part: &DrainedPart| match part {
         DrainedPart::Cluster => format!("cluster {cluster}"),
         DrainedPart::Node(node) => format!("node {cluster}/{node}"),
@@ -248,14 +251,14 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus], proble
                 "{name} is drained, but may still get new connections from {}",
                 effect.waiting_for.join(", ")
             );
-            problems.push(&checks::DRAINS, text);
+            problems.push(Problem::new(&checks::DRAINS, text));
         }
     }
 
     let texts = parts_in_use.into_iter().map(|(part, service, clients)| {
         format!("{part} is drained, but clients in cluster {clients} still use it for {service}, which has no other backends")
     });
-    problems.extend(&checks::DRAINS, texts);
+    problems.extend(texts.map(|text| Problem::new(&checks::DRAINS, text)));
 }
 
 fn note_of<'a>(

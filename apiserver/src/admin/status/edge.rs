@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use landbridge_api::admin::{EdgeStatus, UplinkStatus};
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{EdgeReport, NodeReport, ObjectName, UplinkReport};
-
-use super::problem_list::Problems;
 
 /// Returns a node's status for external traffic, or `None` if it uses none of these features.
 pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
@@ -26,25 +24,25 @@ pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
     })
 }
 
-pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
+pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Vec<Problem>) {
     for (node, NodeReport { edge, .. }) in reports {
         for (name, uplink) in &edge.uplinks {
             if edge.needs_xdp
                 && let Some(Err(refusal)) = &uplink.xdp
             {
-                problems.push(
+                problems.push(Problem::new(
                     &checks::XDP,
                     format!(
                         "node {node}: {name} has no XDP, so tc forwards its packets: {refusal}"
                     ),
-                );
+                ));
             }
         }
         if edge.has_return_path == Some(false) {
-            problems.push(&checks::RETURN_PATH, format!(
+            problems.push(Problem::new(&checks::RETURN_PATH, format!(
                 "node {node}: the network drops its packets with a foreign source, so that direct server return fails; use the \
                  forwarding mode snat, or switch off the source check"
-            ));
+            )));
         }
     }
 }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::EncryptedPaths;
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
 use landbridge_objects::addresses::comma_separated;
 
 use super::StatusSnapshot;
-use super::problem_list::{Problems, nodes};
+use super::summary::nodes;
 
 /// How long a new node may take to establish its WireGuard sessions.
 const HANDSHAKE_SECONDS: u32 = 5;
@@ -67,7 +67,7 @@ pub(super) fn of_link(
     )
 }
 
-pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     let mut by_text: BTreeMap<String, BTreeSet<&ObjectName>> = BTreeMap::new();
     let mut missing: BTreeMap<&ClusterName, (BTreeSet<&ObjectName>, BTreeSet<&String>)> =
         BTreeMap::new();
@@ -111,8 +111,6 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             snapshot.cluster
         )
     });
-    problems.extend(
-        &checks::ENCRYPTION,
-        failures.chain(sessions).chain(switches),
-    );
+    let texts = failures.chain(sessions).chain(switches);
+    problems.extend(texts.map(|text| Problem::new(&checks::ENCRYPTION, text)));
 }

@@ -1,13 +1,12 @@
 //! Names the Gateways that depend on a node whose agent is down.
 
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
 use landbridge_objects::gateway::SERVICE_PREFIX;
 
 use super::StatusSnapshot;
-use super::problem_list::Problems;
 
-pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for (name, service) in &snapshot.services {
         let Some(gateway) = gateway_name(name) else {
             continue;
@@ -16,19 +15,19 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         let takeovers = takeovers(snapshot, service);
         if !takeovers.is_empty() {
             let takeovers = takeovers.join(", and ");
-            problems.push(
+            problems.push(Problem::new(
                 &checks::GATEWAYS,
                 format!(
                     "Gateway {gateway}: {takeovers} from a node whose agent and proxy are down"
                 ),
-            );
+            ));
         } else if let Some(node) = node_without_agent(snapshot, service) {
-            problems.push(
+            problems.push(Problem::new(
                 &checks::GATEWAYS,
                 format!(
                     "Gateway {gateway}: node {node} serves it only while its proxy lives, because its agent does not report"
                 ),
-            );
+            ));
         }
     }
 }

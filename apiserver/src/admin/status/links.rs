@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use landbridge_api::admin::LinkStatus;
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, NodeReport, ObjectName, PathFault, PathReport};
 
-use super::problem_list::{Problems, nodes};
+use super::summary::nodes;
 use super::{count, encryption};
 
 /// Bytes that VXLAN over IPv4 adds to a packet.
@@ -98,7 +98,7 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
     by_cluster(reports).into_iter().map(status).collect()
 }
 
-pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
+pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Vec<Problem>) {
     for (cluster, link) in by_cluster(reports) {
         let paths_where = |is_bad: fn(&PathReport) -> bool| {
             let bad: Vec<_> = link
@@ -121,7 +121,10 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
             } else {
                 String::new()
             };
-            problems.push(&checks::PATHS, format!("{from} cannot reach {to}{more}"));
+            problems.push(Problem::new(
+                &checks::PATHS,
+                format!("{from} cannot reach {to}{more}"),
+            ));
         }
 
         if let Some((from, to, paths)) = paths_where(|path| path.fault == Some(PathFault::Lossy)) {
@@ -129,10 +132,10 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 None | Some(0) => "have lost probes a moment ago".to_owned(),
                 Some(percent) => format!("lose up to {percent} % of the probes"),
             };
-            problems.push(
+            problems.push(Problem::new(
                 &checks::PATH_QUALITY,
                 format!("paths from {from} to {to} {loss}"),
-            );
+            ));
         }
 
         if let Some((from, to, paths)) = paths_where(|path| path.fault == Some(PathFault::Slow)) {
@@ -140,10 +143,10 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 .map(|path| path.round_trip_micros / 1000)
                 .max()
                 .unwrap_or_default();
-            problems.push(
+            problems.push(Problem::new(
                 &checks::PATH_QUALITY,
                 format!("round trips from {from} to {to} take up to {millis} ms"),
-            );
+            ));
         }
 
         if let Some((from, to, paths)) = paths_where(|path| path.mtu > 0) {
@@ -159,9 +162,9 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                     mtu.saturating_add(TUNNEL_BYTES + WIREGUARD_BYTES)
                 )
             };
-            problems.push(&checks::MTU, format!(
+            problems.push(Problem::new(&checks::MTU, format!(
                 "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {advice}"
-            ));
+            )));
         }
     }
 
@@ -174,5 +177,7 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
             "nearly all paths of {nodes} are lossy or slow, also within the cluster; check load and interfaces there"
         )
     };
-    problems.extend(&checks::PATH_QUALITY, nodes(&at_fault.collect()).map(text));
+    if let Some(nodes) = nodes(&at_fault.collect()) {
+        problems.push(Problem::new(&checks::PATH_QUALITY, text(nodes)));
+    }
 }

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::DrainStatus;
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, NodeReport, ObjectName, Validity};
 
-use super::problem_list::Problems;
 use super::{
     PeerSnapshot, StatusSnapshot, crashes, drain_effects, edge, encryption, gateways, links,
     service_health,
@@ -17,19 +16,17 @@ use super::{
 const CA_WARNING_SECONDS: i64 = 180 * 24 * 3600;
 
 /// Returns the problems of the cluster, then of its nodes and their traffic, then of its peers.
-pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Problems {
-    let mut problems = Problems::default();
+pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Vec<Problem> {
+    let mut problems = Vec::new();
     control_plane_problems(snapshot, &mut problems);
     certificate_problems(snapshot, &mut problems);
-    for (check, text) in &snapshot.other_problems {
-        problems.push(check, text.clone());
-    }
+    problems.extend_from_slice(&snapshot.other_problems);
 
     if snapshot.nodes.is_empty() {
-        problems.push(
+        problems.push(Problem::new(
             &checks::NO_NODE,
             "the cluster has no node; add a Node to its manifests",
-        );
+        ));
     }
     drill_problems(snapshot, &mut problems);
     node_problems(snapshot, &mut problems);
@@ -49,20 +46,20 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Pro
 }
 
 /// Reports a store or replica that does not respond, and a cluster without a publisher.
-fn control_plane_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+fn control_plane_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     if let Err(error) = &snapshot.revision {
-        problems.push(
+        problems.push(Problem::new(
             &checks::STORE,
             format!("the local store does not respond: {error}"),
-        );
+        ));
     }
 
     let replicas = &snapshot.replicas;
     if !snapshot.is_publisher && !replicas.iter().any(|replica| replica.publisher) {
-        problems.push(
+        problems.push(Problem::new(
             &checks::PUBLISHER,
             "the cluster publishes no changes, because no apiserver has the publisher lock",
-        );
+        ));
     }
     for replica in replicas.iter().filter(|replica| !replica.ready) {
         let name = if replica.name.is_empty() {
@@ -70,42 +67,42 @@ fn control_plane_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         } else {
             &replica.name
         };
-        problems.push(
+        problems.push(Problem::new(
             &checks::REPLICAS,
             format!("the apiserver {name} does not respond; check that it runs"),
-        );
+        ));
     }
 }
 
 /// Reports the apiserver's certificates that have expired or will expire soon.
-fn certificate_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+fn certificate_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for (name, validity) in &snapshot.certificates {
         let now = snapshot.now_seconds;
         let Some(when) = expiry(*validity, now) else {
             continue;
         };
         if let Some(user) = name.strip_prefix("user ") {
-            problems.push(&checks::APISERVER_CERTIFICATES, format!(
+            problems.push(Problem::new(&checks::APISERVER_CERTIFICATES, format!(
                 "the certificate of {user} {when}; issue a new one with landbridge-apiserver certificate --user {user}, or revoke \
                  pki/manual/{user}.crt if it is not needed"
-            ));
+            )));
         } else if name != "ca" {
-            problems.push(&checks::APISERVER_CERTIFICATES, format!(
+            problems.push(Problem::new(&checks::APISERVER_CERTIFICATES, format!(
                 "the {name} certificate of the apiserver {when}, because it could not be renewed; see the log"
-            ));
+            )));
         } else if validity.until - now < CA_WARNING_SECONDS {
-            problems.push(
+            problems.push(Problem::new(
                 &checks::CA,
                 format!(
                     "the cluster's CA certificate {when}; replace it with clusterctl replace-ca {}",
                     snapshot.cluster
                 ),
-            );
+            ));
         }
     }
 }
 
-fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     let faults: BTreeSet<_> = snapshot
         .reports
         .values()
@@ -113,16 +110,17 @@ fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
         .collect();
     let describe =
         |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
-    problems.extend(&checks::DRILL, faults.into_iter().map(describe));
+    let texts = faults.into_iter().map(describe);
+    problems.extend(texts.map(|text| Problem::new(&checks::DRILL, text)));
 }
 
-fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+fn node_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for node in snapshot.nodes.keys() {
         let Some(report) = snapshot.reports.get(node) else {
-            problems.push(
+            problems.push(Problem::new(
                 &checks::AGENTS,
                 format!("node {node}: its agent does not report; check that it runs and can reach the store"),
-            );
+            ));
             continue;
         };
 
@@ -131,17 +129,17 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             .certificate
             .and_then(|validity| expiry(validity, snapshot.now_seconds))
         {
-            problems.push(&checks::AGENT_CERTIFICATES, format!(
+            problems.push(Problem::new(&checks::AGENT_CERTIFICATES, format!(
                 "node {node}: the agent's certificate for the store {when}, because it could not be renewed; see the \
                  agent's log"
-            ));
+            )));
         }
 
         if report.proxy == landbridge_kvstore_schema::ProxyState::Stopped {
-            problems.push(&checks::PROXY, format!(
+            problems.push(Problem::new(&checks::PROXY, format!(
                 "node {node}: the proxy does not run, so that traffic with mTLS or with rules for DNS, HTTP, TLS or Kafka is dropped, and services \
                  are balanced per connection; see the logs of landbridge-proxy and of the agent"
-            ));
+            )));
         }
 
         if report.audit.policy_audit_mode || report.audit.host_policy_audit_mode {
@@ -150,11 +148,11 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             } else {
                 ("host policies", "host-policy")
             };
-            problems.push(&checks::AUDIT_MODE, format!(
+            problems.push(Problem::new(&checks::AUDIT_MODE, format!(
                 "node {node}: {policies} are in audit mode (--{flag}-audit-mode), {} violations were reported \
                  but not dropped; `clusterctl observe --verdict AUDIT` shows them",
                 report.audit.audited
-            ));
+            )));
         }
 
         map_problems(node, report, problems);
@@ -163,7 +161,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
 }
 
 /// Reports the BPF maps of a node that are nearly full or have overflowed.
-fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Problems) {
+fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Vec<Problem>) {
     for MapUsage {
         name,
         entries,
@@ -180,17 +178,17 @@ fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Problems)
         } else {
             "rejects new entries"
         };
-        problems.push(&checks::MAPS, format!(
+        problems.push(Problem::new(&checks::MAPS, format!(
             "node {node}: BPF map {name} has {entries} of {size} entries, and {effect} when it is full; \
              raise --map-size {name}=… of its agent"
-        ));
+        )));
     }
 
     for (map, entries) in &report.datapath.unwritten {
-        problems.push(&checks::MAPS, format!(
+        problems.push(Problem::new(&checks::MAPS, format!(
             "node {node}: {entries} entries did not fit into BPF map {map} since its agent started; \
              raise --map-size {map}=… of the agent"
-        ));
+        )));
     }
 }
 
@@ -199,7 +197,7 @@ fn sync_problems(
     snapshot: &StatusSnapshot,
     node: &ObjectName,
     report: &NodeReport,
-    problems: &mut Problems,
+    problems: &mut Vec<Problem>,
 ) {
     let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
         peer.state.is_synced() && !report.datapath.synced.contains(name)
@@ -209,15 +207,15 @@ fn sync_problems(
         .iter()
         .filter(|(name, peer)| is_missing(name, peer))
     {
-        problems.push(
+        problems.push(Problem::new(
             &checks::NODE_SYNC,
             format!("node {node} does not have all records of cluster {cluster} yet"),
-        );
+        ));
     }
 }
 
 /// Adds the problems that agents report, and reports agents that run on unknown nodes.
-fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
+fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     // An unusable object often affects every agent, so identical problems are grouped.
     let mut by_text: BTreeMap<&str, Vec<&ObjectName>> = BTreeMap::new();
     for (node, report) in &snapshot.reports {
@@ -232,17 +230,17 @@ fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Problems) {
             [node] => format!("node {node}: {problem}"),
             nodes => format!("{} nodes, such as {}: {problem}", nodes.len(), nodes[0]),
         });
-    problems.extend(&checks::NODE_OBJECTS, texts);
+    problems.extend(texts.map(|text| Problem::new(&checks::NODE_OBJECTS, text)));
 
     for node in snapshot
         .reports
         .keys()
         .filter(|node| !snapshot.nodes.contains_key(*node))
     {
-        problems.push(
+        problems.push(Problem::new(
             &checks::UNKNOWN_NODE,
             format!("an agent reports for node {node}, which the cluster does not have"),
-        );
+        ));
     }
 }
 
@@ -250,7 +248,7 @@ fn peer_problems(
     snapshot: &StatusSnapshot,
     name: &ClusterName,
     peer: &PeerSnapshot,
-    problems: &mut Problems,
+    problems: &mut Vec<Problem>,
 ) {
     if !peer.state.is_synced() {
         let state = peer.state.name();
@@ -265,10 +263,10 @@ fn peer_problems(
         } else {
             ""
         };
-        problems.push(
+        problems.push(Problem::new(
             &checks::PEER_SYNC,
             format!("cluster {name} is {state}: {message}{hint}"),
-        );
+        ));
     }
 
     let given_urls = &peer.record.given_urls;
@@ -277,17 +275,17 @@ fn peer_problems(
             .iter()
             .any(|url| snapshot.store_urls.contains(url))
     {
-        problems.push(&checks::PEER_ADDRESSES, format!(
+        problems.push(Problem::new(&checks::PEER_ADDRESSES, format!(
             "cluster {name} gets no changes, because it knows our store only at {}; run clusterctl connect again",
             given_urls.join(", ")
-        ));
+        )));
     }
 
     if let Some(until) = peer.record.unconfirmed_until {
         let seconds_left = until.saturating_sub(snapshot.now_seconds).max(0);
-        problems.push(&checks::PEER_CONFIRMED, format!(
+        problems.push(Problem::new(&checks::PEER_CONFIRMED, format!(
             "cluster {name} is not confirmed and will be removed in {seconds_left} s; run clusterctl connect again"
-        ));
+        )));
     }
 
     let refused: u64 = peer.state.counts.refused.values().sum();
@@ -299,40 +297,40 @@ fn peer_problems(
             .first()
             .map(|refusal| format!(", such as {refusal}"));
         let example = example.unwrap_or_default();
-        problems.push(
+        problems.push(Problem::new(
             &checks::PEER_RECORDS,
             format!("cluster {name}: refused {refused} of its records{example}"),
-        );
+        ));
     }
 
     if let Some(refusal) = &peer.state.refused_drains {
-        problems.push(
+        problems.push(Problem::new(
             &checks::PEER_DRAINS,
             format!("cluster {name}: cannot follow what it takes out of service: {refusal}"),
-        );
+        ));
     }
     if peer.state.shares_too_much {
-        problems.push(&checks::PEER_DRAINS, format!(
+        problems.push(Problem::new(&checks::PEER_DRAINS, format!(
             "cluster {name}: cannot follow its drains, addresses and certificates, because its store has too many keys below \
              landbridge/shared/; delete those of other programs"
-        ));
+        )));
     }
 
     match peer.certificate {
         None => {
-            problems.push(
+            problems.push(Problem::new(
                 &checks::PEER_CERTIFICATE,
                 format!(
                     "cluster {name}: there is no client certificate for its store; connect it again"
                 ),
-            );
+            ));
         }
         Some(validity) => {
             if let Some(when) = expiry(validity, snapshot.now_seconds) {
-                problems.push(
+                problems.push(Problem::new(
                     &checks::PEER_CERTIFICATE,
                     format!("cluster {name}: the client certificate for its store {when}; connect it again"),
-                );
+                ));
             }
         }
     }

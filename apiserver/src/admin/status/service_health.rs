@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use landbridge_api::admin::{EjectedBackend, ServiceHealth};
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{
     ClusterName, ConnectErrors, Ejection, Failover, NamespacedName, NodeReport, ObjectName,
     ServiceReport,
 };
 
 use super::StatusSnapshot;
-use super::problem_list::Problems;
 
 fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName, ServiceReport> {
     let add = |sum: &mut BTreeMap<ClusterName, u64>, counts: &BTreeMap<ClusterName, u64>| {
@@ -72,15 +71,15 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
     health.collect()
 }
 
-pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Problems) {
+pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Vec<Problem>) {
     for (name, sum) in sums(reports) {
         if sum.has_too_many_errors {
             let effect = describe_effect(&sum);
             let cause = describe_cause(&sum.errors);
-            problems.push(
+            problems.push(Problem::new(
                 &checks::SERVICE_ERRORS,
                 format!("service {name}: {effect} within 10 s; {cause}"),
-            );
+            ));
         }
 
         if let Some((address, ejection)) = sum.ejected.first_key_value() {
@@ -98,7 +97,7 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
                 "service {name}: backend {address}{protocol} in cluster {cluster} {} and is ejected{more}",
                 cause.text()
             );
-            problems.push(&checks::EJECTED, text);
+            problems.push(Problem::new(&checks::EJECTED, text));
         }
     }
 }

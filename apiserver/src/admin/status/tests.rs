@@ -255,7 +255,7 @@ fn each_problem_is_reported() {
         "no apiserver has the publisher lock",
     );
     only(
-        |snapshot| snapshot.other_problems = vec![(&checks::OBJECTS, "shop.yaml:3".to_owned())],
+        |snapshot| snapshot.other_problems = vec![Problem::new(&checks::OBJECTS, "shop.yaml:3")],
         "shop.yaml:3",
     );
     only(
