@@ -25,6 +25,7 @@ use anyhow::Context as _;
 use landbridge_agent_mesh::{
     EncryptionPlan, NodeRef, Peers, Reachability, Rotation, RotationStep, wireguard_mtu,
 };
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{EncryptionReport, WireGuardKind};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -349,6 +350,7 @@ impl Encryptor {
                 .iter()
                 .map(|failure| failure.last_error.clone())
                 .chain(self.peers.problems())
+                .map(|text| Problem::new(&checks::ENCRYPTION, text))
                 .collect(),
         });
     }

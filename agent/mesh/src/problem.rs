@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
+use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, KeyError, NamespacedName, NodePortRange, NumericIdentity, RecordError,
 };
@@ -305,5 +306,11 @@ impl Problem {
                 | Self::SessionsWithoutRoom { .. }
                 | Self::StandbyWithoutRoom { .. }
         )
+    }
+}
+
+impl From<&Problem> for checks::Problem {
+    fn from(problem: &Problem) -> Self {
+        Self::new(&checks::NODE_OBJECTS, problem.to_string())
     }
 }

@@ -30,9 +30,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem, Reachability,
+    MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem as MeshProblem,
+    Reachability,
 };
 use landbridge_bpf_loader::DatapathError;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::chain;
 use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
@@ -96,11 +98,11 @@ pub(crate) struct Reconciler {
     proxy: Option<ProxyKeeper>,
     gateway_timers: GatewayTimers,
     /// Why Gateways have no endpoint on this node.
-    gateway_problems: Vec<String>,
+    gateway_problems: Vec<Problem>,
     /// Problems that are logged and not solved yet.
-    problems: BTreeSet<Problem>,
+    problems: BTreeSet<MeshProblem>,
     /// The problems for the node report.
-    reported: Arc<[String]>,
+    reported: Arc<[Problem]>,
     /// The failovers for the node report.
     failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The services without backends, for the metrics.
@@ -728,7 +730,7 @@ impl Reconciler {
     }
 
     fn log_problems(&mut self) {
-        let problems: BTreeSet<Problem> = self.mesh.problems().into_iter().collect();
+        let problems: BTreeSet<MeshProblem> = self.mesh.problems().into_iter().collect();
         for problem in problems.difference(&self.problems) {
             warn!(%problem, "problem found");
         }
@@ -834,8 +836,8 @@ impl Reconciler {
         ))
     }
 
-    fn reported_problems(&self) -> Arc<[String]> {
-        let mut problems: Vec<String> = self.datapath.filter_problems().cloned().collect();
+    fn reported_problems(&self) -> Arc<[Problem]> {
+        let mut problems: Vec<Problem> = self.datapath.filter_problems().cloned().collect();
 
         // Behind another CNI, no interface has programs for external traffic.
         if self.endpoints.network().cidr().is_some() {
@@ -912,21 +914,20 @@ fn pause_after(pass: Duration, scope: PassScope) -> Duration {
     pass.clamp(batching_pause, MAX_PAUSE)
 }
 
-/// Formats the first [`MAX_REPORTED`] problems, followed by the number of omitted problems.
-fn report_of(problems: &BTreeSet<Problem>) -> Arc<[String]> {
-    let mut lines: Vec<String> = problems
+/// Converts the first [`MAX_REPORTED`] problems, followed by the number of omitted problems.
+fn report_of(problems: &BTreeSet<MeshProblem>) -> Arc<[Problem]> {
+    let mut reported: Vec<Problem> = problems
         .iter()
         .take(MAX_REPORTED)
-        .map(Problem::to_string)
+        .map(Problem::from)
         .collect();
 
     let omitted_count = problems.len().saturating_sub(MAX_REPORTED);
     if omitted_count > 0 {
-        lines.push(format!(
-            "{omitted_count} more problems are in the agent's log"
-        ));
+        let text = format!("{omitted_count} more problems are in the agent's log");
+        reported.push(Problem::new(&checks::NODE_OBJECTS, text));
     }
-    lines.into()
+    reported.into()
 }
 
 fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {

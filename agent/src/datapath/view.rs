@@ -27,6 +27,7 @@ use landbridge_agent_mesh::{
 use landbridge_api::maps::ListResponse;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{Address, ServiceKey, SocketTranslation};
+use landbridge_checks::Problem;
 use landbridge_kvstore_schema::ProxyState;
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, FailoverReport, Labels, NamespacedName, RecordError, ServiceReport,
@@ -69,8 +70,8 @@ pub(crate) struct SyncStatus {
     /// Whether a drill injects a fault.
     pub(crate) has_faults: bool,
     pub(crate) proxy: ProxyState,
-    /// The first problems of the last pass, one sentence each.
-    pub(crate) problems: Arc<[String]>,
+    /// The first problems of the last pass.
+    pub(crate) problems: Arc<[Problem]>,
     /// The first entries of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
     pub(crate) failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The first entries of [`Mesh::services_without_backends`].

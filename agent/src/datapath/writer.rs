@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
 use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps, TrafficCounter};
 use landbridge_bpf_maps::{Address, Endpoint, Reason};
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{EdgeReport, IpPrefix, MapUsage};
 use tokio::task::block_in_place;
@@ -438,14 +439,15 @@ impl DatapathWriter {
         }
     }
 
-    /// Returns a sentence for each interface that carries external traffic, but is not an uplink.
-    pub(crate) fn interface_problems(&self, has_prefilter: bool) -> impl Iterator<Item = String> {
+    /// Returns a problem for each interface that carries external traffic, but is not an uplink.
+    pub(crate) fn interface_problems(&self, has_prefilter: bool) -> impl Iterator<Item = Problem> {
         let has_filters = has_prefilter || self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
         let is_list_explicit = self.uplinks.is_list_explicit();
 
         self.unserved_interfaces
             .iter()
             .filter_map(move |interface| interface.problem(is_list_explicit, has_filters))
+            .map(|text| Problem::new(&checks::NODE_OBJECTS, text))
     }
 
     /// Attaches the programs that guard a pod's host interface.

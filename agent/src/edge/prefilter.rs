@@ -6,6 +6,7 @@ use std::time::Duration;
 use landbridge_agent_mesh::Prefilter;
 use landbridge_bpf_loader::maps::PrefilterKey;
 use landbridge_bpf_loader::{MapError, PrefilterMap};
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::chain;
 use tokio::sync::watch;
 use tokio::task::{block_in_place, yield_now};
@@ -50,9 +51,11 @@ pub(super) fn start(node: &mut NodeContext<'_>, map: PrefilterMap) {
     node.report
         .follow(writer.state.subscribe(), |report, state| {
             report.edge.prefilter_cidrs = state.cidrs;
-            report
-                .problems
-                .extend(state.problems.into_iter().take(MAX_REPORTED_PROBLEMS));
+            for text in state.problems.into_iter().take(MAX_REPORTED_PROBLEMS) {
+                report
+                    .problems
+                    .push(Problem::new(&checks::NODE_OBJECTS, text));
+            }
         });
     node.tasks
         .add("prefilter", async move { writer.run().await });

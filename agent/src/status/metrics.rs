@@ -557,6 +557,7 @@ fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt:
 mod tests {
     use std::sync::Arc;
 
+    use landbridge_checks::{self as checks, Problem};
     use landbridge_daemon::metrics::{encoding, registry};
     use landbridge_kvstore_schema::{
         CredentialsReport, DatapathReport, DropCount, FailoverReport, MapUsage, NamespacedName,
@@ -632,7 +633,7 @@ mod tests {
             ]
             .into(),
             failovers: [(NamespacedName::new("shop", "cart").unwrap(), failover)].into(),
-            problems: vec!["a problem".to_owned()],
+            problems: vec![Problem::new(&checks::NODE_OBJECTS, "a problem")],
             ..NodeReport::default()
         };
         let (_status, status) = watch::channel(status);

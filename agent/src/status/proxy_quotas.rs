@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landbridge_checks::{self as checks, Problem};
 use landbridge_proxy_contract::control::{Folder, Request, TIMEOUT};
 use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::sync::watch;
@@ -16,9 +17,10 @@ const MAX_REPORTED_NAMESPACES: usize = 10;
 pub(super) fn start(node: &mut NodeContext<'_>) {
     let exhausted = watch::Sender::new(Vec::<ExhaustedQuota>::new());
     node.report.follow(exhausted.subscribe(), |report, quotas| {
-        report
-            .problems
-            .extend(quotas.iter().map(ToString::to_string));
+        for quota in quotas {
+            let problem = Problem::new(&checks::NODE_OBJECTS, quota.to_string());
+            report.problems.push(problem);
+        }
     });
 
     let proxy = node.settings.proxy_folder();

@@ -324,6 +324,7 @@ async fn lost(lease: &mut Option<LeaseKeeper>) {
 
 #[cfg(test)]
 mod tests {
+    use landbridge_checks::{self as checks, Problem};
     use landbridge_kvstore_schema::{MapUsage, ObjectName, PathCounts, PathReport};
 
     use super::*;
@@ -382,7 +383,11 @@ mod tests {
             |report| path(report).reachable = false,
             |report| path(report).round_trip_micros = 0,
             |report| report.datapath.endpoints += 1,
-            |report| report.problems.push("an object".to_owned()),
+            |report| {
+                report
+                    .problems
+                    .push(Problem::new(&checks::NODE_OBJECTS, "an object"));
+            },
             |report| report.datapath.drops[0].reason = 181,
             |report| report.datapath.maps[0].entries = 95,
             |report| report.datapath.unwritten = [("policy".to_owned(), 1)].into(),

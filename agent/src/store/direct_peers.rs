@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use landbridge_agent_mesh::LocalNode;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::files::replace;
 use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles, Write};
 use landbridge_kvstore_peers::admission::{AdmissionRules, admit_drains};
@@ -57,7 +58,7 @@ pub(crate) struct DirectPeers {
     folder: PathBuf,
     events: mpsc::Receiver<StoreEvent>,
     reconciler: mpsc::Sender<StoreEvent>,
-    problems: watch::Sender<Vec<String>>,
+    problems: watch::Sender<Vec<Problem>>,
     copies: Copies,
     complete_feeds: BTreeSet<usize>,
     records: BTreeMap<ClusterName, DirectPeer>,
@@ -113,7 +114,7 @@ impl DirectPeers {
         }
     }
 
-    pub(crate) fn problems(&self) -> watch::Receiver<Vec<String>> {
+    pub(crate) fn problems(&self) -> watch::Receiver<Vec<Problem>> {
         self.problems.subscribe()
     }
 
@@ -228,9 +229,10 @@ impl DirectPeers {
                 ),
                 None => "start the apiserver with --direct-peers".to_owned(),
             };
-            format!(
+            let text = format!(
                 "cannot read the store of cluster {peer}, and uses the apiserver's copy: {advice}"
-            )
+            );
+            Problem::new(&checks::NODE_OBJECTS, text)
         });
         self.problems.send_replace(problems.collect());
     }

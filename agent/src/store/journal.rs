@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 
+use landbridge_checks::{self as checks, Problem};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tracing::warn;
@@ -33,7 +34,7 @@ pub(crate) struct JournalWriter {
     journal: Journal,
     events: mpsc::Receiver<StoreEvent>,
     reconciler: mpsc::Sender<StoreEvent>,
-    problem: watch::Sender<Option<String>>,
+    problem: watch::Sender<Option<Problem>>,
 }
 
 impl JournalWriter {
@@ -50,7 +51,7 @@ impl JournalWriter {
     }
 
     /// Returns a receiver of the reason why the node has no journal.
-    pub(crate) fn problem(&self) -> watch::Receiver<Option<String>> {
+    pub(crate) fn problem(&self) -> watch::Receiver<Option<Problem>> {
         self.problem.subscribe()
     }
 
@@ -89,12 +90,13 @@ impl JournalWriter {
         }
         block_in_place(|| self.journal.remove());
 
-        let problem = format!(
+        let text = format!(
             "cannot save the records in {} ({error}), so the node would not fail over after an agent restart without the \
              store: make room there, then restart the agent",
             self.journal.path().display()
         );
-        warn!(problem, "problem found");
+        warn!(problem = text, "problem found");
+        let problem = Problem::new(&checks::NODE_OBJECTS, text);
         self.problem.send_replace(Some(problem));
     }
 }
@@ -126,7 +128,7 @@ mod tests {
     struct Pipeline {
         feeds: mpsc::Sender<StoreEvent>,
         reconciler: mpsc::Receiver<StoreEvent>,
-        problem: watch::Receiver<Option<String>>,
+        problem: watch::Receiver<Option<Problem>>,
         _task: AbortOnDropHandle<anyhow::Result<()>>,
     }
 

@@ -128,7 +128,7 @@ fn the_address_of_another_machine_is_not_taken() {
         report
             .problems
             .iter()
-            .any(|problem| problem.contains("172.30.1.254 is not announced"))
+            .any(|problem| problem.text.contains("172.30.1.254 is not announced"))
             .then_some(())
     });
     assert!(held(&one).is_empty());

@@ -21,7 +21,7 @@ fn until_reported(world: &World, object: &str) {
         report(world, "a1")?
             .problems
             .iter()
-            .any(|problem| problem.contains(object))
+            .any(|problem| problem.text.contains(object))
             .then_some(())
     });
 }

@@ -121,7 +121,7 @@ fn all_uplinks_masquerade_pods_and_offer_services() {
         Some(
             problems
                 .iter()
-                .any(|problem| problem.contains("interface vpn0 is not an uplink")),
+                .any(|problem| problem.text.contains("interface vpn0 is not an uplink")),
         )
     };
     sh(

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways};
 use tokio::time::Instant;
 use tracing::warn;
@@ -62,12 +63,16 @@ impl Reconciler {
             proxy.namespace(),
             &mut self.datapath,
         );
-        self.gateway_problems = Box::pin(followed).await.unwrap_or_else(|error| {
+        let failures = Box::pin(followed).await.unwrap_or_else(|error| {
             let error = format!("{error:#}");
             warn!(error, "Gateways not updated, retrying");
             self.gateway_timers.retry_at = Instant::now() + AUDIT_INTERVAL / 2;
             vec![error]
         });
+        self.gateway_problems = failures
+            .into_iter()
+            .map(|text| Problem::new(&checks::NODE_OBJECTS, text))
+            .collect();
         self.update_endpoints();
     }
 

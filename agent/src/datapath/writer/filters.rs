@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use landbridge_checks::{self as checks, Problem};
 use tokio::task::block_in_place;
 use tracing::warn;
 
@@ -17,8 +18,8 @@ pub(super) struct FilterDamage {
     /// The interfaces that have lost a filter, which may be one of ours.
     suspects: BTreeSet<u32>,
     has_missed_notifications: bool,
-    /// A sentence for each interface that the last repair could not restore.
-    problems: BTreeMap<u32, String>,
+    /// A problem for each interface that the last repair could not restore.
+    problems: BTreeMap<u32, Problem>,
 }
 
 impl FilterDamage {
@@ -38,8 +39,8 @@ impl DatapathWriter {
         self.filter_damage.has_missed_notifications |= change == NetworkChange::Unknown;
     }
 
-    /// Returns a sentence for each interface whose filters could not be restored.
-    pub(crate) fn filter_problems(&self) -> impl Iterator<Item = &String> {
+    /// Returns a problem for each interface whose filters could not be restored.
+    pub(crate) fn filter_problems(&self) -> impl Iterator<Item = &Problem> {
         self.filter_damage.problems.values()
     }
 
@@ -64,9 +65,10 @@ impl DatapathWriter {
             };
 
             if let Err(error) = self.restore_filters(&interface, index, foreign_qdisc).await {
-                let problem = format!(
+                let text = format!(
                     "interface {interface} has lost its tc filters, and with them its policies and services: {error:#}"
                 );
+                let problem = Problem::new(&checks::NODE_OBJECTS, text);
                 self.filter_damage.problems.insert(index, problem);
             }
         }

@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow};
 use landbridge_agent_mesh::WantedCertificates;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::files;
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::unix_time::unix_seconds;
@@ -43,7 +44,7 @@ const REQUEST_TTL: Duration = Duration::from_secs(30);
 pub(crate) struct WorkloadState {
     /// The validity period of the certificate that expires first.
     pub(crate) validity: Option<Validity>,
-    pub(crate) problem: Option<String>,
+    pub(crate) problem: Option<Problem>,
 }
 
 pub(crate) struct WorkloadCertificateKeeper {
@@ -121,7 +122,9 @@ impl WorkloadCertificateKeeper {
 
         let previous_state = self.state.send_replace(WorkloadState {
             validity,
-            problem: problem.clone(),
+            problem: problem
+                .as_ref()
+                .map(|text| Problem::new(&checks::NODE_OBJECTS, text)),
         });
         if previous_state.problem.is_none()
             && let Some(problem) = problem

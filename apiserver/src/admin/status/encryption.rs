@@ -68,18 +68,19 @@ pub(super) fn of_link(
 }
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
-    let mut by_text: BTreeMap<String, BTreeSet<&ObjectName>> = BTreeMap::new();
+    let mut nodes_by_problem: BTreeMap<Problem, BTreeSet<&ObjectName>> = BTreeMap::new();
     let mut missing: BTreeMap<&ClusterName, (BTreeSet<&ObjectName>, BTreeSet<&String>)> =
         BTreeMap::new();
     for (node, NodeReport { encryption, .. }) in &snapshot.reports {
         let waits_for = (!encryption.key_waits_for.is_empty()).then(|| {
-            format!(
+            let text = format!(
                 "the next WireGuard key waits for {}: check the agents there, and that their cluster reads this one",
                 encryption.key_waits_for.join(", ")
-            )
+            );
+            Problem::new(&checks::ENCRYPTION, text)
         });
-        for text in encryption.problems.iter().cloned().chain(waits_for) {
-            by_text.entry(text).or_default().insert(node);
+        for problem in encryption.problems.iter().cloned().chain(waits_for) {
+            nodes_by_problem.entry(problem).or_default().insert(node);
         }
 
         for (cluster, paths) in &encryption.clusters {
@@ -94,9 +95,13 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
         }
     }
 
-    let failures = by_text
-        .into_iter()
-        .filter_map(|(text, from)| Some(format!("{}: {text}", nodes(&from)?)));
+    for (Problem { code, text }, reporters) in nodes_by_problem {
+        if let Some(reporters) = nodes(&reporters) {
+            let text = format!("{reporters}: {text}");
+            problems.push(Problem { code, text });
+        }
+    }
+
     let sessions = missing.into_iter().filter_map(|(cluster, (from, to))| {
         Some(format!(
             "{}: no WireGuard session with cluster {cluster}: {}",
@@ -111,6 +116,6 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
             snapshot.cluster
         )
     });
-    let texts = failures.chain(sessions).chain(switches);
+    let texts = sessions.chain(switches);
     problems.extend(texts.map(|text| Problem::new(&checks::ENCRYPTION, text)));
 }

@@ -217,20 +217,23 @@ fn sync_problems(
 /// Adds the problems that agents report, and reports agents that run on unknown nodes.
 fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     // An unusable object often affects every agent, so identical problems are grouped.
-    let mut by_text: BTreeMap<&str, Vec<&ObjectName>> = BTreeMap::new();
+    let mut nodes_by_problem: BTreeMap<&Problem, Vec<&ObjectName>> = BTreeMap::new();
     for (node, report) in &snapshot.reports {
-        report
-            .problems
-            .iter()
-            .for_each(|problem| by_text.entry(problem).or_default().push(node));
+        for problem in &report.problems {
+            nodes_by_problem.entry(problem).or_default().push(node);
+        }
     }
-    let texts = by_text
-        .into_iter()
-        .map(|(problem, nodes)| match &nodes[..] {
-            [node] => format!("node {node}: {problem}"),
-            nodes => format!("{} nodes, such as {}: {problem}", nodes.len(), nodes[0]),
+
+    for (Problem { code, text }, nodes) in nodes_by_problem {
+        let text = match &nodes[..] {
+            [node] => format!("node {node}: {text}"),
+            nodes => format!("{} nodes, such as {}: {text}", nodes.len(), nodes[0]),
+        };
+        problems.push(Problem {
+            code: code.clone(),
+            text,
         });
-    problems.extend(texts.map(|text| Problem::new(&checks::NODE_OBJECTS, text)));
+    }
 
     for node in snapshot
         .reports

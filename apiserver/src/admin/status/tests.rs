@@ -219,6 +219,20 @@ fn a_gateway_on_a_node_without_an_agent_is_named() {
 }
 
 #[test]
+fn a_problem_keeps_the_check_that_the_agent_chose() {
+    let mut snapshot = snapshot();
+    let report = snapshot.reports.get_mut(&name("n1")).unwrap();
+    report.problems.push(Problem {
+        code: "M9999".to_owned(),
+        text: "something new".to_owned(),
+    });
+
+    let status = response(&snapshot, FULL);
+    assert_eq!(status.problems, ["node n1: something new"]);
+    assert_eq!(status.problem_codes, ["M9999"]);
+}
+
+#[test]
 fn each_problem_is_reported() {
     let only = |change: fn(&mut StatusSnapshot), expected: &str| {
         let mut snapshot = snapshot();
@@ -309,7 +323,7 @@ fn each_problem_is_reported() {
         "node n1: 3 entries did not fit into BPF map sockets",
     );
     only(
-        |snapshot| report(snapshot).problems = vec!["no room".to_owned()],
+        |snapshot| report(snapshot).problems = vec![Problem::new(&checks::NODE_OBJECTS, "no room")],
         "node n1: no room",
     );
     only(

@@ -1,9 +1,12 @@
 //! `landbridge/health/`: state reports of nodes, written by their agents.
 
+mod problems;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use landbridge_checks::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
@@ -37,8 +40,13 @@ pub struct NodeReport {
     /// The paths that [`NodeReport::limit_paths`] has left out, by cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
-    /// One sentence for each record or object that the agent cannot use, limited to a few entries.
-    pub problems: Vec<String>,
+    /// The problems that the parts of the agent have found, limited to a few entries.
+    #[serde(
+        flatten,
+        serialize_with = "problems::serialize",
+        deserialize_with = "problems::deserialize_for_node"
+    )]
+    pub problems: Vec<Problem>,
     /// The global services whose preferred clusters do not get all new connections from this node,
     /// limited to a few entries.
     #[serde(skip_serializing_if = "is_default")]
@@ -180,8 +188,13 @@ pub struct EncryptionReport {
     pub clusters: BTreeMap<ClusterName, EncryptedPaths>,
     /// The first few nodes that have not confirmed this node's next key, as `cluster/node`.
     pub key_waits_for: Vec<String>,
-    /// One sentence for each encryption problem, limited to a few entries.
-    pub problems: Vec<String>,
+    /// The encryption problems of the node, limited to a few entries.
+    #[serde(
+        flatten,
+        serialize_with = "problems::serialize",
+        deserialize_with = "problems::deserialize_for_encryption"
+    )]
+    pub problems: Vec<Problem>,
 }
 
 /// The WireGuard implementation that a node uses.
