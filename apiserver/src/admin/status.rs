@@ -18,64 +18,27 @@ mod links;
 mod problems;
 mod replicas;
 mod service_health;
+mod snapshot;
 mod summary;
 pub(super) mod traffic;
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use landbridge_api::admin::{
     CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths,
-    Path, PeerStatus, ReplicaStatus, ServicePort, ServiceStatus,
+    Path, PeerStatus, ServicePort, ServiceStatus,
 };
-use landbridge_checks::Problem;
 use landbridge_kvstore_schema::{
-    AddressType, ClusterId, ClusterName, EncryptionMode, Kind, LocalService, NamespacedName, Node,
-    NodeReport, ObjectName, Peer, TrafficRecords, Validity, count_backends,
+    AddressType, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
+    Validity, count_backends,
 };
 
-use crate::store::backends::{Backend, Backends};
-use landbridge_kvstore_peers::state::PeerState;
-
-/// All inputs of a status response.
-#[derive(Clone, Debug)]
-pub(super) struct StatusSnapshot {
-    pub(super) cluster: ClusterName,
-    pub(super) id: ClusterId,
-    /// Revision of the local store, or the error of the request.
-    pub(super) revision: Result<i64, String>,
-    pub(super) is_publisher: bool,
-    /// The encryption mode for traffic within the cluster.
-    pub(super) encryption: EncryptionMode,
-    pub(super) replicas: Vec<ReplicaStatus>,
-    /// The URLs at which peers reach the store.
-    pub(super) store_urls: Vec<String>,
-    pub(super) nodes: BTreeMap<ObjectName, Node>,
-    pub(super) reports: BTreeMap<ObjectName, NodeReport>,
-    pub(super) peers: BTreeMap<ClusterName, PeerSnapshot>,
-    pub(super) services: BTreeMap<NamespacedName, LocalService>,
-    pub(super) backends: Backends,
-    pub(super) traffic: TrafficRecords,
-    /// Certificates of this apiserver.
-    pub(super) certificates: Vec<(String, Validity)>,
-    /// The problems that other parts of the apiserver have found.
-    pub(super) other_problems: Vec<Problem>,
-    /// The current time in seconds since the Unix epoch.
-    pub(super) now_seconds: i64,
-    pub(super) now: Instant,
-}
-
-#[derive(Clone, Debug)]
-pub(super) struct PeerSnapshot {
-    pub(super) record: Peer,
-    pub(super) state: PeerState,
-    pub(super) reads_flows: bool,
-    /// Validity of the client certificate for the peer's store, if there is such a certificate.
-    pub(super) certificate: Option<Validity>,
-}
+use self::snapshot::{PeerSnapshot, StatusSnapshot};
+use self::summary::count;
+use crate::store::backends::Backend;
 
 /// Builds the cluster status response from a snapshot of its inputs.
-pub(super) fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusResponse {
+fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusResponse {
     let drains = traffic::drain_statuses(snapshot);
     let problems = problems::problems(snapshot, &drains);
     let mut warnings = crashes::warnings(snapshot);
@@ -384,10 +347,6 @@ fn only_node<'a>(backends: impl Iterator<Item = &'a Backend>) -> Option<&'a Obje
 
 fn is_without_backends(service: &ServiceStatus) -> bool {
     service.global && service.backends.values().all(|healthy| *healthy == 0)
-}
-
-fn count(number: usize) -> u32 {
-    u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

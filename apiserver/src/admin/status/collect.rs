@@ -15,7 +15,8 @@ use landbridge_kvstore_schema::{
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
-use super::{PeerSnapshot, StatusSnapshot, response};
+use super::response;
+use super::snapshot::{PeerSnapshot, StatusSnapshot};
 use crate::publish::problems_key;
 
 impl AdminContext {

@@ -3,7 +3,7 @@
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ObjectName, RecentCrashes};
 
-use super::StatusSnapshot;
+use super::snapshot::StatusSnapshot;
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for (node, report) in &snapshot.reports {

@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{
     ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName,
 };
 
-use super::StatusSnapshot;
+use super::snapshot::StatusSnapshot;
 use crate::admin::traffic::{confirmations, needed_by_cilium};
 
 /// A finished drain is reported as a problem if the nodes have not confirmed it within this time.

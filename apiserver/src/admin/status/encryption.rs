@@ -7,7 +7,7 @@ use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
 use landbridge_objects::addresses::comma_separated;
 
-use super::StatusSnapshot;
+use super::snapshot::StatusSnapshot;
 use super::summary::nodes;
 
 /// How long a new node may take to establish its WireGuard sessions.

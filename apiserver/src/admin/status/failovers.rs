@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landbridge_api::admin::FailoverStatus;
 use landbridge_kvstore_schema::{FailoverReport, NamespacedName, NodeReport, ObjectName};
 
-use super::count;
+use super::summary::count;
 
 /// Returns the failover status of each service. If nodes disagree, the most frequent report wins.
 pub(super) fn failovers(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<FailoverStatus> {

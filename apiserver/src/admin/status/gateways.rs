@@ -4,7 +4,7 @@ use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
 use landbridge_objects::gateway::SERVICE_PREFIX;
 
-use super::StatusSnapshot;
+use super::snapshot::StatusSnapshot;
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for (name, service) in &snapshot.services {

@@ -7,8 +7,8 @@ use landbridge_api::admin::LinkStatus;
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, NodeReport, ObjectName, PathFault, PathReport};
 
-use super::summary::nodes;
-use super::{count, encryption};
+use super::encryption;
+use super::summary::{count, nodes};
 
 /// Bytes that VXLAN over IPv4 adds to a packet.
 const TUNNEL_BYTES: u32 = 50;

@@ -6,10 +6,8 @@ use landbridge_api::admin::DrainStatus;
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, NodeReport, ObjectName, Validity};
 
-use super::{
-    PeerSnapshot, StatusSnapshot, crashes, drain_effects, edge, encryption, gateways, links,
-    service_health,
-};
+use super::snapshot::{PeerSnapshot, StatusSnapshot};
+use super::{crashes, drain_effects, edge, encryption, gateways, links, service_health};
 
 /// How long before its expiry the CA certificate is reported. The CA is valid for ten years, so
 /// the usual threshold of a third of the validity would warn too early.

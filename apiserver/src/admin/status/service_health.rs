@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{
     ServiceReport,
 };
 
-use super::StatusSnapshot;
+use super::snapshot::StatusSnapshot;
 
 fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName, ServiceReport> {
     let add = |sum: &mut BTreeMap<ClusterName, u64>, counts: &BTreeMap<ClusterName, u64>| {

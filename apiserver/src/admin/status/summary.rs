@@ -21,3 +21,8 @@ pub(super) fn nodes(names: &BTreeSet<&ObjectName>) -> Option<String> {
         all => Some(format!("nodes {first} and {} more", all - MAX_NAMES)),
     }
 }
+
+/// Converts a count to the integer type of the admin API, saturating at its maximum.
+pub(super) fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}

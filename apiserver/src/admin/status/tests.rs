@@ -1,15 +1,16 @@
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landbridge_checks as checks;
+use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{
-    CredentialsReport, DatapathReport, Drains, EncryptionMode, LocalBackend, MapUsage, MaxClusters,
-    PathReport, Ramp, RecentCrashes,
+    ClusterId, CredentialsReport, DatapathReport, Drains, EncryptionMode, LocalBackend, MapUsage,
+    MaxClusters, PathReport, Peer, Ramp, RecentCrashes, TrafficRecords,
 };
 
 use super::*;
 use crate::peers::tests::node;
-use crate::store::backends::UnreachableNodes;
-use landbridge_kvstore_peers::state::{Outage, Phase};
+use crate::store::backends::{Backends, UnreachableNodes};
+use landbridge_kvstore_peers::state::{Outage, PeerState, Phase};
 
 const NOW: i64 = 1_790_000_000;
 const FULL: GetStatusRequest = GetStatusRequest {

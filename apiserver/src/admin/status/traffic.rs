@@ -10,8 +10,8 @@ use landbridge_kvstore_schema::{
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
-use super::StatusSnapshot;
 use super::drain_effects::ClientViews;
+use super::snapshot::StatusSnapshot;
 
 /// Returns all drains that this cluster's clients follow. Drains that this cluster started also
 /// include their observed effect.
