@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use rustls::CertificateError;
 use tonic::{Code, ConnectError, Status};
 
 use crate::call::Call;
@@ -111,6 +112,22 @@ impl ClientError {
             | Self::RevisionGone { .. }
             | Self::WatchCanceled { .. } => false,
         }
+    }
+
+    /// Whether the TLS handshake failed because no trusted CA has signed the store's certificate.
+    pub fn is_untrusted_server(&self) -> bool {
+        // An I/O error does not list the error that it wraps among its sources.
+        let tls_error = std::iter::successors(self.source(), |&cause| cause.source())
+            .filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref())
+            .find_map(|wrapped| wrapped.downcast_ref::<rustls::Error>());
+
+        // A different CA with the same name as a trusted CA results in a bad signature.
+        matches!(
+            tls_error,
+            Some(rustls::Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature
+            ))
+        )
     }
 
     /// Whether the error is a failure of the connection, so that a retry needs a new connection.

@@ -49,6 +49,8 @@ pub struct Outage {
     pub since: Instant,
     /// Error of the last request.
     pub message: String,
+    /// Whether the last request failed because no trusted CA has signed the store's certificate.
+    pub is_untrusted: bool,
 }
 
 impl PeerState {

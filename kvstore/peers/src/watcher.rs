@@ -92,7 +92,11 @@ impl<D: Destination> PeerWatcher<D> {
                         warn!(cluster = %self.name, error = message, "the peer's store does not respond");
                     }
                     let since = state.outage.as_ref().map_or(now, |outage| outage.since);
-                    state.outage = Some(Outage { since, message });
+                    state.outage = Some(Outage {
+                        since,
+                        message,
+                        is_untrusted: error.is_untrusted_server(),
+                    });
                 }
             });
 

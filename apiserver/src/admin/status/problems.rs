@@ -254,12 +254,13 @@ fn peer_problems(
     if !peer.state.is_synced() {
         let state = peer.state.name();
         let message = peer.state.message(snapshot.now);
+        let outage = peer.state.outage.as_ref();
         let is_forgotten = peer.record.is_cilium && message.contains("permission denied");
         let hint = if is_forgotten {
             "; after an upgrade of Cilium's chart, run clusterctl connect again"
-        } else if message.contains("BadSignature") || message.contains("UnknownIssuer") {
+        } else if outage.is_some_and(|outage| outage.is_untrusted) {
             "; if that cluster was rebuilt, run clusterctl connect again"
-        } else if state == "unreachable" {
+        } else if outage.is_some() {
             "; after 15 s, clients prefer the backends of other clusters"
         } else {
             ""

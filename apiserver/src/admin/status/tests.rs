@@ -357,6 +357,7 @@ fn each_problem_is_reported() {
             lyon(snapshot).state.outage = Some(Outage {
                 since,
                 message: "refused".to_owned(),
+                is_untrusted: false,
             });
         },
         "cluster lyon is unreachable: no response from its store for",
@@ -386,10 +387,22 @@ fn each_problem_is_reported() {
             lyon(snapshot).state.outage = Some(Outage {
                 since,
                 message: "permission denied".to_owned(),
+                is_untrusted: false,
             });
             lyon(snapshot).record.is_cilium = true;
         },
         "an upgrade of Cilium's chart",
+    );
+    only(
+        |snapshot| {
+            let since = snapshot.now;
+            lyon(snapshot).state.outage = Some(Outage {
+                since,
+                message: "cannot connect".to_owned(),
+                is_untrusted: true,
+            });
+        },
+        "if that cluster was rebuilt",
     );
     only(
         |snapshot| lyon(snapshot).certificate = None,

@@ -68,6 +68,7 @@ async fn server_of_another_ca_is_refused(kind: Kind) {
         matches!(error, ClientError::Unreachable { .. }),
         "{error:?}"
     );
+    assert!(error.is_untrusted_server(), "{error:?}");
 }
 
 async fn server_with_another_name_is_refused(kind: Kind) {
