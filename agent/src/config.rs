@@ -190,18 +190,12 @@ impl TryFrom<Args> for Config {
     }
 }
 
-/// Lets the environment set a flag: `--tunnel-port` becomes `LANDBRIDGE_AGENT_TUNNEL_PORT`.
-///
-/// A flag that names its own variable keeps it. `--check` is a command, not a setting, and gets no variable.
+/// Gives each flag an environment variable, except `--check`, which is a command and not a setting.
 fn with_environment_variable(flag: Arg) -> Arg {
-    match flag.get_long() {
-        Some(name) if name != "check" && flag.get_env().is_none() => {
-            let variable = format!("LANDBRIDGE_AGENT_{}", name.to_uppercase().replace('-', "_"));
-            // clap wants a static string, and the command line is parsed only once.
-            flag.env(&*variable.leak())
-        }
-        _ => flag,
+    if flag.get_long() == Some("check") {
+        return flag;
     }
+    landbridge_daemon::with_environment_variable("LANDBRIDGE_AGENT", flag)
 }
 
 /// Returns the features to enable in the BPF programs, as [`NodeConfig::flags`].

@@ -13,6 +13,7 @@ mod error_chain;
 #[cfg(target_os = "linux")]
 pub mod fd_passing;
 pub mod files;
+mod flags;
 pub mod heap;
 mod helper;
 pub mod http;
@@ -31,6 +32,7 @@ mod tasks;
 pub use connection::Connection;
 pub use crash_log::{ActiveRun, CrashLog};
 pub use error_chain::chain;
+pub use flags::with_environment_variable;
 pub use helper::Helper;
 pub use latest::latest;
 pub use local_clients::{LocalClient, local_clients};
