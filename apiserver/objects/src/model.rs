@@ -50,7 +50,7 @@ pub(crate) use kinds::Reader;
 pub use kinds::{Kind, Object, Objects};
 pub use namespace::Namespace;
 pub use node::Node;
-pub use pod::{Pod, PodLabels, Readiness};
+pub use pod::{Pod, PodHostname, PodLabels, Readiness};
 pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName, selects};
 pub use prefilter::Prefilter;
 pub use service::{

@@ -28,8 +28,16 @@ pub struct Pod {
     pub named_ports: Arc<[NamedPort]>,
     pub host_ports: Box<[HostPort]>,
     pub rate_limits: RateLimits,
-    /// The pod's subdomain and hostname, if both are set. The subdomain names a headless service.
-    pub hostname: Option<Box<(String, String)>>,
+    /// The pod's subdomain and hostname, if both are set.
+    pub hostname: Option<Box<PodHostname>>,
+}
+
+/// The DNS name of a pod within a headless service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodHostname {
+    pub name: String,
+    /// The name of the headless service.
+    pub subdomain: String,
 }
 
 /// Conditions that decide whether a pod gets traffic.

@@ -117,10 +117,9 @@ status:
             (one_address, 5353, 53, Protocol::Udp)
         ]
     );
-    assert_eq!(
-        pod.hostname.as_deref(),
-        Some(&("web".to_owned(), "web-0".to_owned()))
-    );
+    let hostname = pod.hostname.as_deref().unwrap();
+    assert_eq!(hostname.name, "web-0");
+    assert_eq!(hostname.subdomain, "web");
     assert_eq!(
         pod.labels.iter().collect::<Vec<_>>(),
         [("app", "web"), ("canary", "")]

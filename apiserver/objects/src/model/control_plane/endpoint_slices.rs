@@ -158,7 +158,7 @@ fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
     let hostname = pod
         .hostname
         .as_ref()
-        .filter(|hostname| hostname.0 == service.name.name.as_str());
+        .filter(|hostname| hostname.subdomain == service.name.name.as_str());
     let zone = node.and_then(|node| node.zone());
     let hints = |prefers_node: bool| {
         let nodes = if prefers_node {
@@ -179,7 +179,7 @@ fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
         terminating: readiness.terminating,
         node: pod.node.clone(),
         pod: None,
-        hostname: hostname.map(|hostname| hostname.1.as_str().into()),
+        hostname: hostname.map(|hostname| hostname.name.as_str().into()),
         zone: zone.map(Into::into),
         hints: match service.distribution {
             TrafficDistribution::Any => None,

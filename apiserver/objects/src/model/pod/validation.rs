@@ -11,7 +11,7 @@ use crate::model::annotations::{EGRESS_BANDWIDTH, INGRESS_BANDWIDTH};
 use crate::model::fields::{
     FieldError, FieldPath, Warnings, ip, labels, namespaced_name, port, protocol,
 };
-use crate::model::{Pod, Readiness};
+use crate::model::{Pod, PodHostname, Readiness};
 
 /// Kubernetes sets this service account if a pod has none.
 const DEFAULT_SERVICE_ACCOUNT: &str = "default";
@@ -74,7 +74,10 @@ impl Pod {
             named_ports: named_ports.into(),
             host_ports: host_ports.into(),
             rate_limits,
-            hostname: spec.subdomain.zip(spec.hostname).map(Box::new),
+            hostname: spec
+                .hostname
+                .zip(spec.subdomain)
+                .map(|(name, subdomain)| Box::new(PodHostname { name, subdomain })),
             labels: labels(object.metadata.labels)?.into(),
         }))
     }
