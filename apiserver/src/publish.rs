@@ -33,7 +33,7 @@ mod state;
 
 pub use admission::Admission;
 pub use cilium_peers::CiliumPeers;
-pub use gateways::GatewayObjects;
+pub use gateways::{GatewayObjects, GatewayService};
 pub use imports::ImportedServices;
 pub use keys::{PublisherKeys, publisher_keys};
 pub use policies::policy_records;

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::publish::{GatewayObjects, PublisherState};
+use crate::publish::{GatewayObjects, GatewayService, PublisherState};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -148,7 +148,7 @@ fn changes(objects: &GatewayObjects) -> BTreeMap<Target, Change> {
         changes.insert(target, Change::Class);
     }
 
-    for (name, (manifest, current)) in &objects.services {
+    for (name, GatewayService { manifest, current }) in &objects.services {
         let id = ObjectId::new(
             Kind::Service.name(),
             Some(name.namespace.as_str()),

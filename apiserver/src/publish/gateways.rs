@@ -32,10 +32,18 @@ pub struct GatewayObjects {
     pub plan: Arc<Plan>,
     /// The statuses of Gateways. The statuses of other kinds are in `plan`.
     pub statuses: Vec<Status>,
-    /// The desired manifest and the current state of each Gateway's Service. A Service without a
-    /// manifest is deleted.
-    pub services: BTreeMap<NamespacedName, (Option<Value>, Option<Arc<Service>>)>,
+    /// The Service of each Gateway.
+    pub services: BTreeMap<NamespacedName, GatewayService>,
     pub lacks_class: bool,
+}
+
+/// The desired and the current state of a Gateway's Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GatewayService {
+    /// The desired manifest, or `None` if the Service must be deleted.
+    pub manifest: Option<Value>,
+    /// The Service in Kubernetes, or `None` if it does not exist yet.
+    pub current: Option<Arc<Service>>,
 }
 
 impl Gateways {
@@ -143,7 +151,13 @@ impl Gateways {
                 objects
                     .endpoint_slices
                     .insert(service_name.clone(), Arc::new(gateway.slice(&pods)));
-                services.insert(service_name, (Some(gateway.service()), service));
+                services.insert(
+                    service_name,
+                    GatewayService {
+                        manifest: Some(gateway.service()),
+                        current: service,
+                    },
+                );
             }
             objects
                 .pods
@@ -166,7 +180,10 @@ impl Gateways {
             {
                 services
                     .entry(name.clone())
-                    .or_insert_with(|| (None, Some(Arc::clone(service))));
+                    .or_insert_with(|| GatewayService {
+                        manifest: None,
+                        current: Some(Arc::clone(service)),
+                    });
             }
         }
 
