@@ -21,12 +21,23 @@ pub(crate) fn enter(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// The cookies of the network namespaces of the node and of its pods.
+#[derive(Debug, Default)]
+pub(crate) struct Cookies {
+    pub(crate) node: Option<u64>,
+    pub(crate) pods: Vec<Option<u64>>,
+}
+
 /// Returns the cookies of the node's own network namespace and of those at `paths`, in the order of `paths`.
 ///
 /// BPF programs identify a network namespace by its cookie. `None` stands for a namespace that cannot be
 /// entered.
-pub(crate) fn cookies(paths: &[PathBuf]) -> (Option<u64>, Vec<Option<u64>>) {
+pub(crate) fn cookies(paths: &[PathBuf]) -> Cookies {
     let cookie = |path: &PathBuf| enter(path).and_then(|()| namespace_cookie()).ok();
-    let read = || (namespace_cookie().ok(), paths.iter().map(cookie).collect());
+    let read = || Cookies {
+        // The node's cookie must be read before the thread enters another namespace.
+        node: namespace_cookie().ok(),
+        pods: paths.iter().map(cookie).collect(),
+    };
     thread::scope(|scope| scope.spawn(read).join()).unwrap_or_default()
 }

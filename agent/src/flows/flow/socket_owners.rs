@@ -81,9 +81,9 @@ impl SocketOwners {
             .map(|(attachment, path)| (attachment.clone(), path.into()))
             .unzip();
         if self.node.is_none() || !paths.is_empty() {
-            let (node, pods) = block_in_place(|| network_namespace::cookies(&paths));
-            self.node = node;
-            self.pods.extend(attachments.into_iter().zip(pods));
+            let cookies = block_in_place(|| network_namespace::cookies(&paths));
+            self.node = cookies.node;
+            self.pods.extend(attachments.into_iter().zip(cookies.pods));
         }
     }
 }
