@@ -36,6 +36,7 @@ mod port;
 mod replace_ca;
 mod service;
 pub mod socket;
+mod startup;
 mod status;
 mod store_endpoints;
 mod trace;
@@ -66,9 +67,9 @@ use tonic::transport::Server;
 use tracing::warn;
 
 use self::access::{Caller, Role, for_caller};
-pub use self::join::serve_invited;
 use self::socket::Listeners;
-pub use self::traffic::publish_client_views;
+pub use self::startup::AdminArgs;
+pub(crate) use self::startup::start;
 
 use landbridge_objects::LatestObjects;
 use landbridge_pki::Pki;
@@ -76,7 +77,7 @@ use landbridge_pki::Pki;
 use crate::agents::AgentConnections;
 use crate::agents::relay::Relay;
 use crate::backup::BackupState;
-use crate::config::{Config, ObjectSource};
+use crate::cluster::{ClusterSettings, ObjectSource};
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
 use crate::store::{LocalRecords, StoreMembers, StoreSpace};
@@ -90,7 +91,8 @@ const KEYS_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const ENDPOINTS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct AdminContext {
-    pub config: Config,
+    pub config: ClusterSettings,
+    pub args: AdminArgs,
     pub pki: Arc<Pki>,
     /// Client of the local store.
     pub store: KvClient,
@@ -130,7 +132,7 @@ async fn routes(context: &Arc<AdminContext>, relay: &Relay, stop: &CancellationT
 ///
 /// # Errors
 /// If a server fails.
-pub async fn serve(
+async fn serve(
     context: Arc<AdminContext>,
     relay: Relay,
     sockets: Listeners,
@@ -154,7 +156,7 @@ pub async fn serve(
     let port_server = async {
         let config = &context.config;
         if let (ObjectSource::Kubernetes { namespace, .. }, Some(kubernetes), Some(port)) =
-            (&config.source, kubernetes, config.admin_port)
+            (&config.source, kubernetes, context.args.admin_port)
         {
             let served = port::serve_port(
                 &context,
@@ -195,7 +197,7 @@ fn add_services(routes: &mut RoutesBuilder, context: &Arc<AdminContext>) {
 }
 
 /// Publishes where peers reach the store, and the CA to verify it with, until the future is dropped.
-pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
+async fn publish_store_endpoints(context: Arc<AdminContext>) {
     let mut ticks = interval(ENDPOINTS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let key = StoreEndpoints::key().to_string();
@@ -235,7 +237,7 @@ pub async fn publish_store_endpoints(context: Arc<AdminContext>) {
 
 /// Deletes unconfirmed peers and readers (clusters with read access) at their deadline, and
 /// finalizes gradual traffic shifts that have ended. Runs until the future is dropped.
-pub async fn remove_expired(context: Arc<AdminContext>) {
+async fn remove_expired(context: Arc<AdminContext>) {
     let mut ticks = interval(EXPIRY_CHECK_INTERVAL);
     let mut key_checks = interval(KEYS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -177,7 +177,7 @@ pub enum AgentError {
     NoAddress { node: ObjectName },
 }
 
-pub(crate) mod certificates;
+pub mod certificates;
 pub mod relay;
 #[cfg(test)]
 mod tests;

@@ -19,6 +19,7 @@ mod documents;
 mod folder;
 mod kubernetes;
 mod rebuild;
+mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -43,6 +44,7 @@ pub use self::kubernetes::{
     PeerConnection,
 };
 use self::rebuild::Gate;
+pub(crate) use self::startup::{locate_copies, obtain_ca, restore_records, start};
 use crate::peers::PeerStates;
 use crate::store::users::Admission;
 

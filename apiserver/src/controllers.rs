@@ -8,6 +8,7 @@ mod load_balancer_ips;
 mod node_cidrs;
 mod policy_status;
 mod refused_policies;
+mod startup;
 
 pub use gateways::GatewayController;
 pub use imports::ImportController;
@@ -15,3 +16,4 @@ pub use load_balancer_ips::LoadBalancerAssigner;
 pub use node_cidrs::assign_node_cidrs;
 pub use policy_status::report_service_policies;
 pub use refused_policies::report_refused_policies;
+pub(crate) use startup::start;

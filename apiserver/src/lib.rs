@@ -13,18 +13,23 @@
 
 pub mod serve;
 
+pub mod config;
+
+mod status_port;
+
 mod metrics;
 
 pub mod admin;
 
 pub mod agents;
 pub mod backup;
-pub mod config;
 
 pub mod controllers;
 
 pub mod peers;
 pub mod publish;
+
+pub mod cluster;
 
 pub mod store;
 

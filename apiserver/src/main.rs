@@ -7,11 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, Subcommand};
-use landbridge_apiserver::config::{Config, DEFAULT_DATA_DIR, ServeArgs, parse_validity};
+use landbridge_apiserver::agents::certificates::parse_validity;
+use landbridge_apiserver::config::{Config, ServeArgs};
 use landbridge_apiserver::serve::Apiserver;
-use landbridge_apiserver::store::client_files;
 use landbridge_apiserver::store::data_dir::cluster_of;
 use landbridge_apiserver::store::revocation;
+use landbridge_apiserver::store::{DEFAULT_DATA_DIR, client_files};
 use landbridge_daemon::{LogArgs, shutdown_signal};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::ClusterName;

@@ -17,9 +17,10 @@ use landbridge_pki::Pki;
 use tokio::sync::watch;
 
 use crate::backup::BackupState;
-use crate::peers::PeerStates;
+use crate::cluster::ClusterContext;
 use crate::peers::key_files::KeyFiles;
-use crate::publish::PublisherState;
+use crate::peers::{PeerStates, RunningPeers};
+use crate::publish::{PublisherState, Publishing};
 use crate::store::{RecordView, StoreMembers, StoreSpace};
 use landbridge_kvstore_peers::state::PeerState;
 
@@ -38,6 +39,29 @@ pub(crate) struct MetricSources {
     pub(crate) pki: Arc<Pki>,
     pub(crate) drains: RecordView<String, Drains>,
     pub(crate) client_traffic: RecordView<String, ClientTraffic>,
+}
+
+impl MetricSources {
+    pub(crate) fn new(
+        cluster: &ClusterContext<'_>,
+        publishing: &Publishing,
+        peers: &RunningPeers,
+        backup: &BackupState,
+    ) -> Self {
+        Self {
+            store: cluster.store.members(),
+            store_space: cluster.store.space(),
+            invalid_objects: publishing.problems.clone(),
+            backup: backup.clone(),
+            publisher: publishing.state.clone(),
+            publisher_pass_seconds: publishing.pass_seconds.clone(),
+            peers: peers.states.clone(),
+            keys: peers.keys.files.clone(),
+            drains: cluster.records.drains.clone(),
+            client_traffic: cluster.records.client_traffic.clone(),
+            pki: Arc::clone(&cluster.pki),
+        }
+    }
 }
 
 /// Reads the metrics on each scrape. There are none until the apiserver has started and set the sources.

@@ -23,6 +23,7 @@ mod renewal;
 pub mod shared_keys;
 mod shared_records;
 mod staleness;
+mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -41,6 +42,8 @@ use tokio::time::{MissedTickBehavior, interval_at};
 use tracing::warn;
 
 pub(crate) use self::purge::mirrored_clusters;
+pub use self::startup::PeerArgs;
+pub(crate) use self::startup::{RunningPeers, start};
 
 use self::direct::DirectRecords;
 use self::endpoints::EndpointUpdater;

@@ -29,6 +29,7 @@ mod references;
 mod replaced_nodes;
 mod services;
 mod session;
+mod startup;
 mod state;
 
 pub use admission::Admission;
@@ -42,4 +43,5 @@ pub use publication::Publication;
 pub use publisher::{Publisher, PublisherHandle, Timing};
 pub use records::ClusterFacts;
 pub(crate) use session::{problems_key, published_key};
+pub(crate) use startup::{Publishing, cluster_facts, start};
 pub use state::PublisherState;

@@ -18,13 +18,15 @@ pub(crate) mod external;
 mod isolation;
 mod metrics;
 mod peer_exports;
-pub(crate) mod placement;
+mod placement;
 pub(crate) mod prune;
 mod record_feed;
 mod records;
 pub mod replicas;
 pub mod revocation;
+mod settings;
 mod space;
+mod startup;
 pub mod users;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -49,6 +51,8 @@ use tokio::time::timeout;
 
 pub(crate) use self::peer_exports::PeerExports;
 pub(crate) use self::record_feed::RecordFeed;
+pub use self::settings::{DEFAULT_DATA_DIR, StoreArgs, StoreSettings};
+pub(crate) use self::startup::{place_replicas, read_records, start, start_certificate_renewal};
 
 pub use cluster::{Removed, ReplicaOptions, StoreMembers};
 pub use isolation::{ISOLATION, Isolation};

@@ -33,7 +33,7 @@ use super::error::AdminError;
 use super::node_cidrs::Trust;
 use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
-use crate::config::ObjectSource;
+use crate::cluster::ObjectSource;
 use crate::peers::compatibility::{
     ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict,
 };
@@ -100,7 +100,7 @@ impl AdminContext {
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
             can_encrypt: !self.is_chained(),
             is_chained: self.is_chained(),
-            lacks_flow_relay: self.config.hubble_relay_listen.is_none(),
+            lacks_flow_relay: self.args.hubble_relay_listen.is_none(),
             tunnel_port: reports
                 .values()
                 .find_map(|report| report.network.tunnel_port)
@@ -360,7 +360,7 @@ impl AdminContext {
         allow_flows: Option<bool>,
     ) -> Result<(), AdminError> {
         let name = self.parse_peer(peer)?;
-        if allow_flows == Some(true) && self.config.hubble_relay_listen.is_none() {
+        if allow_flows == Some(true) && self.args.hubble_relay_listen.is_none() {
             return Err(AdminError::NoFlowRelay {
                 cluster: self.config.cluster().clone(),
             });
@@ -546,10 +546,10 @@ impl AdminContext {
 
     /// Returns the URLs at which other clusters reach this cluster's store.
     pub(super) fn store_endpoints(&self) -> Vec<String> {
-        if !self.config.public_urls.is_empty() {
-            return self.config.public_urls.clone();
+        if !self.config.store.public_urls.is_empty() {
+            return self.config.store.public_urls.clone();
         }
-        let endpoints = self.service_urls(self.config.listen.port());
+        let endpoints = self.service_urls(self.config.store.listen.port());
         let endpoints = if endpoints.is_empty() {
             self.members.client_urls()
         } else {
@@ -557,7 +557,7 @@ impl AdminContext {
         };
         // The store's members do not have their URLs until the first start is complete.
         if endpoints.is_empty() {
-            self.config.advertise.clone()
+            self.config.store.advertise.clone()
         } else {
             endpoints
         }
@@ -565,7 +565,7 @@ impl AdminContext {
 
     /// Returns the URLs of the flow relay and the clusters that may use it.
     pub(super) fn flow_relay(&self) -> Option<FlowRelay> {
-        let port = self.config.hubble_relay_listen?.port();
+        let port = self.args.hubble_relay_listen?.port();
         let readers = self.records.readers.borrow().clone()?;
         let readers = readers
             .records
@@ -593,7 +593,7 @@ impl AdminContext {
     pub(super) fn service_urls(&self, port: u16) -> Vec<String> {
         match (&self.config.source, self.objects.borrow().clone()) {
             (ObjectSource::Kubernetes { namespace, .. }, Some(objects))
-                if self.config.public_urls.is_empty() =>
+                if self.config.store.public_urls.is_empty() =>
             {
                 service_urls(&objects, namespace, port)
             }

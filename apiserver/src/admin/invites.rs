@@ -135,18 +135,18 @@ impl AdminContext {
     /// Waits until the port for invited clusters is open, so that the token works at once.
     async fn wait_for_join_port(&self) {
         let is_open = async {
-            while TcpStream::connect(self.config.join_listen).await.is_err() {
+            while TcpStream::connect(self.join_address()).await.is_err() {
                 sleep(PORT_CHECK_INTERVAL).await;
             }
         };
         if timeout(PORT_TIMEOUT, is_open).await.is_err() {
-            warn!(address = %self.config.join_listen, "the port for invited clusters is not open yet");
+            warn!(address = %self.join_address(), "the port for invited clusters is not open yet");
         }
     }
 
     /// Returns the URLs at which other clusters reach this cluster's `Join` service.
     fn join_urls(&self) -> Vec<String> {
-        let port = self.config.join_listen.port();
+        let port = self.join_address().port();
         let urls = self.service_urls(port);
         if !urls.is_empty() {
             return urls;

@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 pub(super) use self::forwarded::ForwardedJoin;
-pub use self::port::serve_invited;
+pub(crate) use self::port::serve_invited;
 
 use super::AdminContext;
 use super::connect::deadline;

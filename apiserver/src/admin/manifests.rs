@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
-use crate::config::ObjectSource;
+use crate::cluster::ObjectSource;
 
 pub(super) struct ManifestService(pub(super) Arc<AdminContext>);
 

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::config::ObjectSource;
+use crate::cluster::ObjectSource;
 
 /// Request size limit. Larger sets of policy files can be checked in several requests.
 pub(super) const MAX_REQUEST_BYTES: usize = 64 << 20;

@@ -77,7 +77,7 @@ pub(super) async fn serve_port(
 
     let files = context
         .pki
-        .server(&context.config.hosts(), SystemTime::now())?;
+        .server(&context.config.store.hosts(), SystemTime::now())?;
     let files = ServerFiles {
         ca: None,
         certificate: files.certificate,

@@ -30,7 +30,7 @@ use landbridge_kvstore_schema::{
 use tracing::info;
 
 pub(super) use self::client_views::confirmations;
-pub use self::client_views::publish_client_views;
+pub(crate) use self::client_views::publish_client_views;
 use self::guard::Guard;
 pub(super) use self::last_backends::needed_by_cilium;
 use self::last_backends::{Part, ServiceState, failing_backends};

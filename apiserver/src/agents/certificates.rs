@@ -11,6 +11,7 @@
 //! - The private key never leaves the node.
 
 mod renewal;
+mod startup;
 mod workloads;
 
 use std::convert::Infallible;
@@ -39,6 +40,8 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 pub(crate) use self::renewal::renew_agent_certificates;
+pub use self::startup::{IssuerArgs, parse_validity};
+pub(crate) use self::startup::{open_pki, start};
 pub(crate) use self::workloads::WorkloadIssuer;
 
 use landbridge_pki::{AGENT_VALIDITY, Pki};

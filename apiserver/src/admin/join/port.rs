@@ -24,7 +24,7 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 const MAX_CONNECTIONS: usize = 16;
 
 /// Serves invited clusters until the future is dropped.
-pub async fn serve_invited(context: Arc<AdminContext>) {
+pub(crate) async fn serve_invited(context: Arc<AdminContext>) {
     let mut backoff = Backoff::default();
     loop {
         wait_for_invites(&context, true).await;
@@ -59,13 +59,13 @@ async fn wait_for_invites(context: &AdminContext, exist: bool) {
 }
 
 async fn serve(context: &Arc<AdminContext>) -> anyhow::Result<()> {
-    let address = context.config.join_listen;
+    let address = context.join_address();
     let listener = TcpListener::bind(address).await;
     let listener =
         listener.with_context(|| format!("--join-listen: cannot listen at {address}"))?;
     let files = context
         .pki
-        .server(&context.config.hosts(), SystemTime::now())?;
+        .server(&context.config.store.hosts(), SystemTime::now())?;
     info!(%address, "invited clusters can connect");
 
     let files = ServerFiles {

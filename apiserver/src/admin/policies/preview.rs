@@ -15,7 +15,7 @@ use tonic::Status;
 
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
-use crate::publish::{ClusterFacts, policy_records, published_records};
+use crate::publish::{ClusterFacts, cluster_facts, policy_records, published_records};
 
 /// Maximum number of concurrent calls to agents.
 const PARALLEL_CALLS: usize = 256;
@@ -25,7 +25,7 @@ const MAX_CHANGES: usize = 1000;
 impl AdminContext {
     pub(super) async fn preview(&self, request: PreviewRequest) -> Result<PreviewResponse, Status> {
         let objects = self.objects.borrow().clone().ok_or(AdminError::Starting)?;
-        let facts = self.config.facts();
+        let facts = cluster_facts(&self.config);
         let nodes: Vec<_> = objects.nodes.keys().map(ToString::to_string).collect();
         let changed = spawn_blocking(move || changed_records(&request, &objects, &facts)).await;
         let (request, warnings) = changed

@@ -36,7 +36,7 @@ const MAX_SERVICES: usize = 1000;
 
 /// Publishes the `ClientView` records, which tell peers how their drains affect local clients,
 /// while this replica is the publisher. Runs until the future is dropped.
-pub async fn publish_client_views(context: Arc<AdminContext>) {
+pub(crate) async fn publish_client_views(context: Arc<AdminContext>) {
     let mut copies = context.records.peer_drains.clone();
     // A previous publisher may have left `ClientView` records in the store.
     let mut may_have_views = true;

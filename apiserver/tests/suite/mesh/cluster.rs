@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use clap::Parser;
 use landbridge_api::admin::admin_client::AdminClient;
 use landbridge_api::admin::{
     AddPeerRequest, ConfirmPeerRequest, DescribeClusterRequest, DescribeClusterResponse,
@@ -36,46 +37,20 @@ impl Cluster {
     pub(crate) async fn start(name: &'static str, id: u8) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = unused_port();
-        let args = ServeArgs {
-            encryption: false,
-            direct_peers: false,
-            mcs_api: false,
-            gateway_api: false,
-            sync_endpoint_slices: false,
-            public_url: Vec::new(),
-            node_address: None,
-            cluster: name.to_owned(),
-            cluster_id: id.into(),
-            max_clusters: 255,
-            ipam: landbridge_objects::addresses::Ipam::Kubernetes,
-            node_port_range: "30000-32767".parse().unwrap(),
-            data_dir: dir.path().join("data"),
-            manifests: Some(dir.path().join("manifests")),
-            kubeconfig: None,
-            namespace: "landbridge-system".to_owned(),
-            listen: format!("127.0.0.1:{port}").parse().unwrap(),
-            advertise: vec![format!("https://127.0.0.1:{port}")],
-            replicas: vec![],
-            name: None,
-            etcd: landbridge_apiserver::config::EtcdArgs::default(),
-            force_new_cluster: false,
-            certificate_listen: None,
-            certificate_validity: None,
-            admin_socket: dir.path().join("admin.sock"),
-            reader_socket: Some(dir.path().join("reader.sock")),
-            admin_port: None,
-            hubble_relay_listen: None,
-            join_listen: Some(format!("127.0.0.1:{}", unused_port()).parse().unwrap()),
-            shutdown_delay: Duration::ZERO.into(),
-            status_address: vec!["127.0.0.1:0".parse().unwrap()],
-            pod_cidr: vec![format!("10.{id}.0.0/16").parse().unwrap()],
-            service_cidr: vec!["10.96.0.0/16".parse().unwrap()],
-            identity_labels: Vec::new(),
-            external_ips: true,
-            external_ip_cidr: Vec::new(),
-            load_balancer_pool: vec![],
-            load_balancer_default: true,
-        };
+        let join_port = unused_port();
+        let flags = format!(
+            "serve --cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16 \
+             --service-cidr 10.96.0.0/16 --external-ips true \
+             --mcs-api false --sync-endpoint-slices false \
+             --listen 127.0.0.1:{port} --advertise https://127.0.0.1:{port} \
+             --join-listen 127.0.0.1:{join_port} --status-address 127.0.0.1:0"
+        );
+        let mut args = ServeArgs::try_parse_from(flags.split(' ')).unwrap();
+        args.cluster.manifests = Some(dir.path().join("manifests"));
+        args.store.data_dir = dir.path().join("data");
+        args.admin.admin_socket = dir.path().join("admin.sock");
+        args.admin.reader_socket = Some(dir.path().join("reader.sock"));
+
         let manifests = dir.path().join("manifests");
         fs::create_dir(&manifests).unwrap();
         let node = |number: u8| {
@@ -88,7 +63,7 @@ impl Cluster {
         fs::write(manifests.join("node1.yaml"), node(1)).unwrap();
         fs::write(manifests.join("shop.yaml"), shop(name, id)).unwrap();
         let running = run(&args).await;
-        let socket = format!("unix:{}", args.admin_socket.display());
+        let socket = format!("unix:{}", args.admin.admin_socket.display());
         let admin = AdminClient::connect(socket).await.unwrap();
         let store = store(&dir, &args, name, &format!("admin-{name}"));
         Self {
@@ -109,7 +84,7 @@ impl Cluster {
 
     pub(crate) async fn restart(&mut self) {
         self.running = Some(run(&self.args).await);
-        let socket = format!("unix:{}", self.args.admin_socket.display());
+        let socket = format!("unix:{}", self.args.admin.admin_socket.display());
         self.admin = AdminClient::connect(socket).await.unwrap();
     }
 
@@ -119,7 +94,12 @@ impl Cluster {
     }
 
     pub(crate) fn key_file(&self, peer: &str) -> PathBuf {
-        self.args.data_dir.join("peers").join(peer).join("key.pem")
+        self.args
+            .store
+            .data_dir
+            .join("peers")
+            .join(peer)
+            .join("key.pem")
     }
 
     pub(crate) fn manifest(&self, name: &str) -> PathBuf {
@@ -262,7 +242,12 @@ async fn run(args: &ServeArgs) -> (oneshot::Sender<()>, JoinHandle<anyhow::Resul
 
 fn store(dir: &TempDir, args: &ServeArgs, name: &str, user: &str) -> KvClient {
     let cluster = ClusterName::new(name).unwrap();
-    let pki = Pki::load(&args.data_dir.join("pki"), &cluster, SystemTime::now()).unwrap();
+    let pki = Pki::load(
+        &args.store.data_dir.join("pki"),
+        &cluster,
+        SystemTime::now(),
+    )
+    .unwrap();
     let issued = pki
         .issue_client(&User::parse(&cluster, user).unwrap(), SystemTime::now())
         .unwrap();
@@ -276,7 +261,7 @@ fn store(dir: &TempDir, args: &ServeArgs, name: &str, user: &str) -> KvClient {
         key,
         server_name: None,
     };
-    let endpoints = args.advertise.clone();
+    let endpoints = args.store.advertise.clone();
     KvClient::new(ClientOptions {
         endpoints,
         tls: Some(tls),

@@ -289,7 +289,7 @@ async fn the_key_of_a_peer_with_an_unreadable_record_stays() {
         },
     )
     .await;
-    let peers = paris.args.data_dir.join("peers");
+    let peers = paris.args.store.data_dir.join("peers");
     let long_ago = SystemTime::now() - Duration::from_hours(2);
     let make_old = |name: &str| {
         File::open(peers.join(name))
@@ -329,7 +329,7 @@ async fn a_peer_that_moves_its_store_is_still_found() {
     let known = endpoints(&paris).await;
     lyon.stop().await;
     let moved = known[0].replace("127.0.0.1", "localhost");
-    lyon.args.advertise = vec![moved.clone()];
+    lyon.args.store.advertise = vec![moved.clone()];
     lyon.restart().await;
     wait_until_async("paris uses the new address", async || {
         (endpoints(&paris).await == [moved.as_str()]).then_some(())

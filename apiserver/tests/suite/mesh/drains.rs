@@ -79,14 +79,15 @@ async fn drains_are_copied_and_survive_restarts_and_the_loss_of_the_store() {
     let before = lyon.status().await;
     assert_eq!((before.drains.len(), before.weights.len()), (1, 1));
     wait_until_async("the records are backed up", async || {
-        let backup = fs::read_to_string(lyon.args.data_dir.join("backup/traffic.json")).ok()?;
+        let backup =
+            fs::read_to_string(lyon.args.store.data_dir.join("backup/traffic.json")).ok()?;
         (backup.contains("client-traffic") && !backup.contains(": 7")).then_some(())
     })
     .await;
     for loses_store in [false, true] {
         lyon.stop().await;
         if loses_store {
-            fs::remove_dir_all(lyon.args.data_dir.join("store")).unwrap();
+            fs::remove_dir_all(lyon.args.store.data_dir.join("store")).unwrap();
         }
         lyon.restart().await;
         lyon.wait_until_synced("paris").await;

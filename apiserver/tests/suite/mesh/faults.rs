@@ -41,7 +41,7 @@ async fn targets_are_checked_and_nodes_without_an_agent_are_named() {
         Cluster::start("nice", 2).await,
     );
     connect(&mut paris, &mut nice).await;
-    let socket = format!("unix:{}", paris.args.admin_socket.display());
+    let socket = format!("unix:{}", paris.args.admin.admin_socket.display());
     let mut faults = FaultsClient::connect(socket).await.unwrap();
     for (request, code, expected) in [
         (remote("lyon", "", ""), Code::NotFound, "no peer lyon"),

@@ -22,9 +22,12 @@ use super::cluster::Cluster;
 const PREFIX: &str = "landbridge-invite-";
 
 async fn invites(cluster: &Cluster) -> InvitesClient<Channel> {
-    InvitesClient::connect(format!("unix:{}", cluster.args.admin_socket.display()))
-        .await
-        .unwrap()
+    InvitesClient::connect(format!(
+        "unix:{}",
+        cluster.args.admin.admin_socket.display()
+    ))
+    .await
+    .unwrap()
 }
 
 /// Returns a token of paris and its ID.
@@ -52,7 +55,7 @@ struct Guest {
 
 impl Guest {
     async fn new(through: &Cluster, token: &str, name: &'static str) -> Self {
-        let socket = format!("unix:{}", through.args.admin_socket.display());
+        let socket = format!("unix:{}", through.args.admin.admin_socket.display());
         Self {
             join: JoinClient::connect(socket).await.unwrap(),
             token: token.to_owned(),

@@ -137,15 +137,15 @@ async fn records_of_a_wiped_peer_stay_until_it_has_published_again() {
     );
     connect(&mut paris, &mut lyon).await;
     let before = paris.list("cilium/cache/").await;
-    let copy = lyon.args.data_dir.join("backup/peers.json");
+    let copy = lyon.args.store.data_dir.join("backup/peers.json");
     wait_until_async("lyon has copied its peer", async || {
         fs::read_to_string(&copy).is_ok_and(|copy| copy.contains("landbridge/config/readers/paris"))
     })
     .await;
     lyon.stop().await;
-    fs::remove_dir_all(lyon.args.data_dir.join("store")).unwrap();
+    fs::remove_dir_all(lyon.args.store.data_dir.join("store")).unwrap();
     let manifests = ["node1.yaml", "shop.yaml"]
-        .map(|name| (lyon.manifest(name), lyon.args.data_dir.join(name)));
+        .map(|name| (lyon.manifest(name), lyon.args.store.data_dir.join(name)));
     for (manifest, aside) in &manifests {
         fs::rename(manifest, aside).unwrap();
     }

@@ -148,12 +148,12 @@ async fn certificates_of_another_ca_with_the_same_name_are_refused() {
         .write_to(dir.path())
         .unwrap();
     let tls = TlsFiles {
-        ca: paris.args.data_dir.join("pki/ca.crt"),
+        ca: paris.args.store.data_dir.join("pki/ca.crt"),
         certificate: dir.path().join("client.crt"),
         key: dir.path().join("client.key"),
         server_name: None,
     };
-    let endpoints = paris.args.advertise.clone();
+    let endpoints = paris.args.store.advertise.clone();
     let request_timeout = std::time::Duration::from_secs(2);
     let client = KvClient::new(ClientOptions {
         endpoints,

@@ -58,7 +58,7 @@ async fn connected() -> (Cluster, Cluster) {
     .await;
     let records = durable_records(&lyon).await;
     wait_until_async("all records are copied", async || {
-        let files = fs::read_dir(lyon.args.data_dir.join("backup")).ok()?;
+        let files = fs::read_dir(lyon.args.store.data_dir.join("backup")).ok()?;
         let copies: String = files
             .map(|file| fs::read_to_string(file.unwrap().path()).unwrap_or_default())
             .collect();
@@ -136,7 +136,7 @@ async fn a_cluster_that_lost_its_store_keeps_identities_allocations_and_peers() 
     assert_eq!(wait_until_listed(&mut agent).await, [""; 0]);
 
     lyon.stop().await;
-    fs::remove_dir_all(lyon.args.data_dir.join("store")).unwrap();
+    fs::remove_dir_all(lyon.args.store.data_dir.join("store")).unwrap();
     lyon.restart().await;
     assert_eq!(
         wait_until_listed(&mut agent).await,
@@ -172,10 +172,10 @@ async fn a_cluster_that_lost_its_store_keeps_identities_allocations_and_peers() 
 /// Writes keys while the apiserver is stopped. They are deleted five seconds after its start.
 async fn put_while_stopped(cluster: &Cluster, records: &[(&str, &str)]) {
     let (name, now) = (ClusterName::new(cluster.name).unwrap(), SystemTime::now());
-    let pki = Pki::load(&cluster.args.data_dir.join("pki"), &name, now).unwrap();
+    let pki = Pki::load(&cluster.args.store.data_dir.join("pki"), &name, now).unwrap();
     let options = StoreOptions {
         cluster: name,
-        data_dir: cluster.args.data_dir.join("store"),
+        data_dir: cluster.args.store.data_dir.join("store"),
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: vec![],
         server_certificate: pki.server(&[], now).unwrap(),
@@ -203,14 +203,17 @@ fn later_pod(cluster: &Cluster) -> String {
     EARLIER_POD
         .replace("basket", "later")
         .replace("lyon1", &format!("{}1", cluster.name))
-        .replace("10.2.1.8", &format!("10.{}.1.9", cluster.args.cluster_id))
+        .replace(
+            "10.2.1.8",
+            &format!("10.{}.1.9", cluster.args.cluster.cluster_id),
+        )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_keep_what_an_old_copy_of_the_store_lacks() {
     let (mut paris, mut lyon) = Box::pin(connected()).await;
     lyon.stop().await;
-    let [store, old] = ["store", "old"].map(|name| lyon.args.data_dir.join(name));
+    let [store, old] = ["store", "old"].map(|name| lyon.args.store.data_dir.join(name));
     let copied = Command::new("cp")
         .arg("-a")
         .args([&store, &old])
@@ -270,10 +273,10 @@ async fn damaged_copies_and_interrupted_rebuilds_lose_nothing() {
     let (_paris, mut lyon) = Box::pin(connected()).await;
     let before = durable_records(&lyon).await;
     lyon.stop().await;
-    let store_dir = lyon.args.data_dir.join("store");
+    let store_dir = lyon.args.store.data_dir.join("store");
     fs::remove_dir_all(&store_dir).unwrap();
 
-    let peers = lyon.args.data_dir.join("backup/peers.json");
+    let peers = lyon.args.store.data_dir.join("backup/peers.json");
     let intact = fs::read(&peers).unwrap();
     fs::write(&peers, &intact[..intact.len() / 2]).unwrap();
     let refused = Box::pin(Apiserver::start(

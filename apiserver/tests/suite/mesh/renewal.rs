@@ -28,9 +28,9 @@ async fn a_certificate_for_a_peer_is_renewed_before_it_expires() {
     let [paris_name, lyon_name] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
 
     // Lyon signed the certificate in use 80 days ago. It expires in 10 days.
-    let keys = KeyFiles::open(paris.args.data_dir.join("peers")).unwrap();
+    let keys = KeyFiles::open(paris.args.store.data_dir.join("peers")).unwrap();
     let now = SystemTime::now();
-    let pki = Pki::load(&lyon.args.data_dir.join("pki"), &lyon_name, now).unwrap();
+    let pki = Pki::load(&lyon.args.store.data_dir.join("pki"), &lyon_name, now).unwrap();
     let request = keys.renewal_request(&lyon_name).unwrap();
     let signed = now - Duration::from_hours(80 * 24);
     let old = pki.sign_request(&paris_name, &request, signed).unwrap();
@@ -141,7 +141,7 @@ async fn a_node_gets_certificates_only_for_its_own_pods() {
 
     // Another replica has the same CA, and it is not that of the store.
     let pki = Pki::load(
-        &paris.args.data_dir.join("pki"),
+        &paris.args.store.data_dir.join("pki"),
         &ClusterName::new("paris").unwrap(),
         now,
     )
@@ -276,7 +276,7 @@ async fn a_peer_and_an_agent_follow_a_new_ca() {
 
     assert_eq!(lyon.status().await.peers[0].state, "synced");
     let paris_name = ClusterName::new("paris").unwrap();
-    let keys = KeyFiles::open(lyon.args.data_dir.join("peers")).unwrap();
+    let keys = KeyFiles::open(lyon.args.store.data_dir.join("peers")).unwrap();
     wait_until_async("lyon trusts the new CA only", async || {
         (fs::read_to_string(keys.of(&paris_name).ca).unwrap() == ca.pem()).then_some(())
     })
@@ -292,7 +292,7 @@ async fn a_peer_and_an_agent_follow_a_new_ca() {
         key,
         server_name: None,
     });
-    let (endpoints, request_timeout) = (paris.args.advertise.clone(), Duration::from_secs(5));
+    let (endpoints, request_timeout) = (paris.args.store.advertise.clone(), Duration::from_secs(5));
     let client = KvClient::new(ClientOptions {
         endpoints,
         tls,

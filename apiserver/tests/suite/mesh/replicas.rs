@@ -363,7 +363,7 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     // Lyon signed it 80 days ago. It expires in 10 days.
     let [paris_name, lyon_name] = ["paris", "lyon"].map(|name| ClusterName::new(name).unwrap());
     let pki = Pki::load(
-        &lyon.args.data_dir.join("pki"),
+        &lyon.args.store.data_dir.join("pki"),
         &lyon_name,
         SystemTime::now(),
     )

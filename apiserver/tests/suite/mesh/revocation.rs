@@ -19,7 +19,7 @@ fn client(of: &Cluster, dir: &Path, files: [&str; 3]) -> KvClient {
         key,
         server_name: None,
     });
-    let endpoints = of.args.advertise.clone();
+    let endpoints = of.args.store.advertise.clone();
     KvClient::new(ClientOptions {
         endpoints,
         tls,
@@ -46,7 +46,7 @@ async fn run(cluster: &Cluster, args: &[&str], path: &Path) -> Output {
         .args(args)
         .arg(path)
         .arg("--data-dir")
-        .arg(&cluster.args.data_dir);
+        .arg(&cluster.args.store.data_dir);
     tokio::task::spawn_blocking(move || command.output().unwrap())
         .await
         .unwrap()
@@ -116,14 +116,19 @@ async fn a_revoked_administrator_loses_its_watches_and_stays_out() {
     let mut feed = admin.feed("landbridge/config/");
     while !matches!(feed.next().await.unwrap(), FeedEvent::Synced { .. }) {}
 
-    let store = paris.args.advertise[0].clone();
+    let store = paris.args.store.advertise[0].clone();
     let revoke = ["revoke", "--store", &store, "--certificate"];
     for (file, error) in [
         ("admin.crt", "of this apiserver"),
         ("admin.key", "X.509"),
         ("server.crt", "not a user"),
     ] {
-        let refused = run(&paris, &revoke, &paris.args.data_dir.join("pki").join(file)).await;
+        let refused = run(
+            &paris,
+            &revoke,
+            &paris.args.store.data_dir.join("pki").join(file),
+        )
+        .await;
         assert!(
             String::from_utf8_lossy(&refused.stderr).contains(error),
             "{refused:?}"
@@ -143,6 +148,7 @@ async fn a_revoked_administrator_loses_its_watches_and_stays_out() {
     wait_until_async("the revocation has a copy", async || {
         paris
             .args
+            .store
             .data_dir
             .join("backup/revoked-keys.json")
             .exists()
@@ -150,7 +156,7 @@ async fn a_revoked_administrator_loses_its_watches_and_stays_out() {
     })
     .await;
     paris.stop().await;
-    fs::remove_dir_all(paris.args.data_dir.join("store")).unwrap();
+    fs::remove_dir_all(paris.args.store.data_dir.join("store")).unwrap();
     paris.restart().await;
     paris.describe().await;
     wait_until_denied(&admin).await;

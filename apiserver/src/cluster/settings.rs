@@ -1,0 +1,359 @@
+//! The flags that describe the cluster, and the validated settings that all parts share.
+
+use std::collections::BTreeSet;
+use std::env::var_os;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use landbridge_kvstore_schema::{
+    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters,
+    NodePortRange, Origin,
+};
+use landbridge_objects::addresses::{
+    ClusterCidrs, ExternalIps, Ipam, is_host_address_range, is_host_range, overlap,
+};
+use landbridge_objects::identities::LabelFilter;
+use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+
+use crate::store::{StoreArgs, StoreSettings};
+
+/// The flags that identify the cluster and locate its objects.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Cluster")]
+pub struct ClusterArgs {
+    /// Name of the cluster, unique among connected clusters
+    #[arg(long, value_name = "NAME")]
+    pub cluster: String,
+
+    /// ID of the cluster, from 1 to --max-clusters, unique among connected clusters
+    #[arg(long, value_name = "ID")]
+    pub cluster_id: u32,
+
+    /// Maximum number of connected clusters: 255 or 511, the same in every cluster
+    ///
+    /// You cannot change it later, because the security identities of pods depend on it.
+    #[arg(long, value_name = "NUMBER", default_value_t = 255)]
+    pub max_clusters: u32,
+
+    /// Directory of Kubernetes manifests with the cluster's objects, for clusters without Kubernetes
+    ///
+    /// The apiserver watches the directory and publishes changes at once. Without this flag, it reads the
+    /// Kubernetes API.
+    #[arg(long, value_name = "DIR", conflicts_with = "kubeconfig")]
+    pub manifests: Option<PathBuf>,
+
+    /// Credentials for the Kubernetes API
+    ///
+    /// Without this flag, the apiserver uses the service account of its pod.
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+
+    /// Namespace for copies of the cluster's CA, keys and identities, on Kubernetes
+    ///
+    /// They are in Secrets and ConfigMaps, and restored if the data directory is lost. With --manifests,
+    /// copies are in the data directory.
+    #[arg(
+        long,
+        env = "POD_NAMESPACE",
+        value_name = "NAME",
+        default_value = "landbridge-system"
+    )]
+    pub namespace: String,
+
+    /// Labels that define the security identity of a pod, in the syntax of Cilium's setting `labels`
+    ///
+    /// Regular expressions for the start of a label's key, separated by spaces. `!team` excludes labels. If there
+    /// is an expression without `!`, only the labels that match one are included. By default, all labels are included
+    /// except those that Kubernetes adds for each pod, job or zone.
+    #[arg(long, value_name = "PATTERNS", value_delimiter = ' ')]
+    pub identity_labels: Vec<String>,
+}
+
+/// The flags for the cluster's addresses and encryption.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Network")]
+pub struct NetworkArgs {
+    /// IP ranges for pods, unique among connected clusters (repeatable, or separated by commas)
+    ///
+    /// A Node without `spec.podCIDRs` gets a /24 of the first IPv4 range, or a /64 if all ranges are IPv6. On Kubernetes,
+    /// it gets one of each family.
+    #[arg(
+        long,
+        alias = "pod-range",
+        env = renamed("LANDBRIDGE_APISERVER_POD_CIDR", "LANDBRIDGE_APISERVER_POD_RANGE"),
+        value_name = "CIDR",
+        value_delimiter = ',',
+        required = true
+    )]
+    pub pod_cidr: Vec<IpPrefix>,
+
+    /// IP range for services, or one range each for IPv4 and IPv6 (separated by commas)
+    ///
+    /// Required with --manifests. On Kubernetes, omit the flag: the control plane has the ranges. Before
+    /// Kubernetes 1.33, use the value of kube-apiserver's --service-cluster-ip-range.
+    #[arg(
+        long,
+        alias = "service-range",
+        env = renamed("LANDBRIDGE_APISERVER_SERVICE_CIDR", "LANDBRIDGE_APISERVER_SERVICE_RANGE"),
+        value_name = "CIDR",
+        value_delimiter = ','
+    )]
+    pub service_cidr: Vec<IpPrefix>,
+
+    /// Where the pod CIDR of a node comes from
+    #[arg(long, value_name = "MODE", value_enum, default_value_t)]
+    pub ipam: Ipam,
+
+    /// Node ports for the services of --manifests, as --node-port-range of the agents
+    #[arg(long, value_name = "FIRST-LAST", default_value_t)]
+    pub node_port_range: NodePortRange,
+
+    /// Whether services get the addresses in their externalIPs
+    ///
+    /// Anyone who may create a service can then take the traffic to a host outside of the mesh. Limit that with
+    /// --external-ip-cidr.
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
+    pub external_ips: bool,
+
+    /// Range that externalIPs have to be in (repeatable, or separated by commas) [default: any]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub external_ip_cidr: Vec<IpPrefix>,
+
+    /// Whether the nodes of this cluster encrypt the traffic of pods among each other, with WireGuard
+    ///
+    /// Between clusters, `clusterctl connect` decides.
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
+    pub encryption: bool,
+
+    /// Addresses for services of type LoadBalancer, in a network of the nodes, which announce them by ARP and NDP
+    /// (repeatable, or separated by commas)
+    ///
+    /// Ranges such as 192.0.2.10-192.0.2.20 and 192.0.2.0/28, of one IP family or both. Without this flag, other load
+    /// balancers assign addresses. Nothing else may use these addresses.
+    #[arg(long, value_name = "RANGE", value_delimiter = ',')]
+    pub load_balancer_pool: Vec<AddressRange>,
+
+    /// Whether services without a loadBalancerClass get addresses of the pool
+    ///
+    /// If not, only services with the class landbridge.io/l2-announcer do.
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = true, value_name = "BOOL")]
+    pub load_balancer_default: bool,
+}
+
+/// The flags that enable support for optional Kubernetes APIs.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Optional APIs")]
+pub struct ApiArgs {
+    /// Export the services that have a ServiceExport, and import those of connected clusters
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
+    #[expect(clippy::doc_markdown, reason = "it is a help text")]
+    pub mcs_api: bool,
+
+    /// Serve Gateways and routes. It then reads the TLS Secrets and the ConfigMaps of all namespaces. With manifests, it always does
+    #[arg(long)]
+    pub gateway_api: bool,
+
+    /// Write endpoint slices with the backends of other clusters, for global services that ask for them
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
+    pub sync_endpoint_slices: bool,
+}
+
+/// Returns the name of the environment variable to read: `old` if only `old` is set, else `new`.
+///
+/// Old names of flags and variables are removed after one release.
+fn renamed(new: &'static str, old: &'static str) -> &'static str {
+    if var_os(new).is_none() && var_os(old).is_some() {
+        old
+    } else {
+        new
+    }
+}
+
+/// Where the cluster's objects come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ObjectSource {
+    /// A directory of manifests.
+    Manifests(PathBuf),
+    Kubernetes {
+        /// Path of the kubeconfig file, or `None` to use the service account of this pod.
+        kubeconfig: Option<PathBuf>,
+        /// Namespace for copies of the cluster's CA, keys and identities.
+        namespace: String,
+    },
+}
+
+impl ObjectSource {
+    /// Returns the Kubernetes namespace of Landbridge, or `None` if the objects are manifests.
+    pub(crate) fn namespace(&self) -> Option<&str> {
+        match self {
+            Self::Manifests(_) => None,
+            Self::Kubernetes { namespace, .. } => Some(namespace),
+        }
+    }
+}
+
+/// The validated settings that several parts of the apiserver need.
+#[derive(Clone, Debug)]
+pub struct ClusterSettings {
+    /// Name and ID of the cluster, and the keyspace that it publishes in.
+    pub origin: Origin,
+    pub source: ObjectSource,
+    pub cidrs: ClusterCidrs,
+    pub identity_labels: LabelFilter,
+    pub external_ips: ExternalIps,
+    /// The encryption mode for traffic within the cluster.
+    pub encryption: EncryptionMode,
+    pub apis: ApiArgs,
+    pub store: StoreSettings,
+    /// The ports at which other hosts call this apiserver, in addition to the store's ports.
+    pub server_ports: BTreeSet<u16>,
+}
+
+impl ClusterSettings {
+    pub(crate) fn new(
+        args: ClusterArgs,
+        network: NetworkArgs,
+        apis: ApiArgs,
+        store: StoreArgs,
+        server_ports: BTreeSet<u16>,
+    ) -> anyhow::Result<Self> {
+        let cluster = ClusterName::new(&args.cluster).context("--cluster")?;
+        let max = max_clusters(args.max_clusters)?;
+        let cluster_id = ClusterId::new(args.cluster_id, max).context("--cluster-id")?;
+        let store = StoreSettings::new(store)?;
+
+        let source = match args.manifests {
+            Some(dir) => {
+                ensure!(
+                    dir.is_dir(),
+                    "--manifests: {} is not a directory; create it, or use the directory with the cluster's \
+                     manifests",
+                    dir.display()
+                );
+                ObjectSource::Manifests(dir)
+            }
+            None => ObjectSource::Kubernetes {
+                kubeconfig: args.kubeconfig,
+                namespace: args.namespace,
+            },
+        };
+
+        let has_control_plane = matches!(source, ObjectSource::Kubernetes { .. });
+        let pool = LoadBalancerPool {
+            ranges: network.load_balancer_pool,
+            is_default: network.load_balancer_default,
+        };
+        let cidrs = cluster_cidrs(
+            network.pod_cidr,
+            &network.service_cidr,
+            has_control_plane,
+            pool,
+        )?;
+        ensure!(
+            !(network.encryption && network.ipam == Ipam::Chained),
+            "--encryption: Landbridge cannot encrypt behind another CNI; leave it out"
+        );
+
+        Ok(Self {
+            origin: Origin {
+                keyspace: Keyspace::state(cluster),
+                cluster_id,
+            },
+            source,
+            cidrs: ClusterCidrs {
+                node_ports: network.node_port_range,
+                ipam: network.ipam,
+                ..cidrs
+            },
+            identity_labels: LabelFilter::new(args.identity_labels.iter().map(String::as_str))
+                .context("--identity-labels")?,
+            encryption: if network.encryption {
+                EncryptionMode::On
+            } else {
+                EncryptionMode::Off
+            },
+            external_ips: ExternalIps {
+                is_enabled: network.external_ips,
+                cidrs: network.external_ip_cidr,
+                ..ExternalIps::default()
+            },
+            apis,
+            store,
+            server_ports,
+        })
+    }
+
+    pub const fn cluster(&self) -> &ClusterName {
+        &self.origin.keyspace.cluster
+    }
+}
+
+fn max_clusters(number: u32) -> anyhow::Result<MaxClusters> {
+    let choices = [MaxClusters::Of255, MaxClusters::Of511];
+    let choice = choices
+        .into_iter()
+        .find(|max| u32::from(max.get()) == number);
+    choice.with_context(|| format!("--max-clusters: invalid number {number}, use 255 or 511"))
+}
+
+/// Validates the cluster's address ranges. With `has_control_plane`, Kubernetes assigns cluster IPs,
+/// so the service CIDRs are optional.
+fn cluster_cidrs(
+    pods: Vec<IpPrefix>,
+    services: &[IpPrefix],
+    has_control_plane: bool,
+    load_balancers: LoadBalancerPool,
+) -> anyhow::Result<ClusterCidrs> {
+    let (services, services6) = match *services {
+        [] if has_control_plane => (None, None),
+        [IpPrefix::V4(v4)] => (Some(v4), None),
+        [IpPrefix::V6(v6)] => (None, Some(v6)),
+        [IpPrefix::V4(v4), IpPrefix::V6(v6)] | [IpPrefix::V6(v6), IpPrefix::V4(v4)] => {
+            (Some(v4), Some(v6))
+        }
+        _ => bail!("--service-cidr: use one range, or one range each for IPv4 and IPv6"),
+    };
+    let cidrs = ClusterCidrs {
+        pods,
+        services,
+        services6,
+        load_balancers,
+        ..ClusterCidrs::default()
+    };
+
+    if let Some(range) = cidrs
+        .load_balancers
+        .ranges
+        .iter()
+        .find(|range| !is_host_address_range(range))
+    {
+        bail!("--load-balancer-pool: {range} contains addresses that hosts cannot have");
+    }
+
+    let flagged_pods = cidrs.pods.iter().map(|cidr| ("--pod-cidr", *cidr));
+    let all: Vec<_> = flagged_pods
+        .chain(cidrs.service_cidrs().map(|cidr| ("--service-cidr", cidr)))
+        .collect();
+    for (index, (flag, cidr)) in all.iter().enumerate() {
+        ensure!(
+            is_host_range(cidr),
+            "{flag}: {cidr} contains addresses that hosts cannot have"
+        );
+        if let Some((other_flag, other)) =
+            all[..index].iter().find(|(_, other)| overlap(other, cidr))
+        {
+            bail!("{flag}: {cidr} overlaps {other} of {other_flag}; use separate ranges");
+        }
+        if let Some(range) = cidrs
+            .load_balancers
+            .ranges
+            .iter()
+            .find(|range| range.overlaps(cidr))
+        {
+            bail!(
+                "--load-balancer-pool: {range} overlaps {cidr} of {flag}; use free addresses of the nodes' network"
+            );
+        }
+    }
+    Ok(cidrs)
+}

@@ -1,0 +1,246 @@
+//! The flags of the store, and the validated settings that follow from them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use landbridge_kvstore_server::{EtcdOptions, TlsFiles};
+use landbridge_objects::addresses::url_host;
+
+use super::replicas::Replicas;
+
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/landbridge/apiserver";
+
+/// The flags for the store and its replicas.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Store")]
+pub struct StoreArgs {
+    /// Directory for the store's data, the cluster's CA and its keys
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    pub data_dir: PathBuf,
+
+    /// Address where the store listens
+    #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:2379")]
+    pub listen: SocketAddr,
+
+    /// URL where agents and other clusters reach the store (repeatable, or separated by commas)
+    ///
+    /// A single apiserver needs it. With --replicas, the default is the host of this replica and the port of --listen.
+    #[arg(
+        long,
+        value_name = "URL",
+        value_delimiter = ',',
+        required_unless_present = "placement"
+    )]
+    pub advertise: Vec<String>,
+
+    /// URL where other clusters reach the store through NAT, such as a forwarded port (repeatable, or separated by commas)
+    ///
+    /// They get it instead of --advertise, and of the addresses of the store's Service on Kubernetes.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    pub public_url: Vec<String>,
+
+    /// All replicas of the apiserver with their URLs for Raft, such as a1=https://10.0.0.1:2380 (repeatable, or
+    /// separated by commas)
+    ///
+    /// Three replicas tolerate the loss of one. All need the same list. The first one creates the cluster. With
+    /// --manifests, the others need its CA before their first start: copy `ca.crt` and `ca.key` from `pki/` in its
+    /// data directory.
+    #[arg(
+        long,
+        value_name = "NAME=URL",
+        value_delimiter = ',',
+        requires = "name",
+        group = "placement"
+    )]
+    pub replicas: Vec<String>,
+
+    /// Address of the node, if Kubernetes places the replicas. They find each other through its API
+    ///
+    /// Raft uses the port after that of --listen. If half of the nodes with a replica are deleted, the store is rebuilt from its
+    /// copies.
+    #[arg(
+        long,
+        value_name = "IP",
+        requires = "name",
+        conflicts_with = "manifests",
+        group = "placement"
+    )]
+    pub node_address: Option<IpAddr>,
+
+    /// Name of this replica in --replicas, or that of its node
+    #[arg(long, value_name = "NAME", requires = "placement")]
+    pub name: Option<String>,
+
+    /// Continue with this replica alone, after most replicas have lost their data for good
+    ///
+    /// Writes that this replica has missed are lost. If it has no data either, it uses its backup. Start the others
+    /// with an empty `store/` afterwards, and omit this flag from then on.
+    #[arg(long, requires = "replicas")]
+    pub force_new_cluster: bool,
+
+    #[command(flatten)]
+    etcd: EtcdArgs,
+}
+
+/// The validated settings of the store.
+#[derive(Clone, Debug)]
+pub struct StoreSettings {
+    pub data_dir: PathBuf,
+    pub listen: SocketAddr,
+    /// URLs of the store, `https://<host>:<port>`.
+    pub advertise: Vec<String>,
+    /// The store URLs for other clusters, if they differ from the URLs that agents use.
+    pub public_urls: Vec<String>,
+    /// The list of apiserver replicas, or `None` if this is the only replica.
+    pub replicas: Option<Replicas>,
+    /// Whether Kubernetes places the replicas. If so, `replicas` only lists this replica until the other
+    /// replicas are discovered at startup.
+    pub is_placed: bool,
+    /// The settings of the external etcd, or `None` if the store is embedded.
+    pub etcd: Option<EtcdOptions>,
+    /// Removes the other replicas from the store's cluster.
+    pub force_new_cluster: bool,
+}
+
+impl StoreSettings {
+    pub(crate) fn new(mut args: StoreArgs) -> anyhow::Result<Self> {
+        if let Some((address, name)) = args.node_address.zip(args.name.as_ref()) {
+            let port = args
+                .listen
+                .port()
+                .checked_add(1)
+                .context("--listen: Raft needs the next port")?;
+            args.replicas = vec![format!("{name}=https://{}", SocketAddr::new(address, port))];
+        }
+        let replicas = Replicas::parse(&args.replicas, args.name.as_deref())?;
+
+        let default_url = replicas
+            .as_ref()
+            .map(|replicas| replicas.own().url_with_port(args.listen.port()));
+        let advertise = if args.advertise.is_empty() {
+            default_url.into_iter().collect()
+        } else {
+            args.advertise
+        };
+        check_store_urls(&advertise, &args.public_url)?;
+
+        Ok(Self {
+            data_dir: args.data_dir,
+            listen: args.listen,
+            advertise,
+            public_urls: args.public_url,
+            replicas,
+            is_placed: args.node_address.is_some(),
+            etcd: args.etcd.options()?,
+            force_new_cluster: args.force_new_cluster,
+        })
+    }
+
+    pub fn has_other_replicas(&self) -> bool {
+        self.is_placed
+            || self
+                .replicas
+                .as_ref()
+                .is_some_and(|replicas| replicas.others().next().is_some())
+    }
+
+    /// Returns the ports at which agents, other replicas and connected clusters reach the store.
+    pub(crate) fn ports(&self) -> BTreeSet<u16> {
+        let replicas = self
+            .replicas
+            .iter()
+            .flat_map(|replicas| replicas.others().chain([replicas.own()]));
+        let urls = self
+            .advertise
+            .iter()
+            .chain(replicas.map(|replica| &replica.url));
+
+        urls.filter_map(|url| url.rsplit_once(':')?.1.parse().ok())
+            .chain([self.listen.port()])
+            .collect()
+    }
+
+    /// Hosts that the store's certificate must be valid for.
+    pub fn hosts(&self) -> Vec<String> {
+        let replica = self.replicas.as_ref().map(|replicas| &replicas.own().url);
+        let advertised = self.advertise.iter().chain(replica);
+        let advertised = advertised
+            .filter_map(|url| url_host(url))
+            .map(str::to_owned);
+        advertised.chain([self.listen.ip().to_string()]).collect()
+    }
+}
+
+/// Checks that the store advertises at least one URL, and that all of its URLs are valid.
+fn check_store_urls(advertise: &[String], public_urls: &[String]) -> anyhow::Result<()> {
+    ensure!(
+        !advertise.is_empty(),
+        "--advertise: missing URL, use https://<host>:<port>"
+    );
+
+    for (flag, urls) in [("--advertise", advertise), ("--public-url", public_urls)] {
+        for url in urls {
+            ensure!(
+                url_host(url).is_some(),
+                "{flag}: invalid URL {url:?}, use https://<host>:<port>"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Flags for an external etcd.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "External etcd")]
+#[expect(clippy::struct_field_names, reason = "they are the names of the flags")]
+struct EtcdArgs {
+    /// Keep the records in this etcd instead of the embedded store: URLs of its members, separated by commas
+    ///
+    /// Agents and connected clusters still connect to the apiservers, which check their permissions.
+    #[arg(
+        long,
+        value_name = "URLS",
+        value_delimiter = ',',
+        conflicts_with = "force_new_cluster"
+    )]
+    kvstore_endpoints: Vec<String>,
+    /// CA certificate of its members
+    #[arg(long, value_name = "FILE", requires = "kvstore_endpoints")]
+    kvstore_ca: Option<PathBuf>,
+    /// Client certificate. Its user has to read and write the keys below cilium/ and landbridge/
+    #[arg(long, value_name = "FILE", requires = "kvstore_endpoints")]
+    kvstore_cert: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "kvstore_endpoints")]
+    kvstore_key: Option<PathBuf>,
+}
+
+impl EtcdArgs {
+    fn options(self) -> anyhow::Result<Option<EtcdOptions>> {
+        let endpoints = self.kvstore_endpoints;
+        if endpoints.is_empty() {
+            return Ok(None);
+        }
+        for url in &endpoints {
+            ensure!(
+                url_host(url).is_some(),
+                "--kvstore-endpoints: invalid URL {url:?}, use https://<host>:<port>"
+            );
+        }
+
+        let files = self.kvstore_ca.zip(self.kvstore_cert).zip(self.kvstore_key);
+        let ((ca, certificate), key) = files.context(
+            "--kvstore-endpoints: etcd needs mutual TLS; add --kvstore-ca, --kvstore-cert and --kvstore-key",
+        )?;
+        Ok(Some(EtcdOptions {
+            endpoints,
+            tls: TlsFiles {
+                ca,
+                certificate,
+                key,
+            },
+        }))
+    }
+}

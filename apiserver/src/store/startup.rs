@@ -1,0 +1,232 @@
+//! Starts the store of this replica, and the tasks that keep its certificates valid.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use landbridge_daemon::{Tasks, chain};
+use landbridge_kvstore_client::KvClient;
+use landbridge_kvstore_schema::{ClusterName, Origin};
+use landbridge_pki::Pki;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::error;
+
+use super::data_dir::DataDir;
+use super::placement::Placement;
+use super::replicas::{Replica, Replicas};
+use super::users::Admission;
+use super::{
+    LocalRecords, LocalStore, Removed, ReplicaOptions, StoreMembers, StoreOptions, StoreSettings,
+    ca_replacement,
+};
+
+/// How often the cluster's certificates are checked for renewal.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The channels between the task that tracks where Kubernetes runs the replicas and the store,
+/// which starts later.
+pub(crate) struct PlacementChannels {
+    /// Receives the store's members once the store is running.
+    pub(crate) running_store: watch::Sender<Option<StoreMembers>>,
+    pub(crate) current_replicas: watch::Receiver<Vec<Replica>>,
+}
+
+/// Discovers the other replicas if Kubernetes places them, and otherwise uses the configured list.
+pub(crate) async fn place_replicas(
+    settings: &mut StoreSettings,
+    kubernetes: Option<&kube::Client>,
+    namespace: Option<&str>,
+    tasks: &mut Tasks,
+) -> anyhow::Result<PlacementChannels> {
+    let (running_store, store_receiver) = watch::channel(None);
+    let (replicas_sender, current_replicas) = watch::channel(Vec::new());
+
+    match (&mut settings.replicas, namespace, kubernetes) {
+        (Some(replicas), Some(namespace), Some(client)) if settings.is_placed => {
+            let placement = Placement::new(
+                client.clone(),
+                namespace.to_owned(),
+                settings.data_dir.clone(),
+                replicas.own().clone(),
+                settings.advertise.clone(),
+            );
+            if settings.etcd.is_some() {
+                *replicas = Box::pin(placement.prepare_without_data()).await;
+                tasks.spawn_cancellable(
+                    "placement of the replicas",
+                    Box::pin(placement.follow_without_data(store_receiver, replicas_sender)),
+                );
+            } else {
+                *replicas = Box::pin(placement.prepare()).await?;
+                tasks.spawn_cancellable(
+                    "placement of the replicas",
+                    Box::pin(placement.follow(store_receiver, replicas_sender)),
+                );
+            }
+        }
+        (Some(replicas), ..) => drop(replicas_sender.send_replace(replicas.all().to_vec())),
+        _ => {}
+    }
+
+    Ok(PlacementChannels {
+        running_store,
+        current_replicas,
+    })
+}
+
+/// Starts the built-in store, or connects to the external etcd if one is configured.
+pub(crate) async fn start(
+    settings: &StoreSettings,
+    cluster: &ClusterName,
+    data_dir: &DataDir,
+    pki: &Pki,
+    current_replicas: watch::Receiver<Vec<Replica>>,
+) -> anyhow::Result<LocalStore> {
+    let options = store_options(settings, cluster, data_dir, pki, current_replicas)?;
+
+    if options
+        .replica
+        .as_ref()
+        .is_some_and(|replica| replica.force_new)
+    {
+        data_dir.renew_id()?;
+    }
+
+    let started = match &settings.etcd {
+        Some(etcd) => {
+            let store = LocalStore::start_external(options, etcd.clone()).await?;
+            // A later start without an external etcd then restores the records from the backup.
+            data_dir.put_store_aside()?;
+            Ok(store)
+        }
+        None => LocalStore::start(options).await,
+    };
+    let store = match started {
+        Err(error) if error.is::<Removed>() => {
+            data_dir.put_store_aside()?;
+            return Err(error.context(
+                "start this replica again, then it joins them; its store is in store.outdated",
+            ));
+        }
+        started => started?,
+    };
+
+    data_dir.store_started(settings.force_new_cluster)?;
+    Ok(store)
+}
+
+/// Builds the store's options, including the certificates that the store needs.
+fn store_options(
+    settings: &StoreSettings,
+    cluster: &ClusterName,
+    data_dir: &DataDir,
+    pki: &Pki,
+    current_replicas: watch::Receiver<Vec<Replica>>,
+) -> anyhow::Result<StoreOptions> {
+    let now = SystemTime::now();
+    let replica_options = |replicas: &Replicas| {
+        anyhow::Ok(ReplicaOptions {
+            replicas: replicas.clone(),
+            current: current_replicas,
+            certificate: pki.replica(&settings.hosts(), now)?,
+            creates_cluster: replicas.is_first()
+                && (data_dir.creates_cluster() || replicas.others().next().is_none()),
+            force_new: data_dir.forces_new_cluster(settings.force_new_cluster)?,
+        })
+    };
+
+    if settings.replicas.is_none() {
+        pki.remove_replica()?;
+    }
+
+    Ok(StoreOptions {
+        cluster: cluster.clone(),
+        data_dir: data_dir.join("store"),
+        listen: settings.listen,
+        advertise: settings.advertise.clone(),
+        server_certificate: pki.server(&settings.hosts(), now)?,
+        admin_certificate: pki.admin(now)?,
+        replica: settings
+            .replicas
+            .as_ref()
+            .map(replica_options)
+            .transpose()?,
+    })
+}
+
+/// Watches the records that configure the apiserver. Returns once the records have been read and
+/// the store has access rules for its users.
+pub(crate) async fn read_records(
+    origin: &Origin,
+    store: &LocalStore,
+    admission: watch::Receiver<Admission>,
+    tasks: &mut Tasks,
+) -> anyhow::Result<LocalRecords> {
+    let mut rules = store.access().subscribe();
+    let records = LocalRecords::watch(store.client(), origin, admission, store.access(), tasks);
+
+    records.wait_until_read().await?;
+    rules
+        .changed()
+        .await
+        .context("the store has no rules for its users")?;
+    Ok(records)
+}
+
+/// Starts the tasks that renew the cluster's certificates and follow a CA replacement.
+pub(crate) fn start_certificate_renewal(
+    settings: &StoreSettings,
+    pki: &Arc<Pki>,
+    store: KvClient,
+    tasks: &mut Tasks,
+) {
+    let renewal = renew_certificates(
+        Arc::clone(pki),
+        settings.hosts(),
+        settings.replicas.is_some(),
+    );
+    tasks.spawn_cancellable("certificate renewal", renewal);
+
+    let pki = Arc::clone(pki);
+    tasks.spawn_cancellable("replacement of the CA", async move {
+        ca_replacement::follow(&pki, &store).await;
+        Ok(())
+    });
+}
+
+/// Renews the cluster's certificates when they are due, or the CA is replaced. Servers and clients read the files for each
+/// connection.
+async fn renew_certificates(
+    pki: Arc<Pki>,
+    hosts: Vec<String>,
+    has_replicas: bool,
+) -> anyhow::Result<()> {
+    let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut authority = pki.authority();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            changed = authority.changed() => changed.context("the CA is no longer watched")?,
+        }
+
+        let pki = Arc::clone(&pki);
+        let hosts = hosts.clone();
+        let renewed = tokio::task::spawn_blocking(move || {
+            let now = SystemTime::now();
+            if has_replicas {
+                pki.replica(&hosts, now)?;
+            }
+            pki.server(&hosts, now)
+                .and_then(|_| pki.admin(now))
+                .map(drop)
+        });
+        if let Err(error) = renewed.await.context("certificate renewal panicked")? {
+            error!(
+                error = chain(&error),
+                "cannot renew the cluster's certificates"
+            );
+        }
+    }
+}
