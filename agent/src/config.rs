@@ -280,6 +280,7 @@ mod tests {
     use clap::CommandFactory;
     use landbridge_bpf_loader::MapSizes;
     use landbridge_bpf_loader::maps::MASQUERADE_PORTS;
+    use landbridge_daemon::chart::AGENT_SETTINGS;
 
     use super::*;
 
@@ -427,5 +428,19 @@ mod tests {
         let flags = REQUIRED.map(|flag| if flag == "1" { "300" } else { flag });
         let error = Config::try_from(Args::try_parse_from(flags).unwrap()).unwrap_err();
         assert!(error.to_string().contains("300"), "{error}");
+    }
+
+    #[test]
+    fn each_flag_with_a_chart_value_reads_the_variable_of_the_chart() {
+        let command = Args::command();
+        for setting in AGENT_SETTINGS {
+            let mut flags = command.get_arguments();
+            let flag = flags.find(|flag| flag.get_long() == Some(setting.flag));
+            let variable = flag.and_then(|flag| flag.get_env()?.to_str());
+
+            let suffix = setting.flag.to_uppercase().replace('-', "_");
+            let expected = format!("LANDBRIDGE_AGENT_{suffix}");
+            assert_eq!(variable, Some(expected.as_str()));
+        }
     }
 }

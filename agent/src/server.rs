@@ -37,6 +37,7 @@ use landbridge_api::policies::node_policies_server::NodePoliciesServer;
 use landbridge_api::trace::trace_server::TraceServer;
 use landbridge_api::traffic::traffic_server::TrafficServer;
 use landbridge_bpf_loader::ConnectedSockets;
+use landbridge_daemon::chart::translate_flags;
 use landbridge_daemon::local_clients;
 use landbridge_daemon::mutual_tls::{self, ServerFiles, User};
 use landbridge_kvstore_client::{KvClient, TlsFiles};
@@ -163,7 +164,7 @@ impl GrpcServer {
             .then(|| NodeSocket::bind(&args.hubble_socket))
             .transpose();
         let socket = socket.context(
-            "cannot serve Hubble's clients: change --hubble-socket, or use --hubble false",
+            "cannot serve Hubble's clients: change --hubble-socket, or set --hubble=false",
         )?;
 
         let port = match tls {
@@ -287,11 +288,11 @@ impl GrpcServer {
 
         let has_hubble = self.socket.is_some();
         let require_hubble = move |request: Request<()>| {
-            let message = "Hubble is off: set the chart value hubble.enabled=true, or start agents without --hubble false";
+            let message = "Hubble is off: set --hubble=true for the agents";
             if has_hubble {
                 Ok(request)
             } else {
-                Err(Status::failed_precondition(message))
+                Err(Status::failed_precondition(translate_flags(message)))
             }
         };
 

@@ -94,6 +94,9 @@ impl TryFrom<ServeArgs> for Config {
 mod tests {
     use std::path::Path;
 
+    use clap::CommandFactory;
+    use landbridge_daemon::chart::APISERVER_SETTINGS;
+
     use super::*;
 
     fn args(dir: &Path) -> ServeArgs {
@@ -193,5 +196,19 @@ mod tests {
             (args.network.pod_cidr.len(), args.network.service_cidr.len()),
             (2, 1)
         );
+    }
+
+    #[test]
+    fn each_flag_with_a_chart_value_reads_the_variable_of_the_chart() {
+        let command = ServeArgs::command();
+        for setting in APISERVER_SETTINGS {
+            let mut flags = command.get_arguments();
+            let flag = flags.find(|flag| flag.get_long() == Some(setting.flag));
+            let variable = flag.and_then(|flag| flag.get_env()?.to_str());
+
+            let suffix = setting.flag.to_uppercase().replace('-', "_");
+            let expected = format!("LANDBRIDGE_APISERVER_{suffix}");
+            assert_eq!(variable, Some(expected.as_str()));
+        }
     }
 }

@@ -13,6 +13,7 @@ use landbridge_apiserver::serve::Apiserver;
 use landbridge_apiserver::store::data_dir::cluster_of;
 use landbridge_apiserver::store::revocation;
 use landbridge_apiserver::store::{DEFAULT_DATA_DIR, client_files};
+use landbridge_daemon::chart::translate_flags;
 use landbridge_daemon::{LogArgs, shutdown_signal};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::ClusterName;
@@ -138,7 +139,8 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error:#}");
+            let message = format!("{error:#}");
+            eprintln!("error: {}", translate_flags(&message));
             ExitCode::FAILURE
         }
     }

@@ -7,6 +7,7 @@
 //!
 //! linkerd2 uses `kubert` for this. It needs an older `kube`, and its probes have other paths.
 
+pub mod chart;
 mod connection;
 mod crash_log;
 mod error_chain;

@@ -1,10 +1,12 @@
 //! Logging to standard error, as text or JSON.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use tracing_subscriber::EnvFilter;
+
+use crate::chart::translate_flags;
 
 /// Command-line flags for the log.
 #[derive(Clone, Debug, Args)]
@@ -47,7 +49,7 @@ impl LogArgs {
     pub fn init(&self) -> anyhow::Result<()> {
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter(self.filter()?)
-            .with_writer(io::stderr);
+            .with_writer(|| LogWriter);
         match self.log_format {
             LogFormat::Text => subscriber.with_ansi(io::stderr().is_terminal()).init(),
             LogFormat::Json => subscriber.json().init(),
@@ -76,6 +78,22 @@ impl LogArgs {
             .try_fold(filter, |filter, directive| {
                 Ok(filter.add_directive(directive.parse().context("a constant directive")?))
             })
+    }
+}
+
+/// Writes log events to standard error, after applying [`translate_flags`].
+struct LogWriter;
+
+impl Write for LogWriter {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        // The subscriber passes each event in a single call, so a flag is never split.
+        let text = String::from_utf8_lossy(event);
+        io::stderr().write_all(translate_flags(&text).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
     }
 }
 

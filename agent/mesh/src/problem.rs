@@ -127,7 +127,7 @@ pub enum Problem {
         example: String,
     },
     #[error(
-        "node port {port} is not served, because it is not in {range}: set nodePort.range (--node-port-range) to the range of the \
+        "node port {port} is not served, because it is not in {range}: set --node-port-range to the range of the \
          cluster"
     )]
     NodePortRange { port: u16, range: NodePortRange },

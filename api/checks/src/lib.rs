@@ -153,12 +153,12 @@ The log of the agent has the reason."
     "The agent runs with --policy-audit-mode or --host-policy-audit-mode: it reports connections that policies deny,
 and lets them through.
 
-Remove the flag when the reports are as you expect."
+Remove the flag (chart value policyAuditMode or hostFirewall.auditMode) when the reports are as you expect."
 
     MAPS "M0305" Nodes "BPF maps have enough space"
     "A full map rejects new entries, or evicts connections.
 
-Raise --map-size of the agent. Connections stay open while the size changes."
+Raise --map-size of the agent (chart value bpf.mapSizes). Connections stay open while the size changes."
 
     PATHS "M0306" Nodes "nodes reach each other"
     "The node gets no response to its probes, which take the same path as traffic of pods. New connections avoid the other
@@ -171,7 +171,8 @@ both directions instead."
     "A network between the nodes has a smaller MTU than their interfaces. In tunnels, TCP adapts to it. Other large packets
 are fragmented or lost.
 
-Set --mtu of all agents to the smallest MTU between the nodes. A tunnel adds 50 bytes to the packets of pods."
+Set --mtu of all agents (chart value MTU) to the smallest MTU between the nodes.
+A tunnel adds 50 bytes to the packets of pods."
 
     NODE_SYNC "M0308" Nodes "nodes have the records of all connected clusters"
     "The node does not know all pods and services of a connected cluster yet.
@@ -192,8 +193,9 @@ Set --node of the agent to the name of the node, or add the node."
 The fault ends with the drill, or at most a minute after that program has lost its connection to the cluster."
 
     PATH_QUALITY "M0312" Nodes "paths between nodes are neither lossy nor slow"
-    "Many probes get lost, or take longer than --max-round-trip of the agent. Connections over such a path time out, so new
-ones avoid it while there are other backends. A lossy path is used again after 20 seconds without a loss.
+    "Many probes get lost, or take longer than --max-round-trip of the agent (chart value maxRoundTrip).
+Connections over such a path time out, so new ones avoid it while there are other backends.
+A lossy path is used again after 20 seconds without a loss.
 
 Look at the network between the nodes. If nearly all paths of one node are bad, look at its load and its interfaces."
 

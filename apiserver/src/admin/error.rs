@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use landbridge_daemon::chain;
+use landbridge_daemon::chart::translate_flags;
 use landbridge_kvstore_client::ClientError;
 use landbridge_kvstore_schema::{
     ClusterName, InvalidClusterName, InvalidPrefix, IpPrefix, NamespacedName, RecordError,
@@ -61,10 +62,7 @@ pub enum AdminError {
     Chained,
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
-    #[error(
-        "cluster {cluster} has no flow relay for others; enable it with --hubble-relay-listen, or hubble.relay.enabled in \
-         the Helm chart"
-    )]
+    #[error("cluster {cluster} has no flow relay for others; enable it with --hubble-relay-listen")]
     NoFlowRelay { cluster: ClusterName },
     #[error("cluster {cluster} has no node {name}; it has {nodes}")]
     NoNode {
@@ -103,7 +101,7 @@ pub enum AdminError {
     #[error("weights are numbers from 0 to {max}, and at least one is above 0")]
     Weights { max: u32 },
     #[error(
-        "the store has {members} members; without its leader, it needs at least 3 to go on: see --replicas"
+        "the store has {members} members; without its leader, it needs at least 3 to go on: run more apiserver replicas"
     )]
     FewMembers { members: usize },
     #[error(
@@ -211,7 +209,7 @@ impl AdminError {
 
 impl From<AdminError> for Status {
     fn from(error: AdminError) -> Self {
-        Self::new(error.code(), error.to_string())
+        Self::new(error.code(), translate_flags(&error.to_string()))
     }
 }
 

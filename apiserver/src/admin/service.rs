@@ -14,6 +14,7 @@ use landbridge_api::admin::{
     SetWeightsResponse, SignCertificateRequest, SignCertificateResponse, StartCaReplacementRequest,
     StartCaReplacementResponse,
 };
+use landbridge_daemon::chart::translate_flags;
 use tonic::{Request, Response, Status};
 
 use super::AdminContext;
@@ -36,10 +37,14 @@ impl Admin for AdminService {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let status = self
+        let mut status = self
             .0
             .status(SystemTime::now(), Instant::now(), request.into_inner())
             .await?;
+
+        for message in status.problems.iter_mut().chain(&mut status.warnings) {
+            *message = translate_flags(message).into_owned();
+        }
         Ok(Response::new(status))
     }
 

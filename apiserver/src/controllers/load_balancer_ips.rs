@@ -13,6 +13,7 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Api, Client, Resource};
 use landbridge_daemon::chain;
+use landbridge_daemon::chart::translate_flags;
 use landbridge_kvstore_client::{Backoff, KvClient};
 use landbridge_kvstore_schema::{LandbridgeRecord as _, NamespacedName, ReuseRecord, rfc3339};
 use landbridge_objects::control_plane::{
@@ -213,7 +214,7 @@ fn assigned_status(
     let condition = match problem {
         Some(problem) if ips.is_empty() => AddressCondition {
             is_assigned: false,
-            message: problem.clone(),
+            message: translate_flags(problem).into_owned(),
         },
         // The service has no cluster IP yet.
         None if ips.is_empty() => return released_status(current),

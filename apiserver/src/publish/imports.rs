@@ -63,7 +63,10 @@ impl ImportedServices {
         if !facts.has_mcs_api {
             // An export that has a status may be handled by another controller.
             let ignored = exports.filter(|export| !export.has_status).map(|export| {
-                format!("ServiceExport {} is ignored; an administrator can set clustermesh.mcsapi.enabled, or --mcs-api", export.name)
+                format!(
+                    "ServiceExport {} is ignored; an administrator can set --mcs-api",
+                    export.name
+                )
             });
             self.problems = ignored.collect();
             return;

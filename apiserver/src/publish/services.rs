@@ -129,13 +129,13 @@ impl<'a> ServiceBackends<'a> {
         self.declared_addresses().filter_map(move |address| {
             let mut called = self.service.ports.iter().map(|port| (address, port.port.get()).into());
             let reason = if !is_enabled {
-                "external IPs are turned off in this cluster; an administrator can set externalIPs.enabled, or --external-ips"
+                "external IPs are turned off in this cluster; an administrator can set --external-ips"
             } else if facts.cidrs.load_balancers.contains(address) {
                 "it is in the load balancer pool; use type LoadBalancer, and request it with loadBalancerIP"
             } else if facts.cidrs.service_cidrs().chain(facts.cidrs.pods.iter().copied()).any(|cidr| cidr.contains(address)) {
                 "it is in a service CIDR or pod CIDR of this cluster"
             } else if !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(address)) {
-                "it is not in the allowed ranges; an administrator can add it to externalIPs.cidrs, or --external-ip-cidr"
+                "it is not in the allowed ranges; an administrator can add it to --external-ip-cidr"
             } else if called.any(|called| kubernetes_api.contains(&called)) {
                 "the Kubernetes API has this address and port"
             } else {
@@ -333,7 +333,7 @@ impl<'a> ServiceBackends<'a> {
         let slices = (self.service.syncs_slices && !facts.syncs_slices).then(|| {
             format!(
                 "service {name} ignores global-sync-endpoint-slices; an administrator can set \
-                 clustermesh.enableEndpointSliceSynchronization, or --sync-endpoint-slices"
+                 --sync-endpoint-slices"
             )
         });
 

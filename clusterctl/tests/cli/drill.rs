@@ -89,7 +89,7 @@ fn only_flows_need_hubble() {
         });
     }
     let (code, text) = user.run(&["observe"]);
-    assert!(code != 0 && text.contains("hubble.enabled=true"), "{text}");
+    assert!(code != 0 && text.contains("--hubble=true"), "{text}");
 }
 
 #[test]

@@ -87,6 +87,8 @@ spec:
             - {name: LANDBRIDGE_AGENT_CNI_BIN_DIR, value: /host/cni/bin}
             - {name: LANDBRIDGE_AGENT_CNI_CONF_DIR, value: /host/cni/net.d}
             {{- if not .Values.cleanup }}
+            # Messages then name chart values instead of flags.
+            - {name: LANDBRIDGE_INSTALLED_BY, value: chart}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_PORTS, value: "true"}
             - {name: LANDBRIDGE_AGENT_KUBE_PROXY_REPLACEMENT, value: {{ include "landbridge.replacesKubeProxy" . | quote }}}
             - {name: LANDBRIDGE_AGENT_CHAINED, value: {{ include "landbridge.isChained" . | quote }}}

@@ -189,6 +189,8 @@ spec:
           command: [/usr/bin/landbridge-apiserver, serve]
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            # Messages then name chart values instead of flags.
+            - {name: LANDBRIDGE_INSTALLED_BY, value: chart}
             - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ required "cluster.name: set a name" .Values.cluster.name | quote }}}
             - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | default "" | required "cluster.id: set an ID from 1 to 255" | quote }}}
             - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}

@@ -191,8 +191,8 @@ impl UnservedInterface {
         };
 
         Some(format!(
-            "interface {name} is not an uplink, because {reason}, so {effect}: accept that with \"!{name}\" in the chart value \
-             devices (--uplink){alternative}"
+            "interface {name} is not an uplink, because {reason}, so {effect}: accept that with \"!{name}\" in \
+             --uplink{alternative}"
         ))
     }
 }

@@ -9,6 +9,7 @@ use landbridge_agent_mesh::{
 use landbridge_api::trace::destination::Kind;
 use landbridge_api::trace::{self as api, Carrier, DepartRequest, DepartResponse, Packet};
 use landbridge_bpf_maps::Address;
+use landbridge_daemon::chart::translate_flags;
 use landbridge_kvstore_schema::{ClusterName, DnsPattern, NamespacedName, ObjectName};
 use tonic::Status;
 
@@ -229,7 +230,7 @@ pub(super) fn step(step: &Step) -> api::Step {
 
     api::Step {
         name: step.kind.name().to_owned(),
-        text: step.text.clone(),
+        text: translate_flags(&step.text).into_owned(),
         obstacle,
     }
 }

@@ -238,7 +238,7 @@ fn assign_free(
             } else if needs_family {
                 let problem = format!(
                     "service {name} has no {family} load balancer address, because the pool {pool} has no free one; add a \
-                     range to --load-balancer-pool, or to loadBalancer.pool of the chart"
+                     range to --load-balancer-pool"
                 );
                 assigned.problems.entry((*name).clone()).or_insert(problem);
             }
