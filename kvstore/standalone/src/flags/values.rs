@@ -61,6 +61,12 @@ impl Values {
         Some(self.text(name)).filter(|text| !text.is_empty())
     }
 
+    /// Whether a flag has a value other than one of the spellings of `false`.
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
+        self.some(name)
+            .is_some_and(|text| parse_switch(text) != Some(false))
+    }
+
     /// Returns the value of a flag as a list, split at commas.
     pub(crate) fn list(&self, name: &str) -> Vec<&str> {
         self.text(name)

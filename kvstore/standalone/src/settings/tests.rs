@@ -112,6 +112,44 @@ fn inconsistent_flags_are_refused() {
     }
 }
 
+#[test]
+fn certificate_checks_are_never_silently_ignored() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let client_flags = "--auto-tls --listen-client-urls https://127.0.0.1:1 \
+                        --advertise-client-urls https://a:1";
+    let peer_flags = "--peer-auto-tls --listen-peer-urls https://127.0.0.1:2";
+
+    for (tls_flags, flag, value) in [
+        (client_flags, "--client-cert-auth", "true"),
+        (client_flags, "--trusted-ca-file", "a"),
+        (client_flags, "--client-crl-file", "a"),
+        (client_flags, "--client-cert-allowed-hostname", "a"),
+        (peer_flags, "--peer-client-cert-auth", "true"),
+        (peer_flags, "--peer-trusted-ca-file", "a"),
+        (peer_flags, "--peer-crl-file", "a"),
+        (peer_flags, "--peer-cert-allowed-cn", "a"),
+        (peer_flags, "--peer-cert-allowed-hostname", "a"),
+    ] {
+        let line = format!(
+            "--data-dir {} {tls_flags} {flag}={value}",
+            data_dir.path().display()
+        );
+        let error = format!("{:#}", settings(&line).unwrap_err());
+        assert!(
+            error.contains(&format!("{flag} cannot be used with")),
+            "{line}: {error}"
+        );
+    }
+
+    let warnings = settings("--peer-client-cert-auth").unwrap().warnings;
+    assert!(
+        warnings
+            .concat()
+            .contains("--peer-client-cert-auth is ignored"),
+        "{warnings:?}"
+    );
+}
+
 /// etcd 3.6 has renamed these flags. kubeadm and older configurations use both names.
 #[test]
 fn renamed_flags_have_an_effect_under_both_names() {

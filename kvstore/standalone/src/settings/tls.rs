@@ -18,6 +18,23 @@ const SYSTEM_CA_FILES: [&str; 3] = [
     "/etc/ssl/cert.pem",
 ];
 
+/// The flags that restrict which clients may connect.
+const CLIENT_VERIFICATION_FLAGS: [&str; 4] = [
+    "client-cert-auth",
+    "trusted-ca-file",
+    "client-crl-file",
+    "client-cert-allowed-hostname",
+];
+
+/// The flags that restrict which members may connect.
+const PEER_VERIFICATION_FLAGS: [&str; 5] = [
+    "peer-client-cert-auth",
+    "peer-trusted-ca-file",
+    "peer-crl-file",
+    "peer-cert-allowed-cn",
+    "peer-cert-allowed-hostname",
+];
+
 /// Returns the TLS settings of the client and metrics listeners, or `None` without a certificate.
 pub(super) fn client_tls(
     values: &Values,
@@ -29,6 +46,11 @@ pub(super) fn client_tls(
     let configured_files = certificate_files(values, "cert-file", "key-file")?;
     let tls_url = urls.iter().chain(metrics_urls).find(|url| url.tls);
     if configured_files.is_none() && values.switch("auto-tls") && tls_url.is_some() {
+        // etcd ignores these flags with a self-signed certificate, and accepts every client.
+        if let Some(flag) = first_set_flag(values, &CLIENT_VERIFICATION_FLAGS) {
+            bail!("--{flag} cannot be used with --auto-tls: set --cert-file and --key-file");
+        }
+
         let years = values.number("self-signed-cert-validity");
         let files = self_signed::pair(&data_dir.join("fixtures/client"), urls, years)
             .context("--auto-tls")?;
@@ -106,6 +128,14 @@ pub(super) fn peer_tls(
     data_dir: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Option<PeerTls>> {
+    if values.switch("peer-client-cert-auth") {
+        for url in urls.iter().filter(|url| !url.tls) {
+            warnings.push(format!(
+                "{url} does not use TLS: --peer-client-cert-auth is ignored for it"
+            ));
+        }
+    }
+
     let configured_files = certificate_files(values, "peer-cert-file", "peer-key-file")?;
     let Some(tls_url) = urls.iter().find(|url| url.tls) else {
         if configured_files.is_some() {
@@ -123,6 +153,12 @@ pub(super) fn peer_tls(
             values.switch("peer-auto-tls"),
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {tls_url} with HTTPS scheme"
         );
+        if let Some(flag) = first_set_flag(values, &PEER_VERIFICATION_FLAGS) {
+            bail!(
+                "--{flag} cannot be used with --peer-auto-tls: set --peer-cert-file and --peer-key-file"
+            );
+        }
+
         let years = values.number("self-signed-cert-validity");
         let files = self_signed::pair(&data_dir.join("fixtures/peer"), urls, years)
             .context("--peer-auto-tls")?;
@@ -170,16 +206,7 @@ fn peer_verification(
         return Ok((clients, ca.into()));
     }
 
-    let flags_needing_ca = [
-        "peer-client-cert-auth",
-        "peer-crl-file",
-        "peer-cert-allowed-cn",
-        "peer-cert-allowed-hostname",
-    ];
-    let offending_flag = flags_needing_ca
-        .into_iter()
-        .find(|flag| values.some(flag).is_some_and(|value| value != "false"));
-    if let Some(flag) = offending_flag {
+    if let Some(flag) = first_set_flag(values, &PEER_VERIFICATION_FLAGS) {
         bail!("--{flag} needs --peer-trusted-ca-file: set the CA of the other members");
     }
 
@@ -218,6 +245,11 @@ fn server(
         versions,
         cipher_suites,
     })
+}
+
+/// Returns the first of `flags` that has a value or is switched on.
+fn first_set_flag(values: &Values, flags: &[&'static str]) -> Option<&'static str> {
+    flags.iter().copied().find(|flag| values.is_enabled(flag))
 }
 
 fn texts(values: &Values, name: &str) -> Vec<String> {
