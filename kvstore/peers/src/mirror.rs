@@ -430,6 +430,7 @@ impl Mirror {
             |kind| len(kind) < limit(kind) / 10 * 9 && bytes(kind) < limit_bytes(kind) / 10 * 9;
         self.overflow.keys().any(|kind| has_room(*kind))
             || (self.cidr_overflow > 0 && self.total_cidrs < MAX_CIDRS / 10 * 9)
+            || self.slices.as_ref().is_some_and(Slices::needs_relist)
     }
 
     /// Runs admission on a record and stores the result. Returns the writes that update the copy.

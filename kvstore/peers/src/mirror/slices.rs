@@ -19,6 +19,8 @@ pub(super) struct Slices {
     services: BTreeMap<NamespacedName, NamespacedName>,
     /// The estimated memory use of all slices, according to [`size`].
     bytes: usize,
+    /// The [`size`] of the smallest slice that was ignored because of a limit, if there was one.
+    smallest_ignored_bytes: Option<usize>,
     /// The first [`MAX_LISTED_REFUSALS`] refused slices, each with the reason.
     pub(super) refused: BTreeMap<NamespacedName, Refusal>,
 }
@@ -109,15 +111,27 @@ impl Slices {
         ))
     }
 
+    /// Whether a slice that was ignored because of a limit would now fit within 90% of the limits.
+    pub(super) fn needs_relist(&self) -> bool {
+        let kind = Kind::EndpointSlices;
+        self.smallest_ignored_bytes.is_some_and(|ignored_bytes| {
+            self.services.len() < limit(kind) / 10 * 9
+                && self.bytes + ignored_bytes < limit_bytes(kind) / 10 * 9
+        })
+    }
+
     fn admit(
-        &self,
+        &mut self,
         origin: &Origin,
         name: &NamespacedName,
         value: &[u8],
     ) -> Result<ClusterEndpointSlice, Refusal> {
         let slice = ClusterEndpointSlice::decode(origin, name, value)?;
         let kind = Kind::EndpointSlices;
-        if self.services.len() >= limit(kind) || self.bytes + size(&slice) > limit_bytes(kind) {
+        let slice_bytes = size(&slice);
+        if self.services.len() >= limit(kind) || self.bytes + slice_bytes > limit_bytes(kind) {
+            let smallest_bytes = self.smallest_ignored_bytes.unwrap_or(usize::MAX);
+            self.smallest_ignored_bytes = Some(smallest_bytes.min(slice_bytes));
             return Err(Refusal::TooMany {
                 kind,
                 limit: limit(kind),
@@ -125,5 +139,31 @@ impl Slices {
             });
         }
         Ok(slice)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admission::tests::{lyon, service};
+    use crate::mirror::Mirror;
+
+    #[test]
+    fn ignored_slices_are_relisted_when_there_is_room() {
+        let origin = lyon().origin;
+        let slice = ClusterEndpointSlice::split(&service(&["10.2.1.7"]), &origin.keyspace.cluster)
+            .remove(0);
+        let key = origin.keyspace.key(&slice.record_name());
+        let max_bytes = limit_bytes(Kind::EndpointSlices);
+        let mut mirror = Mirror::new(lyon()).with_slices();
+        assert!(!mirror.needs_relist());
+
+        mirror.slices.as_mut().unwrap().bytes = max_bytes;
+        assert_eq!(mirror.upsert(&key, slice.encode(&origin).into()), []);
+
+        for (used_percent, needs_relist) in [(100, false), (95, false), (85, true)] {
+            mirror.slices.as_mut().unwrap().bytes = max_bytes / 100 * used_percent;
+            assert_eq!(mirror.needs_relist(), needs_relist, "{used_percent}%");
+        }
     }
 }
