@@ -39,7 +39,7 @@ pub enum MemberError {
 }
 
 /// Codes of the errors that a leader sends to another member.
-const CODES: [(u32, MemberError); 11] = [
+const CODES: [(u32, MemberError); 12] = [
     (1, MemberError::NotFound),
     (2, MemberError::PeerUrlsExist),
     (3, MemberError::InvalidUrls),
@@ -51,6 +51,7 @@ const CODES: [(u32, MemberError); 11] = [
     (9, MemberError::NotLeader),
     (10, MemberError::BadTransferee),
     (11, MemberError::Stopped),
+    (12, MemberError::TimedOut),
 ];
 
 impl MemberError {
@@ -79,6 +80,13 @@ mod tests {
     fn codes_are_decoded_to_the_same_error() {
         for (code, error) in CODES {
             assert_eq!((error.code(), MemberError::from_code(code)), (code, error));
+        }
+    }
+
+    #[test]
+    fn errors_with_an_unknown_outcome_survive_forwarding() {
+        for error in [MemberError::TimedOut, MemberError::LeaderChanged] {
+            assert_eq!(MemberError::from_code(error.code()), error);
         }
     }
 }
