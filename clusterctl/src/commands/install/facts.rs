@@ -68,7 +68,7 @@ pub(super) struct Facts {
     /// Major and minor version of Kubernetes.
     pub(super) version: (u32, u32),
     pub(super) nodes: Vec<Node>,
-    /// Names of all `DaemonSet`s, with their namespaces.
+    /// Names of the `DaemonSet`s in the host network, with their namespaces.
     pub(super) daemon_sets: BTreeMap<String, String>,
     pub(super) old_pods: Vec<OldPod>,
     /// The pod CIDRs that are configured in the control plane.
@@ -123,12 +123,6 @@ impl Facts {
                 .image
                 .clone()
         });
-        let daemon_sets = daemon_sets.iter().map(|daemon_set| {
-            (
-                daemon_set.name_any(),
-                daemon_set.namespace().unwrap_or_default(),
-            )
-        });
 
         let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
         let slices = slices
@@ -148,7 +142,7 @@ impl Facts {
         Ok(Self {
             version: (number(&version.major), number(&version.minor)),
             nodes,
-            daemon_sets: daemon_sets.collect(),
+            daemon_sets: daemon_set_namespaces(&daemon_sets.items),
             pod_cidrs: pod_cidrs(client).await?,
             api_servers: slices
                 .map_err(api_error)?
@@ -500,6 +494,30 @@ fn pod_subnet(cluster_configuration: &str) -> Option<String> {
         .networking
         .pod_subnet
         .filter(|subnet| !subnet.is_empty())
+}
+
+/// Maps the names of `DaemonSet`s to their namespaces.
+///
+/// A tenant can use any name. Therefore only `DaemonSet`s in the host network count, where every
+/// CNI and service proxy runs, and `kube-system` takes precedence if a name occurs twice.
+pub(super) fn daemon_set_namespaces(daemon_sets: &[DaemonSet]) -> BTreeMap<String, String> {
+    let mut namespaces = BTreeMap::new();
+    for daemon_set in daemon_sets {
+        let host_network = daemon_set
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.template.spec.as_ref()?.host_network);
+        if host_network != Some(true) {
+            continue;
+        }
+
+        let name = daemon_set.name_any();
+        let namespace = daemon_set.namespace().unwrap_or_default();
+        if namespace == "kube-system" || !namespaces.contains_key(&name) {
+            namespaces.insert(name, namespace);
+        }
+    }
+    namespaces
 }
 
 #[cfg(test)]

@@ -125,12 +125,14 @@ pub(super) struct RemovableDaemonSet {
     pub(super) name: String,
 }
 
-/// Returns the `DaemonSet`s in the cluster that `install` can delete itself.
+/// Returns the `DaemonSet`s in `kube-system` that `install` can delete itself.
 pub(super) fn removable(facts: &Facts) -> Vec<RemovableDaemonSet> {
     facts
         .daemon_sets
         .iter()
-        .filter(|(name, _)| REMOVABLE.contains(&name.as_str()))
+        .filter(|(name, namespace)| {
+            *namespace == "kube-system" && REMOVABLE.contains(&name.as_str())
+        })
         .map(|(name, namespace)| RemovableDaemonSet {
             namespace: namespace.clone(),
             name: name.clone(),
@@ -405,8 +407,10 @@ fn version_numbers(version: &str) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::apps::v1::DaemonSet;
     use serde_json::json;
 
+    use super::super::facts::daemon_set_namespaces;
     use super::super::values;
     use super::*;
 
@@ -550,6 +554,44 @@ mod tests {
         assert_eq!(found.len(), expected.len(), "{found:?}");
         for (problem, expected) in found.iter().zip(expected) {
             assert!(problem.contains(expected), "{problem}");
+        }
+    }
+
+    #[test]
+    fn a_tenants_daemon_set_is_not_mistaken_for_kube_proxy() {
+        let kube_proxy = |namespace: &str, host_network: bool| -> DaemonSet {
+            let pod = json!({"spec": {"containers": [], "hostNetwork": host_network}});
+            let object = json!({
+                "metadata": {"name": "kube-proxy", "namespace": namespace},
+                "spec": {"selector": {}, "template": pod},
+            });
+            serde_json::from_value(object).unwrap()
+        };
+
+        for (daemon_sets, problem_count, expected_namespaces) in [
+            (vec![kube_proxy("shop", false)], 0, vec![]),
+            (vec![kube_proxy("shop", true)], 1, vec![]),
+            (
+                vec![
+                    kube_proxy("cart", true),
+                    kube_proxy("kube-system", true),
+                    kube_proxy("shop", true),
+                ],
+                1,
+                vec!["kube-system"],
+            ),
+        ] {
+            let facts = Facts {
+                daemon_sets: daemon_set_namespaces(&daemon_sets),
+                ..Facts::default()
+            };
+            let removable_namespaces: Vec<String> = removable(&facts)
+                .into_iter()
+                .map(|daemon_set| daemon_set.namespace)
+                .collect();
+
+            assert_eq!(daemon_set_problems(&facts, &values()).len(), problem_count);
+            assert_eq!(removable_namespaces, expected_namespaces);
         }
     }
 }
