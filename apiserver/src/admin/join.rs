@@ -201,12 +201,8 @@ impl Join for InvitedJoin {
         request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
         self.admit(request.metadata(), false).await?;
-        // The invited cluster must not learn about the other peers.
         let description = self.0.describe(SystemTime::now()).await?;
-        Ok(Response::new(DescribeClusterResponse {
-            peers: Vec::new(),
-            ..description
-        }))
+        Ok(Response::new(without_peers(description)))
     }
 
     async fn get_status(
@@ -311,6 +307,15 @@ impl Join for InvitedJoin {
     }
 }
 
+/// Removes the names of connected clusters, which an invited cluster must not learn.
+fn without_peers(description: DescribeClusterResponse) -> DescribeClusterResponse {
+    DescribeClusterResponse {
+        peers: Vec::new(),
+        cilium_peers: Vec::new(),
+        ..description
+    }
+}
+
 /// Reduces the status to the fields that the invited cluster needs to verify its connection.
 fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusResponse {
     let guest = guest.as_str();
@@ -401,6 +406,19 @@ mod tests {
         assert_eq!(
             visible_to(&ClusterName::new("a").unwrap(), status),
             expected
+        );
+    }
+
+    #[test]
+    fn the_description_for_a_guest_names_no_peers() {
+        let description = DescribeClusterResponse {
+            peers: vec!["c".to_owned()],
+            cilium_peers: vec!["c".to_owned()],
+            ..DescribeClusterResponse::default()
+        };
+        assert_eq!(
+            without_peers(description),
+            DescribeClusterResponse::default()
         );
     }
 }
