@@ -1,6 +1,6 @@
 //! Sanitizes the responses of a connected cluster, which is not trusted. This module does no I/O.
 
-use landbridge_api::traffic::{Edge, WatchResponse, Workload};
+use landbridge_api::traffic::{DropCount, Edge, WatchResponse, Workload};
 
 /// Upper bound for each count, so that the sum of many counts still fits into 64 bits.
 const MAX_COUNT: u64 = 1 << 32;
@@ -97,14 +97,44 @@ fn may_report(peer: &str, edge: &Edge) -> bool {
     is_in_peer(&edge.source) || is_in_peer(&edge.destination) && is_by_destination
 }
 
+/// Returns all string fields of an edge. The patterns name every field, so that a new field does
+/// not compile until it is handled here.
 fn texts(edge: &Edge) -> impl Iterator<Item = &String> {
-    let sides = [&edge.source, &edge.destination].into_iter().flatten();
-    let sides = sides.flat_map(|side| [&side.cluster, &side.namespace, &side.name]);
-    let drops = edge
-        .drops
-        .iter()
-        .flat_map(|drops| drops.policies.iter().chain([&drops.name]));
-    sides.chain([&edge.service, &edge.protocol]).chain(drops)
+    let Edge {
+        source,
+        destination,
+        service,
+        protocol,
+        drops,
+        port: _,
+        connections: _,
+        latency_p50_micros: _,
+        latency_p99_micros: _,
+        latencies: _,
+        counted_by_destination: _,
+        sent: _,
+        received: _,
+    } = edge;
+
+    let workload_texts = source.iter().chain(destination).flat_map(|workload| {
+        let Workload {
+            cluster,
+            namespace,
+            name,
+            kind: _,
+        } = workload;
+        [cluster, namespace, name]
+    });
+    let drop_texts = drops.iter().flat_map(|drop_count| {
+        let DropCount {
+            name,
+            policies,
+            reason: _,
+            packets: _,
+        } = drop_count;
+        policies.iter().chain([name])
+    });
+    workload_texts.chain([service, protocol]).chain(drop_texts)
 }
 
 fn is_text(text: &str) -> bool {

@@ -1,6 +1,9 @@
 //! Checks the responses of a connected cluster, which is not trusted. Pure.
 
-use landbridge_api::hubble::flow::{Endpoint, Flow, LostEvent, Policy, Service};
+use landbridge_api::hubble::flow::{
+    Dns, Emitter, Endpoint, Flow, Http, HttpHeader, Ip, Kafka, Layer7, LostEvent, NetworkInterface,
+    Policy, Service, Workload,
+};
 use landbridge_api::hubble::observer::GetFlowsResponse;
 use landbridge_api::hubble::observer::get_flows_response::ResponseTypes;
 use landbridge_api::hubble::relay::NodeStatusEvent;
@@ -70,47 +73,98 @@ fn escape(text: &mut String) {
 }
 
 /// Returns mutable references to all string fields of a flow.
+///
+/// The patterns name every field, so that a new field does not compile until it is handled here.
 fn texts(flow: &mut Flow) -> Vec<&mut String> {
-    let mut texts = vec![&mut flow.node_name, &mut flow.uuid, &mut flow.summary];
-    if let Some(ip) = &mut flow.ip {
-        texts.extend([&mut ip.source, &mut ip.destination]);
-    }
-    for Endpoint {
-        namespace,
-        labels,
-        pod_name,
-        cluster_name,
-        workloads,
-        ..
-    } in [&mut flow.source, &mut flow.destination]
-        .into_iter()
-        .flatten()
+    let Flow {
+        node_name,
+        uuid,
+        summary,
+        source_names,
+        destination_names,
+        policy_log,
+        ip,
+        interface,
+        emitter,
+        l7,
+        source,
+        destination,
+        source_service,
+        destination_service,
+        egress_allowed_by,
+        ingress_allowed_by,
+        egress_denied_by,
+        ingress_denied_by,
+        time: _,
+        verdict: _,
+        drop_reason: _,
+        l4: _,
+        r#type: _,
+        reply: _,
+        event_type: _,
+        traffic_direction: _,
+        policy_match_type: _,
+        trace_observation_point: _,
+        drop_reason_desc: _,
+        is_reply: _,
+        sock_xlate_point: _,
+        socket_cookie: _,
+        cgroup_id: _,
+        auth_type: _,
+    } = flow;
+
+    let mut texts = vec![node_name, uuid, summary];
+    texts.extend(
+        [source_names, destination_names, policy_log]
+            .into_iter()
+            .flatten(),
+    );
+
+    if let Some(Ip {
+        source,
+        destination,
+        ip_version: _,
+        encrypted: _,
+    }) = ip
     {
-        texts.extend([namespace, pod_name, cluster_name]);
-        texts.extend(labels);
-        texts.extend(
-            workloads
-                .iter_mut()
-                .flat_map(|workload| [&mut workload.name, &mut workload.kind]),
-        );
+        texts.extend([source, destination]);
+    }
+    if let Some(NetworkInterface { name, index: _ }) = interface {
+        texts.push(name);
+    }
+    if let Some(Emitter { name, version }) = emitter {
+        texts.extend([name, version]);
+    }
+    if let Some(l7) = l7 {
+        add_l7_texts(l7, &mut texts);
     }
 
-    for Service { name, namespace } in [&mut flow.source_service, &mut flow.destination_service]
-        .into_iter()
-        .flatten()
-    {
-        texts.extend([name, namespace]);
+    for endpoint in [source, destination].into_iter().flatten() {
+        let Endpoint {
+            namespace,
+            labels,
+            pod_name,
+            cluster_name,
+            workloads,
+            id: _,
+            identity: _,
+        } = endpoint;
+        texts.extend([namespace, pod_name, cluster_name]);
+        texts.extend(labels);
+        for Workload { name, kind } in workloads {
+            texts.extend([name, kind]);
+        }
     }
-    texts.extend(flow.interface.as_mut().map(|interface| &mut interface.name));
-    if let Some(emitter) = &mut flow.emitter {
-        texts.extend([&mut emitter.name, &mut emitter.version]);
+
+    for Service { name, namespace } in [source_service, destination_service].into_iter().flatten() {
+        texts.extend([name, namespace]);
     }
 
     let policies = [
-        &mut flow.egress_allowed_by,
-        &mut flow.ingress_allowed_by,
-        &mut flow.egress_denied_by,
-        &mut flow.ingress_denied_by,
+        egress_allowed_by,
+        ingress_allowed_by,
+        egress_denied_by,
+        ingress_denied_by,
     ];
     for Policy {
         name,
@@ -121,6 +175,57 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
         texts.extend([name, namespace, kind]);
     }
     texts
+}
+
+/// Adds all string fields of a DNS, HTTP or Kafka record to `texts`.
+fn add_l7_texts<'a>(l7: &'a mut Layer7, texts: &mut Vec<&'a mut String>) {
+    let Layer7 {
+        dns,
+        http,
+        kafka,
+        r#type: _,
+        latency_ns: _,
+    } = l7;
+
+    if let Some(Dns {
+        query,
+        observation_source,
+        ips,
+        cnames,
+        qtypes,
+        rrtypes,
+        ttl: _,
+        rcode: _,
+    }) = dns
+    {
+        texts.extend([query, observation_source]);
+        texts.extend([ips, cnames, qtypes, rrtypes].into_iter().flatten());
+    }
+
+    if let Some(Http {
+        method,
+        url,
+        protocol,
+        headers,
+        code: _,
+    }) = http
+    {
+        texts.extend([method, url, protocol]);
+        for HttpHeader { key, value } in headers {
+            texts.extend([key, value]);
+        }
+    }
+
+    if let Some(Kafka {
+        api_key,
+        topic,
+        error_code: _,
+        api_version: _,
+        correlation_id: _,
+    }) = kafka
+    {
+        texts.extend([api_key, topic]);
+    }
 }
 
 #[cfg(test)]
@@ -204,5 +309,51 @@ mod tests {
             checked.source.unwrap().labels,
             ["k8s:app=\\u{1b}]0;x\\u{7}"]
         );
+    }
+
+    #[test]
+    fn l7_fields_and_dns_names_are_escaped() {
+        let flow_with = |text: &str| {
+            let dns = Dns {
+                query: text.to_owned(),
+                ips: vec![text.to_owned()],
+                cnames: vec![text.to_owned()],
+                observation_source: text.to_owned(),
+                qtypes: vec![text.to_owned()],
+                rrtypes: vec![text.to_owned()],
+                ..Dns::default()
+            };
+            let http = Http {
+                method: text.to_owned(),
+                url: text.to_owned(),
+                protocol: text.to_owned(),
+                headers: vec![HttpHeader {
+                    key: text.to_owned(),
+                    value: text.to_owned(),
+                }],
+                ..Http::default()
+            };
+            let kafka = Kafka {
+                api_key: text.to_owned(),
+                topic: text.to_owned(),
+                ..Kafka::default()
+            };
+            Flow {
+                source_names: vec![text.to_owned()],
+                destination_names: vec![text.to_owned()],
+                policy_log: vec![text.to_owned()],
+                l7: Some(Layer7 {
+                    dns: Some(dns),
+                    http: Some(http),
+                    kafka: Some(kafka),
+                    ..Layer7::default()
+                }),
+                ..Flow::default()
+            }
+        };
+
+        let mut peer_response = response("lyon/n1", &flow_with("a\nb"));
+        check(&ClusterName::new("lyon").unwrap(), &mut peer_response).unwrap();
+        assert_eq!(peer_response, response("lyon/n1", &flow_with("a\\nb")));
     }
 }
