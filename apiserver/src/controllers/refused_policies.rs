@@ -43,12 +43,14 @@ pub async fn report_refused_policies(
 
         if let Some(refused) = &refused
             && let Err(error) = write_conditions(&client, refused).await
-            && !refused.is_empty()
+            && needs_retry(&error, !refused.is_empty())
         {
             warn!(
                 error = chain(&error),
                 "cannot write the status of refused policies, retrying"
             );
+            // Some conditions may have been written, so the last report is no longer accurate.
+            reported = None;
             sleep(backoff.failed().max(PAUSE)).await;
             continue;
         }
@@ -56,6 +58,15 @@ pub async fn report_refused_policies(
         backoff = Backoff::default();
         sleep(PAUSE).await;
     }
+}
+
+/// Whether a failed update of the conditions has to be repeated.
+///
+/// A cluster may lack the CRD or the permission for it, which only matters if a policy is refused.
+fn needs_retry(error: &kube::Error, has_refusals: bool) -> bool {
+    let is_permanent =
+        matches!(error, kube::Error::Api(status) if matches!(status.code, 403 | 404));
+    has_refusals || !is_permanent
 }
 
 async fn write_conditions(
@@ -74,9 +85,15 @@ async fn write_conditions(
 
         let namespace = policy.namespace().unwrap_or_default();
         let patch = Patch::Merge(json!({"status": {"conditions": conditions}}));
-        Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, &resource)
+        let result = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, &resource)
             .patch_status(&policy.name_any(), &PatchParams::default(), &patch)
-            .await?;
+            .await;
+
+        // A policy that was deleted in the meantime has no condition left to clear.
+        let is_deleted = matches!(&result, Err(kube::Error::Api(status)) if status.code == 404);
+        if refusal.is_some() || !is_deleted {
+            result?;
+        }
     }
     Ok(())
 }
@@ -106,4 +123,23 @@ fn changed_conditions(current: &Value, refusal: Option<&OverBudget>) -> Option<V
         "message": message,
         "lastTransitionTime": rfc3339(SystemTime::now()),
     }]))
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::core::Status;
+
+    use super::*;
+
+    #[test]
+    fn clearing_conditions_is_retried_after_transient_errors() {
+        for (code, is_transient) in [(403, false), (404, false), (429, true), (503, true)] {
+            let error = kube::Error::Api(Status::failure("", "").with_code(code).boxed());
+            assert_eq!(needs_retry(&error, false), is_transient, "{code}");
+            assert!(needs_retry(&error, true), "{code}");
+        }
+
+        let connection_error = kube::Error::Service("connection reset".into());
+        assert!(needs_retry(&connection_error, false));
+    }
 }
