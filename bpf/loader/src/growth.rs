@@ -175,6 +175,10 @@ pub(crate) fn copy<K: Pod + Default, V: Pod + Default>(
 
 /// Renames the pins of the filled larger maps, so that they replace the old maps. The call can be
 /// repeated.
+///
+/// A crash between the two ipcache maps leaves a pair whose sizes do not match. The next process
+/// detects that in [`upgrade::set_aside_resized`] and fills new maps, while the attached programs
+/// keep using the old pair.
 pub(crate) fn replace_pins(maps: &Path, names: &[&str]) -> Result<(), DatapathError> {
     names
         .iter()
