@@ -113,7 +113,7 @@ impl Answer {
             kind: "ConnectionTrace",
             from: from.to_owned(),
             to: to.to_owned(),
-            protocol: format!("{protocol:?}").to_uppercase(),
+            protocol: protocol.name(),
             allowed: Some(false),
             steps: Vec::new(),
             ways: Vec::new(),

@@ -9,6 +9,7 @@ use landbridge_output::{Mark, escaped, escaped_lines, print_line, print_table};
 
 use super::answer::{Answer, NodeStep, WayAnswer};
 use super::clusters::Clusters;
+use super::target::implied_protocol;
 
 pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result<()> {
     print_line(title(answer))?;
@@ -203,15 +204,43 @@ fn fix(answer: &Answer, step: &NodeStep, obstacle: &Obstacle, clusters: &Cluster
         .node
         .split_once('/')
         .map_or(step.node.as_str(), |(cluster, _)| cluster);
-    let protocol = if answer.protocol == "UDP" && !answer.to.ends_with("udp") {
-        " --protocol udp"
-    } else {
-        ""
-    };
+    let protocol = protocol_flag(answer);
     format!(
         "clusterctl why {} {}{protocol} --policy {}",
         answer.from,
         answer.to,
         clusters.apply_command(cluster)
     )
+}
+
+/// Returns the `--protocol` flag that repeats a trace, or nothing if the target implies it.
+fn protocol_flag(answer: &Answer) -> String {
+    if answer.protocol == implied_protocol(&answer.to).name() {
+        String::new()
+    } else {
+        format!(" --protocol {}", answer.protocol.to_lowercase())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::target::Protocol;
+    use super::*;
+
+    #[test]
+    fn the_suggested_command_keeps_the_protocol() {
+        for (target, protocol, flag) in [
+            ("shop/db:53", Protocol::Tcp, ""),
+            ("shop/db:53", Protocol::Udp, " --protocol udp"),
+            ("shop/db:53", Protocol::Sctp, " --protocol sctp"),
+            ("b/node2", Protocol::Icmp, " --protocol icmp"),
+            ("b/node2:icmp", Protocol::Icmp, ""),
+            ("shop/db:53/udp", Protocol::Udp, ""),
+            ("shop/db:53/udp", Protocol::Tcp, " --protocol tcp"),
+            ("shop/echo-udp", Protocol::Udp, " --protocol udp"),
+        ] {
+            let answer = Answer::new("a/shop/web", target, protocol);
+            assert_eq!(protocol_flag(&answer), flag, "{target} {protocol:?}");
+        }
+    }
 }

@@ -41,6 +41,11 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
+    /// Returns the name in upper case, such as `TCP`.
+    pub(super) fn name(self) -> String {
+        format!("{self:?}").to_uppercase()
+    }
+
     /// IP protocol number. Agents use ICMPv6 for IPv6 addresses.
     pub(crate) const fn number(self) -> u32 {
         match self {
@@ -123,6 +128,14 @@ struct TargetParts<'a> {
     name: &'a str,
     port: Option<u16>,
     protocol: Option<Protocol>,
+}
+
+/// Returns the protocol that is traced for a server argument if `--protocol` is not set.
+pub(super) fn implied_protocol(text: &str) -> Protocol {
+    split_port(text)
+        .ok()
+        .and_then(|parts| parts.protocol)
+        .unwrap_or(Protocol::Tcp)
 }
 
 /// Splits off `:PORT`, `:PORT/PROTOCOL` or `:PROTOCOL`.
