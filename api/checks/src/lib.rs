@@ -77,156 +77,183 @@ macro_rules! checks {
 
 checks! {
     STORE "M0101" ControlPlane "the store responds"
-    "Traffic continues with the last known state, but changes of pods, services and policies have no effect.
+    "Traffic continues with the last known state, but changes of pods, services and policies have no
+effect.
 
-The store needs a majority of its replicas. Look at the logs of the apiservers, at free disk space, and at the
+The store needs a quorum of its replicas. Check the apiserver logs, free disk space, and the
 network between the replicas."
 
     PUBLISHER "M0102" ControlPlane "an apiserver publishes changes"
-    "One apiserver at a time turns the objects of the cluster into records. It holds a lock in the store.
+    "One apiserver at a time holds a lock in the store and publishes the cluster's objects as
+records.
 
-A new one takes over within 5 seconds. If the problem remains, look at the logs of the apiservers."
+If it fails, another apiserver takes over within 5 seconds. If the problem persists, check the
+apiserver logs."
 
     REPLICAS "M0103" ControlPlane "all apiservers respond"
-    "The cluster works as long as a majority of its apiservers responds. One more failure may stop it.
+    "The cluster keeps working as long as its apiservers have a quorum. One more failure may cause a
+loss of quorum.
 
-Start the missing apiserver. If its disk is lost, start it with an empty one: it copies the data of the others."
+Start the missing apiserver. If its disk is lost, start it with an empty disk, and it will
+replicate the data from the other members."
 
     APISERVER_CERTIFICATES "M0104" ControlPlane "certificates of the apiserver are renewed"
-    "The apiserver renews its certificates after two thirds of their validity, and this one is older. When it has
-expired, agents and connected clusters get no changes any more.
+    "The apiserver renews its certificates after two thirds of their lifetime, and this certificate
+is overdue. Once it expires, agents and connected clusters stop receiving updates.
 
-The log of the apiserver has the reason. Often its data directory cannot be written.
+Check the apiserver log for the cause. Often the data directory is not writable.
 
-Nothing renews the certificates of users that `landbridge-apiserver certificate` has issued. Replace them yourself."
+User certificates issued by `landbridge-apiserver certificate` are not renewed automatically.
+Replace them manually."
 
     CA "M0105" ControlPlane "the CA is valid for more than half a year"
-    "The CA signs all certificates of the cluster. When it has expired, agents and connected clusters get no changes.
+    "The CA signs all certificates in the cluster. Once it expires, agents and connected clusters
+stop receiving updates.
 
-`clusterctl replace-ca CLUSTER` replaces it without an interruption."
+Run `clusterctl replace-ca CLUSTER` to rotate the CA without downtime."
 
     CA_REPLACEMENT "M0106" ControlPlane "no replacement of the CA is unfinished"
-    "Agents and connected clusters trust two CAs at the moment. That is no danger for traffic.
+    "Agents and connected clusters currently trust two CAs. Traffic is not affected.
 
-Run `clusterctl replace-ca CLUSTER` again. It continues, and names those that still use the former CA."
+Run `clusterctl replace-ca CLUSTER` again. It resumes the rotation and lists the clients that
+still use the old CA."
 
     STORE_SPACE "M0107" ControlPlane "the store has enough space"
-    "A full store refuses changes. Traffic continues with the last known state.
+    "A full store rejects writes. Traffic continues with the last known state.
 
 Delete objects that are no longer needed, or disconnect a cluster."
 
     BACKUP "M0108" ControlPlane "the store can be rebuilt"
-    "Identities, connected clusters and keys are also kept outside of the store, so that a cluster survives the loss of
-all store data. Either such a loss is being repaired, or the copy is incomplete.
+    "Identities, connected clusters and keys are backed up outside the store, so that the cluster
+survives the loss of all store data. Either a restore is in progress, or the backup is
+incomplete.
 
-Wait for the repair. If the copy has an error, look at the permissions of the apiserver and at free disk space."
+Wait for the restore to finish. If the backup reports an error, check the apiserver's
+permissions and free disk space."
 
     RECORDS "M0109" ControlPlane "all records can be read"
-    "The store has a record that this version does not understand. It has no effect.
+    "The store contains a record that this version cannot parse. The record is ignored.
 
-Often a newer version has written it: upgrade the apiserver."
+It was usually written by a newer version. Upgrade the apiserver."
 
     OBJECTS "M0201" Objects "all objects are valid"
-    "An object has a part that Landbridge does not support, or a mistake. An unsupported part of a policy allows nothing.
+    "An object is invalid or uses a field that Landbridge does not support. An unsupported part of a
+policy allows no traffic.
 
-The message names the object and the field. Change it, and the problem disappears within a second."
+The message names the object and the field. The problem clears within a second after you
+correct it."
 
     NO_NODE "M0301" Nodes "the cluster has nodes"
-    "Without nodes there is no traffic.
+    "The cluster has no nodes, so it cannot carry traffic.
 
-On Kubernetes, look at `kubectl get nodes`. Otherwise add a Node to the manifests of the cluster."
+On Kubernetes, check `kubectl get nodes`. Otherwise, add a Node to the cluster's manifests."
 
     AGENTS "M0302" Nodes "all agents report"
-    "The node forwards traffic as before, but it gets no changes: it follows no drain, and avoids no dead node. Only second
-tries save the TCP connections of its pods then. If the node itself is down, the others have moved traffic away from it.
+    "The node keeps forwarding traffic but receives no updates, so it neither honours drains nor
+avoids failed nodes. Only connection retries then protect the TCP connections of its pods. If
+the node itself is down, the other nodes have already moved traffic away from it.
 
-On Kubernetes, look at `kubectl -n landbridge-system get pods -o wide`. On other hosts, look at `systemctl status
-landbridge-agent`. The agent also has to reach port 2379 of the apiserver (2479 on Kubernetes)."
+On Kubernetes, check `kubectl -n landbridge-system get pods -o wide`. On other hosts, check
+`systemctl status landbridge-agent`. The agent must also be able to reach the apiserver on port
+2379 (2479 on Kubernetes)."
 
     AGENT_CERTIFICATES "M0303" Nodes "certificates of agents are renewed"
-    "The agent renews its certificate after two thirds of its validity, and this one is older. When it has expired, the node
-gets no changes any more.
+    "The agent renews its certificate after two thirds of its lifetime, and this certificate is
+overdue. Once it expires, the node stops receiving updates.
 
-The log of the agent has the reason."
+Check the agent log for the cause."
 
     AUDIT_MODE "M0304" Nodes "policies are enforced"
-    "The agent runs with --policy-audit-mode or --host-policy-audit-mode: it reports connections that policies deny,
-and lets them through.
+    "The agent runs with --policy-audit-mode or --host-policy-audit-mode, so connections that
+policies would deny are reported but allowed.
 
-Remove the flag (chart value policyAuditMode or hostFirewall.auditMode) when the reports are as you expect."
+Remove the flag (chart value policyAuditMode or hostFirewall.auditMode) once the audit verdicts
+match your expectations."
 
     MAPS "M0305" Nodes "BPF maps have enough space"
     "A full map rejects new entries, or evicts connections.
 
-Raise --map-size of the agent (chart value bpf.mapSizes). Connections stay open while the size changes."
+Increase the agent's --map-size (chart value bpf.mapSizes). Resizing a map preserves open
+connections."
 
     PATHS "M0306" Nodes "nodes reach each other"
-    "The node gets no response to its probes, which take the same path as traffic of pods. New connections avoid the other
-node while there are other backends.
+    "The node receives no response to its health probes, which take the same path as pod traffic.
+New connections avoid the unreachable node as long as other backends are available.
 
-Check that the other node runs, and that UDP port 51871 is open between the nodes. Without encryption, they need port 8472 in
-both directions instead."
+Check that the other node is running and that UDP port 51871 is open between the nodes. Without
+encryption, port 8472 must be open in both directions instead."
 
     MTU "M0307" Nodes "large packets arrive"
-    "A network between the nodes has a smaller MTU than their interfaces. In tunnels, TCP adapts to it. Other large packets
-are fragmented or lost.
+    "The path MTU between the nodes is smaller than the MTU of their interfaces. Tunnelled TCP
+connections adapt, but other large packets are fragmented or dropped.
 
-Set --mtu of all agents (chart value MTU) to the smallest MTU between the nodes.
-A tunnel adds 50 bytes to the packets of pods."
+Set --mtu on all agents (chart value MTU) to the smallest path MTU between the nodes.
+The tunnel adds 50 bytes of overhead to pod traffic."
 
     NODE_SYNC "M0308" Nodes "nodes have the records of all connected clusters"
-    "The node does not know all pods and services of a connected cluster yet.
+    "The node has not yet synced all pods and services of a connected cluster.
 
-This takes less than a second after a start. If it remains, look at the log of the agent."
+The initial sync takes less than a second. If the problem persists, check the agent log."
 
     NODE_OBJECTS "M0309" Nodes "agents can use all objects"
-    "The agent has received something that it cannot use. The message says what, and which effect this has."
+    "The agent received a record or object that it cannot apply. The message identifies it and
+describes the impact."
 
     UNKNOWN_NODE "M0310" Nodes "all agents belong to a node of the cluster"
-    "An agent reports under a name that no node has, so that other nodes do not know its pods.
+    "An agent reports a node name that does not exist in the cluster, so other nodes do not know
+about its pods.
 
-Set --node of the agent to the name of the node, or add the node."
+Set the agent's --node to the correct node name, or add the node."
 
     DRILL "M0311" Nodes "no drill disturbs the traffic"
     "`clusterctl drill run` has injected a fault. It may be the cause of other problems.
 
-The fault ends with the drill, or at most a minute after that program has lost its connection to the cluster."
+The fault is removed when the drill ends, or at most a minute after `clusterctl` loses its
+connection to the cluster."
 
     PATH_QUALITY "M0312" Nodes "paths between nodes are neither lossy nor slow"
-    "Many probes get lost, or take longer than --max-round-trip of the agent (chart value maxRoundTrip).
-Connections over such a path time out, so new ones avoid it while there are other backends.
-A lossy path is used again after 20 seconds without a loss.
+    "Many health probes are lost or exceed the agent's --max-round-trip (chart value maxRoundTrip).
+Connections over such a path time out, so new connections avoid it as long as other backends
+are available. A lossy path is used again after 20 seconds without packet loss.
 
-Look at the network between the nodes. If nearly all paths of one node are bad, look at its load and its interfaces."
+Check the network between the nodes. If nearly all paths of one node are degraded, check that
+node's load and interfaces."
 
     PROXY "M0313" Nodes "proxies run where pods need them"
-    "Pods of the node have rules for DNS, HTTP, TLS or Kafka, but landbridge-proxy does not run. The packets that it would check
-are dropped, unless another rule allows their whole port. Pods learn no addresses for toFQDNs. All other traffic goes on.
+    "Pods on the node have DNS, HTTP, TLS or Kafka policies, but landbridge-proxy is not running.
+Traffic that the proxy would inspect is dropped, unless another rule allows the entire port. No
+addresses are learned for toFQDNs rules. Other traffic is not affected.
 
-The agent tries to start the program beside its own every five seconds. Its log says why that fails."
+Every five seconds, the agent tries to start the proxy binary located next to its own. Check
+the agent log to see why that fails."
 
     ENCRYPTION "M0314" Nodes "encryption works between all nodes that need it"
-    "Nodes without a WireGuard session exchange no packets of pods. They never fall back to plain text.
+    "Nodes without a WireGuard session cannot exchange pod traffic. They never fall back to
+plaintext.
 
-Allow UDP port 51871 between the nodes. One of two nodes has to be reachable from the other: at its InternalIP, its
-ExternalIP, or the address in its annotation landbridge.io/public-address. Both clusters need the same mode, which
-`clusterctl peers` shows.
+Allow UDP port 51871 between the nodes. In each pair, at least one node must be reachable from
+the other at its InternalIP, its ExternalIP, or the address in its landbridge.io/public-address
+annotation. Both clusters must use the same encryption mode, which `clusterctl peers` shows.
 
-A node changes its key only when all nodes that it reaches have learned the next one. For that, their agents have to run, and
-their cluster has to read the store of this one."
+A node rotates its key only after all reachable nodes have learned the new key. This requires
+that their agents are running and that their cluster can read this cluster's store."
 
     XDP "M0315" Nodes "uplinks have XDP where it is required"
-    "With loadBalancer.acceleration=native, each uplink should have the XDP program. This one has not. Its traffic goes on, in tc.
+    "With loadBalancer.acceleration=native, the XDP program should be attached to every uplink, but
+it is missing on this uplink. Traffic falls back to tc.
 
-Another XDP program is left alone: `ip link show` names it. Many drivers need a smaller MTU, or half of their queues free
-(`ethtool -L`). Restart the agent after a change. With best-effort, such an interface is no problem."
+The agent does not replace another XDP program; check for one with `ip link show`. Many drivers
+require a smaller MTU, or that half of their queues are free (`ethtool -L`). Restart the agent
+after making a change. With best-effort, such an interface is not reported as a problem."
 
     RETURN_PATH "M0316" Nodes "the network forwards direct replies"
-    "With direct server return, the node of a backend replies with the address of the service. The network drops such packets,
-so clients outside get no answer from backends on other nodes than the one that they call.
+    "With direct server return, the backend's node replies from the service IP. The network drops
+these packets, so external clients only get responses from backends on the node that they
+connect to.
 
-Clouds check the source of packets. Switch that off for the nodes (AWS: source/destination check; Google Cloud: canIpForward;
-Azure: IP forwarding; OpenStack: allowed address pairs), or use the forwarding mode snat."
+Cloud providers validate source addresses. Disable that check for the nodes (AWS:
+source/destination check; Google Cloud: canIpForward; Azure: IP forwarding; OpenStack: allowed
+address pairs), or use the snat forwarding mode."
 
     CRASHES "M0317" Nodes "the proxy and WireGuard do not crash repeatedly"
     "landbridge-proxy or landbridge-wireguard died without being asked to stop, or hung and had to be replaced. A crash of the proxy
@@ -246,10 +273,11 @@ node's health check port closed. Connections through the failed node end.
 Start the agent of the node. The address then returns to it."
 
     PEER_SYNC "M0401" Peers "connected clusters are synced"
-    "Changes in the other cluster do not arrive. Traffic to it continues as long as its nodes respond.
+    "Updates from the remote cluster are not arriving. Traffic to it continues as long as its nodes
+respond.
 
-Check that the apiserver of the other cluster runs, and that its port 2379 (2479 on Kubernetes) can be reached from
-the apiserver of this one."
+Check that the remote apiserver is running, and that the local apiserver can reach it on port
+2379 (2479 on Kubernetes)."
 
     PEER_CONFIRMED "M0402" Peers "connections are complete"
     "`clusterctl connect` was interrupted. The connection will be removed automatically.
@@ -257,106 +285,120 @@ the apiserver of this one."
 Run `clusterctl connect` again."
 
     PEER_RECORDS "M0403" Peers "connected clusters publish only what they may"
-    "The other cluster has published an address, an identity or a service that belongs to another cluster. The record was
-refused, and has no effect.
+    "The remote cluster published an address, identity or service that belongs to another cluster.
+The record was rejected and has no effect.
 
-Often the pod CIDRs have changed: run `clusterctl connect` again. For nodes in a new subnet, run
-`clusterctl node-cidrs CLUSTER PEER --add CIDR`."
+A common cause is a change of pod CIDRs; in that case, run `clusterctl connect` again. For
+nodes in a new subnet, run `clusterctl node-cidrs CLUSTER PEER --add CIDR`."
 
     PEER_DRAINS "M0404" Peers "drains of connected clusters are followed"
-    "The other cluster has taken something out of service, and this one cannot read what. Its clients continue to use it.
+    "The remote cluster published a drain that this cluster cannot parse. Local clients keep using
+the drained backends.
 
 Upgrade the apiserver of this cluster."
 
     PEER_CERTIFICATE "M0405" Peers "client certificates for connected clusters are renewed"
-    "This cluster reads the store of the other one with a certificate that the other one signs. When it has expired, changes
-do not arrive any more.
+    "This cluster reads the remote cluster's store with a client certificate signed by the remote
+cluster. Once it expires, updates stop arriving.
 
-Run `clusterctl connect` again. It renews the certificate."
+Run `clusterctl connect` again to renew the certificate."
 
     PEER_ADDRESSES "M0406" Peers "connected clusters know where the store is"
-    "The store of this cluster has moved, and a cluster with Cilium keeps the addresses that it was given. Its clients still
-use pods that have ended.
+    "This cluster's store has moved, but a connected Cilium cluster still uses the old addresses.
+Clients in that cluster keep sending traffic to terminated pods.
 
-Run `clusterctl connect` again. For an address that lasts, set clustermesh.apiserver.service.type=LoadBalancer, or
-clustermesh.apiserver.publicURLs."
+Run `clusterctl connect` again. For a stable address, set
+clustermesh.apiserver.service.type=LoadBalancer or clustermesh.apiserver.publicURLs."
 
     RESPONSE "M0501" Mesh "all clusters respond"
-    "`clusterctl` gets no response from the admin API of a cluster. That does not mean that its traffic is affected.
+    "`clusterctl` cannot reach the cluster's admin API. Traffic is not necessarily affected.
 
-Check that the apiserver of the cluster runs, and that your configuration or kubeconfig leads to it."
+Check that the cluster's apiserver is running, and that your configuration or kubeconfig points
+to it."
 
     CONNECTED "M0502" Mesh "connections exist in both clusters"
-    "One cluster has the other one as its peer, but not the other way round. Then only one of them knows the pods and services
-of the other.
+    "The peering is configured in only one of the two clusters, so only that cluster knows the
+other's pods and services.
 
-Run `clusterctl connect` for both."
+Run `clusterctl connect` for the two clusters."
 
     BACKENDS "M0503" Mesh "global services have healthy backends"
-    "No cluster has a healthy backend for the service, so that connections to it fail.
+    "No cluster has a healthy backend for the service, so connections to it fail.
 
-Look at the pods that the selector of the service selects: `kubectl get pods -l …` in each cluster."
+Check the pods that match the service's selector by running `kubectl get pods -l …` in each
+cluster."
 
     SERVICE_ERRORS "M0504" Mesh "services accept their connections"
-    "More than 5 % of the attempts are refused, are not answered, stall or get a server error (landbridge.io/max-errors). A connection
-retry saves most connections of pods; the connections that have failed are counted separately.
+    "More than 5 % of attempts are refused, go unanswered, stall or get a server error
+(landbridge.io/max-errors). Connection retries recover most connections from pods; connections
+that still fail are counted separately.
 
-`clusterctl why CLIENT SERVICE` finds the cause: a process that does not listen, or a path."
+Run `clusterctl why CLIENT SERVICE` to find the cause, such as a process that is not listening
+or a broken network path."
 
     EJECTED "M0505" Mesh "no backend is ejected"
-    "A backend is ready, but refuses connections, does not answer, or accepts them and never responds. The clients that have seen
-this avoid it, and try it again after a growing time.
+    "A backend is ready, but it refuses connections, does not answer, or accepts connections and
+never responds. Clients that observe this eject the backend, and retry it with increasing
+backoff.
 
-Look at the log of the pod, and at its readiness probe. If the agent on its node is down, a policy that denies a client looks the same."
+Check the pod's log and readiness probe. If the agent on the backend's node is down, a policy
+that denies the client causes the same symptom."
 
     DRAINS "M0506" Mesh "drained parts get no new connections"
-    "A drained cluster, node or service still gets new connections. Do not switch it off yet.
+    "A drained cluster, node or service still receives new connections. Do not shut it down yet.
 
-Either a service has no other healthy backend, so that it uses the drained ones: start backends elsewhere, or undrain. Or a node
-has not confirmed the drain: its agent, its apiserver, or the connection between the stores is down."
+A service that has no other healthy backends falls back to the drained backends; start backends
+elsewhere, or undrain. Otherwise, a node has not confirmed the drain because its agent, its
+apiserver, or the connection between the stores is down."
 
     POLICY_READABLE "M0601" Policies "policies can be read"
-    "It is unknown to which pods the policy applies. The cluster continues with the last valid version. Without one, all
-pods that the policy may select are isolated.
+    "Landbridge cannot determine which pods the policy applies to, and keeps enforcing its last
+valid version. If there is no valid version, all pods that the policy might select are
+isolated.
 
-Correct the field that the message names."
+Correct the field named in the message."
 
     POLICY_PARTS "M0602" Policies "all parts of policies can be evaluated"
-    "Landbridge does not support the part, or cannot know what it selects. Such a part allows nothing. In a rule that
-denies, it denies everything.
+    "Part of the policy is unsupported, or Landbridge cannot determine what it selects. That part
+fails closed: it allows nothing in an allow rule, and denies everything in a deny rule.
 
 docs/supported-fields.md lists what is supported."
 
     POLICY_SUBJECT "M0603" Policies "policies apply to pods"
-    "The selector of the policy selects no pod of the cluster, so that the policy has no effect. Often a label is
-misspelt, or the policy is in another namespace than its pods.
+    "The policy's selector matches no pods in the cluster, so the policy has no effect. Common
+causes are a misspelt label, or a policy in a different namespace from its pods.
 
-If the pods do not exist yet, nothing is wrong."
+You can ignore this if the pods have not been created yet."
 
     POLICY_RULES "M0604" Policies "rules match traffic"
-    "The rule selects no pod of any cluster, or its list is empty. A selector without a namespace selects pods in the
-namespace of the policy.
+    "The rule matches no pods in any cluster, or its list is empty. A selector without a namespace
+only matches pods in the policy's namespace.
 
-If the pods do not exist yet, nothing is wrong. Otherwise correct the labels, or add a condition for
-io.kubernetes.pod.namespace, or in a NetworkPolicy, a namespaceSelector."
+You can ignore this if the pods have not been created yet. Otherwise, correct the labels, or
+add a match on io.kubernetes.pod.namespace (a namespaceSelector in a NetworkPolicy)."
 
     POLICY_COVERED "M0605" Policies "no rule repeats another one"
-    "Another rule for the same pods already decides about all traffic of this rule. Rules that deny always win.
+    "This rule is shadowed: another rule for the same pods already covers all of its traffic. Deny
+rules always take precedence.
 
-If the other rule is as intended, delete this one. Two rules that say the same make the next change harder."
+If the other rule is correct, delete the shadowed rule. Redundant rules make policies harder to
+change."
 
     POLICY_CLUSTERS "M0606" Policies "rules include connected clusters"
-    "A selector without a cluster selects pods of the policy's own cluster, as in Cilium 1.19. But connections to a global
-service come from several clusters, and go to several clusters. They fail as soon as they cross clusters.
+    "As in Cilium 1.19, a selector without a cluster only matches pods in the policy's own cluster.
+A global service has clients and backends in several clusters, so its cross-cluster connections
+are denied.
 
-Add a condition for io.cilium.k8s.policy.cluster to the selector: {operator: Exists} selects all clusters, and {operator:
-In, values: [a, b]} some of them."
+Add a match on io.cilium.k8s.policy.cluster to the selector: {operator: Exists} selects all
+clusters, and {operator: In, values: [a, b]} selects specific clusters."
 
     POLICY_NAMES "M0607" Policies "rules for names have a rule for DNS"
-    "toFQDNs allows the addresses in the answers that a pod has got. The node sees these answers only if rules.dns allows the
-query. Without such a rule, toFQDNs allows nothing.
+    "toFQDNs allows the IP addresses in the DNS responses that a pod has received. The node only
+sees these responses if rules.dns allows the query. Without a DNS rule, toFQDNs allows no
+traffic.
 
-Add an egress rule for the DNS server, with port 53, protocol ANY, and rules: {dns: [{matchPattern: '*'}]}."
+Add an egress rule for the DNS server, with port 53, protocol ANY, and rules: {dns:
+[{matchPattern: '*'}]}."
 }
 
 /// Finds a check by its code, in upper or lower case.
