@@ -1,5 +1,5 @@
-# Settings of Landbridge on a Kubernetes cluster. Names are those of Cilium's chart where they mean the same.
-# Its other common values are accepted, and named as having no effect: see without-effect.txt.
+# Default values for Landbridge. Values have the same names as their equivalents in Cilium's chart.
+# Other common Cilium values are accepted and reported as having no effect; see without-effect.txt.
 
 cluster:
   # Name of this cluster, unique among connected clusters. You cannot change it later.
@@ -11,30 +11,37 @@ clustermesh:
   # 255 or 511, the same in every connected cluster. You cannot change it later.
   maxConnectedClusters: 255
   mcsapi:
-    # Export services with a `ServiceExport`, and import those of connected clusters: docs/multi-cluster-services.md. The apiserver
-    # may then write Services and EndpointSlices
+    # Export services with a `ServiceExport` and import services from connected clusters; see
+    # docs/multi-cluster-services.md. Grants the apiserver write access to Services and
+    # EndpointSlices
     enabled: false
-  # Write EndpointSlices with the pods of other clusters, for services with `service.cilium.io/global-sync-endpoint-slices`
+  # Create EndpointSlices for remote pods of services annotated with
+  # `service.cilium.io/global-sync-endpoint-slices`
   enableEndpointSliceSynchronization: false
   apiserver:
     service:
-      # `NodePort` or `LoadBalancer` lets other clusters reach the store at these addresses, which stay the same if
-      # the apiserver moves to another node. With `ClusterIP` they follow the addresses of its nodes, while one of these stays.
+      # Type of the Service that exposes the store. `NodePort` and `LoadBalancer` give other
+      # clusters addresses that remain stable when the apiserver moves to another node. With
+      # `ClusterIP`, they track the apiserver's node IPs, which works as long as one of those nodes
+      # remains.
       type: ClusterIP
-      # The node port of the store; 0 for any
+      # Node port of the store; 0 assigns a port automatically
       nodePort: 0
-      # Of the Service, for example to ask a cloud for an internal load balancer
+      # Service annotations, for example to request an internal cloud load balancer
       annotations: {}
-    # Where other clusters reach the store through NAT, such as `https://203.0.113.7:2479`. It replaces the addresses above
+    # URLs at which other clusters reach the store through NAT, such as `https://203.0.113.7:2479`.
+    # Overrides the addresses above
     publicURLs: []
     kvstoremesh:
-      # `false`: each agent reads the stores of connected clusters itself, also while the apiservers are down
+      # If `false`, each agent watches the stores of connected clusters directly, even while the
+      # local apiservers are down
       enabled: true
 
 etcd:
-  # Keep the records in your own etcd instead of the embedded store. You cannot change it later
+  # Use an external etcd instead of the embedded store. You cannot change this later
   enabled: false
-  # Its members, as `https://<host>:<port>`. The nodes have to reach them without Landbridge
+  # etcd endpoints, as `https://<host>:<port>`. They must be reachable from the nodes without
+  # Landbridge
   endpoints: []
   # A Secret in this namespace with `etcd-client-ca.crt`, `etcd-client.crt` and `etcd-client.key`
   secretName: landbridge-etcd-secrets
@@ -42,217 +49,245 @@ etcd:
   ssl: true
 
 ipam:
-  # `kubernetes`: nodes use their range in `spec.podCIDRs`, if they have one. `cluster-pool`: never. You cannot change it later
+  # IPAM mode. `kubernetes` uses a node's `spec.podCIDRs` if set; `cluster-pool` ignores that field.
+  # You cannot change this later
   mode: kubernetes
   operator:
-    # IPv4 ranges for pods. Nodes without a range get a part of the first one.
+    # IPv4 pod CIDRs. Nodes without a pod CIDR are allocated a subnet of the first entry.
     clusterPoolIPv4PodCIDRList: []
-    # The same for IPv6. A cluster needs one of the two lists, or both.
+    # IPv6 pod CIDRs, used in the same way. At least one of the two lists is required.
     clusterPoolIPv6PodCIDRList: []
 
 image:
-  # `cargo xtask images` writes an archive with this name. With a registry, push the image there.
+  # Image repository. `cargo xtask images` builds an archive with this name. If you use a registry,
+  # push the image there.
   repository: localhost/landbridge
-  # Default: the version of the chart
+  # Image tag. Defaults to the chart version
   tag: ""
-  # Such as `sha256:…`. It decides instead of the tag
+  # Image digest, such as `sha256:…`. Takes precedence over the tag
   digest: ""
-  # With false, the digest is left out, as for a mirror that has changed it
+  # Set to false to omit the digest, for example if a mirror has changed it
   useDigest: true
-  # As in a pod
+  # Image pull policy
   pullPolicy: IfNotPresent
-# Secrets for the registry, such as `[{name: registry}]`
+# Image pull secrets, such as `[{name: registry}]`
 imagePullSecrets: []
 
-# Address or name of the Kubernetes API server. Without kube-proxy, its service address works only after Landbridge has started. With
-# `hostIP`, each apiserver of Landbridge runs on a node of the control plane, and uses the API server there. `auto` finds the
-# address of an API server, except with `helm template`.
+# IP address or host name of the Kubernetes API server. Without kube-proxy, its service IP only
+# works once Landbridge is running. With `hostIP`, each Landbridge apiserver runs on a control plane
+# node and uses the local API server. `auto` discovers an API server address, but does not work with
+# `helm template`.
 k8sServiceHost: ""
-# Its port
+# Port of the Kubernetes API server
 k8sServicePort: 6443
 
-# With false, kube-proxy may run, too. Landbridge still serves all services. `strict` and `probe` mean true
+# Set to false to run alongside kube-proxy. Landbridge still handles all services. `strict` and
+# `probe` are treated as true
 kubeProxyReplacement: true
 migration:
-  # Run beside the former CNI, and take over the nodes that `clusterctl migrate` moves: docs/migration.md
+  # Run alongside the previous CNI, and take over nodes as `clusterctl migrate` moves them; see
+  # docs/migration.md
   enabled: false
-# `tunnel` sends packets to other nodes through tunnels. `native` needs a network that routes pod addresses.
+# `tunnel` encapsulates traffic between nodes. `native` requires a network that routes pod IPs.
 routingMode: tunnel
-# `vxlan` or `geneve`, the same in all connected clusters. While it changes, old and new nodes do not reach each other
+# `vxlan` or `geneve`. Must match in all connected clusters. During a change, updated nodes and old
+# nodes cannot reach each other
 tunnelProtocol: vxlan
-# Likewise their UDP port. 0 means 8472, or 6081 for Geneve
+# UDP port for tunnels, with the same constraints as `tunnelProtocol`. 0 selects 8472, or 6081 for
+# Geneve
 tunnelPort: 0
-# Has to be false: Landbridge adds no routes for `native`
+# Must be false, because Landbridge does not install routes in `native` mode
 autoDirectNodeRoutes: false
-# Network interfaces to other nodes and to the outside, the same on all nodes, such as `eth0,eth1` or `eth+`. `!wg0` excludes one. Default: all that have a route
+# Interfaces that connect to other nodes and external networks, such as `eth0,eth1` or `eth+`.
+# Applies to all nodes. `!wg0` excludes an interface. Defaults to all interfaces with a route
 devices: ""
-# Largest packet that the network between all nodes forwards, in bytes. Default: the smallest MTU of `devices`
+# MTU of the network between nodes, in bytes. Defaults to the smallest MTU of `devices`
 MTU: 0
-# New connections avoid nodes with a longer round trip, while services have other backends
+# Round-trip time above which new connections avoid a node, as long as the service has other
+# backends
 maxRoundTrip: 400ms
 externalIPs:
-  # Whether services get the addresses in their `externalIPs`. Anyone who may create a service can then take the traffic to
-  # a host outside of the mesh
+  # Honour the `externalIPs` of services. Anyone who can create a service can then intercept traffic
+  # to hosts outside the mesh
   enabled: false
-  # Ranges that these addresses have to be in. Empty allows all
+  # CIDRs allowed for external IPs. An empty list allows all addresses
   cidrs: []
 loadBalancer:
-  # Addresses for services of type `LoadBalancer`, such as `192.0.2.10-192.0.2.20` and `192.0.2.0/28`, in a network of the
-  # nodes, which announce them by ARP and NDP. Without any, another load balancer assigns them, such as MetalLB.
+  # IP pool for `LoadBalancer` services, such as `192.0.2.10-192.0.2.20` or `192.0.2.0/28`. The
+  # addresses must be in a node subnet, where nodes announce them with ARP and NDP. Leave empty to
+  # use another implementation, such as MetalLB.
   pool: []
-  # Whether services without a `loadBalancerClass` get them. If not, only services with `landbridge.io/l2-announcer` do.
+  # Assign pool addresses to services without a `loadBalancerClass`. If false, only services of
+  # class `landbridge.io/l2-announcer` get an address.
   isDefault: true
-  # `native` forwards clients of node ports and load balancers in XDP, and reports uplinks without it. `best-effort` accepts those
+  # XDP acceleration for NodePort and LoadBalancer traffic. `native` reports uplinks without XDP
+  # support as a problem; `best-effort` tolerates them
   acceleration: disabled
-  # How such clients reach backends on other nodes: `snat`, `dsr` (direct server return), or `hybrid` (`dsr` for TCP only)
+  # How external traffic is forwarded to backends on other nodes: `snat`, `dsr` (direct server
+  # return), or `hybrid` (`dsr` for TCP only)
   mode: snat
-  # Connected clusters that take part in direct server return. They have to name this one, too
+  # Connected clusters that take part in direct server return. They must also list this cluster
   dsrClusters: []
 bandwidthManager:
-  # Pace new pods with `kubernetes.io/egress-bandwidth`. The uplinks get the queueing discipline fq
+  # Pace traffic from new pods annotated with `kubernetes.io/egress-bandwidth`. Installs the fq
+  # qdisc on the uplinks
   enabled: false
 socketLB:
-  # Select backends for pods in packets, and not when they connect. Service meshes with sidecars, such as Istio, need it
+  # Balance pod traffic at the packet level instead of the socket level. Required for sidecar
+  # service meshes such as Istio
   hostNamespaceOnly: false
 nodePort:
-  # Serve node ports at 127.0.0.1 and ::1, too, for programs on the node
+  # Also serve node ports on 127.0.0.1 and ::1, for processes on the node
   localhost: false
-  # The first and the last node port, as `--service-node-port-range` of kube-apiserver
+  # First and last node port. Must match `--service-node-port-range` of kube-apiserver
   range: 30000-32767
 # Masquerade pod traffic that leaves all connected clusters
 enableIPv4Masquerade: true
 # Report traffic that policies deny, but forward it
 policyAuditMode: false
 hostFirewall:
-  # The same only for the policies of nodes (`nodeSelector`)
+  # Like `policyAuditMode`, but only for the host firewall (policies with a `nodeSelector`)
   auditMode: false
 encryption:
-  # Encrypt the traffic of pods between the nodes of this cluster. Between clusters, `clusterctl connect` decides
+  # Encrypt pod traffic between the nodes of this cluster. Encryption between clusters is configured
+  # with `clusterctl connect`
   enabled: false
-  # Only wireguard
+  # Encryption type. Only `wireguard` is supported
   type: wireguard
-  # Each node replaces its key after this time; 0s for never
+  # Rotation interval for each node's key; 0s disables rotation
   keyLifetime: 30d
-  # Requests and limits of the container that runs WireGuard on nodes whose kernel has none
+  # Resource requests and limits for the user-space WireGuard container, used on nodes without
+  # kernel support
   userSpaceResources: {requests: {cpu: 10m, memory: 8Mi}}
 proxy:
-  # Run the proxy for DNS, HTTP, TLS and Kafka, and WireGuard in user space, in pods of its own. Otherwise each agent starts them when
-  # needed, and they end with the agent's pod
+  # Run the proxy (DNS, HTTP, TLS and Kafka) and user-space WireGuard in a separate DaemonSet. If
+  # false, each agent starts them on demand, and they stop with the agent pod
   enabled: true
-  # How long an old proxy keeps its open connections after an upgrade, up to 604800 (a week). `helm --wait` and `kubectl rollout status`
-  # wait for it, so raise their timeout with this value
+  # Time for an old proxy to drain its connections after an upgrade, up to 604800 (a week).
+  # `helm --wait` and `kubectl rollout status` wait for the drain, so increase their timeouts
+  # accordingly
   drainTimeoutSeconds: 180
-  # Requests and limits of each proxy
+  # Resource requests and limits for the proxy
   resources: {requests: {cpu: 10m, memory: 16Mi}}
 gatewayAPI:
-  # Serve Gateways and routes. Install the CRDs of Gateway API 1.6 first. The apiserver may then read the Secrets of all namespaces
+  # Serve Gateways and routes. Install the Gateway API 1.6 CRDs first. Grants the apiserver read
+  # access to Secrets in all namespaces
   enabled: false
 dnsProxy:
-  # The answer to a query that no policy allows: nameError (NXDOMAIN) or refused. With refused, musl and c-ares give up early
+  # Response code for DNS queries denied by policy: nameError (NXDOMAIN) or refused. With refused,
+  # musl and c-ares skip the remaining search domains
   dnsRejectResponseCode: nameError
-# Labels of pods that define their identity, as with `--identity-labels`
+# Identity-relevant pod labels; see `--identity-labels`
 labels: ""
 bpf:
-  # Largest sizes of maps by their names, such as `{policy: 524288}`. See `--map-size` of the agent
+  # Maximum BPF map sizes by map name, such as `{policy: 524288}`. See the agent's `--map-size`
   mapSizes: {}
-  # That of `services` and of `backends`; 0 for the default
+  # Maximum size of the `services` and `backends` maps; 0 uses the default
   lbMapMax: 0
-  # That of `connections`
+  # Maximum size of the `connections` map
   ctTcpMax: 0
-  # That of `masquerade`
+  # Maximum size of the `masquerade` map
   natMax: 0
 hubble:
-  # Keep recent flows on each node, for `clusterctl observe`, `top` and `ui`, and the metrics `hubble_*`. `why`, `bpf` and drills work
-  # without it. Cilium's own Hubble Relay works, too: it connects to the service `hubble-peer`.
+  # Record recent flows on each node, for `clusterctl observe`, `top`, `ui` and the `hubble_*`
+  # metrics. Not required for `why`, `bpf` or drills. Cilium's Hubble Relay is also supported,
+  # through the `hubble-peer` Service.
   enabled: true
   redact:
     http:
-      # Leave the queries of URLs out of flows
+      # Redact URL query strings in flows
       urlQuery: true
       headers:
         # Show the values of these headers in flows, such as `[User-Agent, traceparent]`
         allow: []
   relay:
-    # Serve the flows of all nodes to `hubble` and other clients: TCP port 4245 of the apiservers, and the service `hubble-relay`.
-    # Clients need certificates. Connected clusters use the port as well, if they may read flows.
+    # Serve flows from all nodes to `hubble` and other clients, on apiserver TCP port 4245 and
+    # through the `hubble-relay` Service. Client certificates are required. Connected clusters that
+    # are allowed to read flows also use this port.
     enabled: false
   ui:
-    # Run the map beside each apiserver, with the role that only reads. Open it with `kubectl port-forward`: see docs/map.md
+    # Run the map UI as a read-only sidecar of each apiserver. Access it with
+    # `kubectl port-forward`; see docs/map.md
     enabled: false
 
-# How to use the metrics: docs/monitoring.md
+# Prometheus integration; see docs/monitoring.md
 prometheus:
   serviceMonitor:
-    # Let the Prometheus Operator collect the metrics of agents and apiservers
+    # Configure the Prometheus Operator to scrape agents and apiservers
     enabled: false
-    # Time between two scrapes
+    # Scrape interval
     interval: 30s
-    # Labels by which your Prometheus selects it, such as `release: kube-prometheus-stack`
+    # Labels that match your Prometheus's monitor selector, such as `release: kube-prometheus-stack`
     labels: {}
   prometheusRule:
     # Create alerts for the Prometheus Operator
     enabled: false
-    # Labels by which your Prometheus selects them
+    # Labels that match your Prometheus's rule selector
     labels: {}
 dashboards:
-  # Create a ConfigMap with dashboards, for the sidecar of Grafana
+  # Create a ConfigMap with dashboards for the Grafana sidecar
   enabled: false
-  # Label by which the sidecar selects it
+  # Label that the sidecar uses to discover the ConfigMap
   label: grafana_dashboard
-  # Its value
+  # Value of the discovery label
   labelValue: "1"
-  # Of the ConfigMap, for example to select a folder in Grafana
+  # ConfigMap annotations, for example to select a Grafana folder
   annotations: {}
 
 cni:
-  # `generic-veth` or `aws-cni`: run behind a CNI that keeps the addresses and routes of pods, and beside kube-proxy
+  # CNI chaining mode: `generic-veth` or `aws-cni`. The primary CNI manages pod IPs and routes, and
+  # kube-proxy keeps running
   chainingMode: none
-  # Where the container runtime of the nodes looks for CNI plugins
+  # Host directory for CNI plugin binaries
   binPath: /opt/cni/bin
-  # Where it looks for their configuration
+  # Host directory for CNI configuration files
   confPath: /etc/cni/net.d
 cgroup:
   # Where cgroup v2 is mounted on the nodes
   hostRoot: /sys/fs/cgroup
 
-# Of the agent, which runs on every node
+# Resource requests and limits for the agent, which runs on every node
 resources: {requests: {cpu: 50m, memory: 150Mi}}
 agent:
-  # Replaces `resources` if it is set
+  # Overrides the top-level `resources` if set
   resources: {}
-# Further variables of the agent, such as `[{name: LANDBRIDGE_AGENT_MASQUERADE_PORTS, value: 20000-29999}]`
+# Additional environment variables for the agent, such as
+# `[{name: LANDBRIDGE_AGENT_MASQUERADE_PORTS, value: 20000-29999}]`
 extraEnv: []
-# Of the pods of the agent
+# Annotations for agent pods
 podAnnotations: {}
-# The same
+# Labels for agent pods
 podLabels: {}
-# Labels of the nodes that get an agent
+# Node selector for agent pods
 nodeSelector: {}
-# A further condition for these nodes, as in a pod
+# Affinity for agent pods
 affinity: {}
-# Nodes with other taints get no agent, and their pods no network. `clusterctl status` reports them as problems
+# Tolerations for agent pods. Nodes with other taints run no agent, so their pods have no network.
+# `clusterctl status` reports such nodes as problems
 tolerations: [{operator: Exists}]
-# Of the agent
+# Priority class for agent pods
 priorityClassName: system-node-critical
-# How many agents an upgrade replaces at the same time, at least one
+# Number of agents replaced at a time during a rolling update; at least 1
 maxUnavailable: 10%
 
 # The apiserver, which runs the store of this cluster
 apiserver:
-  # 1, 3 or 5, each on another node, and in different zones if possible. With 0, there are three if the cluster has as many nodes
+  # Number of replicas: 1, 3 or 5. They run on separate nodes, in different zones if possible. 0
+  # selects three replicas if the cluster has at least three nodes
   replicas: 0
-  # Labels of the nodes that may run it
+  # Node selector for apiserver pods
   nodeSelector: {}
-  # Besides those for control planes, and for nodes without a network
+  # Additional tolerations. Control plane nodes and nodes without a network are always tolerated
   tolerations: []
-  # Further variables
+  # Additional environment variables for the apiserver
   extraEnv: []
-  # Of each replica
+  # Resource requests and limits for each replica
   resources: {requests: {cpu: 100m, memory: 200Mi}}
 
 sharedCRDs:
-  # Add the CRDs of Cilium's policies and of the MCS API, unless the cluster has them. `helm template` cannot see whether it has
+  # Install the Cilium policy and MCS API CRDs unless they already exist. `helm template` cannot
+  # detect existing CRDs
   enabled: true
 
-# Removes everything from the nodes, before the chart is uninstalled
+# Remove all Landbridge state from the nodes. Enable this before uninstalling the chart
 cleanup: false

@@ -16,7 +16,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Changes of cluster {{ $labels.peer }} do not arrive in cluster {{ $labels.cluster }}
+          summary: Updates from cluster {{ $labels.peer }} are not reaching cluster {{ $labels.cluster }}
           command: clusterctl peers
           runbook: docs/alerts.md#landbridgepeernotsynced
       - alert: LandbridgeNodeUnreachable
@@ -56,7 +56,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Clients in cluster {{ $labels.cluster }} avoid {{ $value }} ready backends of {{ $labels.called_service }}
+          summary: Clients in cluster {{ $labels.cluster }} have ejected {{ $value }} ready backends of {{ $labels.called_service }}
           command: clusterctl status
           runbook: docs/alerts.md#landbridgebackendejected
       - alert: LandbridgeDrainForgotten
@@ -101,7 +101,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The store of cluster {{ $labels.cluster }} accepts no changes, because most of its replicas are missing
+          summary: The store of cluster {{ $labels.cluster }} has lost quorum and cannot accept writes
           command: clusterctl explain M0103
           runbook: docs/alerts.md#landbridgestorewithoutleader
       - alert: LandbridgeNoPublisher
@@ -112,7 +112,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No apiserver publishes the changes of cluster {{ $labels.cluster }}
+          summary: No apiserver is publishing updates for cluster {{ $labels.cluster }}
           command: clusterctl explain M0102
           runbook: docs/alerts.md#landbridgenopublisher
       - alert: LandbridgeStoreNearlyFull
@@ -162,12 +162,12 @@ groups:
           command: clusterctl nodes
           runbook: docs/alerts.md#landbridgeagentdown
       - alert: LandbridgeNodeOutdated
-        # An agent that has not read the store since its start has no age.
+        # The age metric is absent until the agent has read the store for the first time.
         expr: landbridge_agent_store_age_seconds > 60 or landbridge_agent_store_synced == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The node {{ $labels.instance }} gets no changes from the store
+          summary: The node {{ $labels.instance }} is not receiving updates from the store
           command: clusterctl explain M0302
           runbook: docs/alerts.md#landbridgenodeoutdated
       - alert: LandbridgeCrashLoop
@@ -194,14 +194,14 @@ groups:
           command: clusterctl explain M0305
           runbook: docs/alerts.md#landbridgemapfull
       - alert: LandbridgeDrops
-        # Policies drop on purpose, and scans of closed ports are not a fault.
+        # Policy drops are intentional, and scans of closed ports are not a fault.
         expr: >-
           sum by (cluster, instance, reason)
           (rate(cilium_drop_count_total{job="landbridge-agent", reason!~"Policy denied.*|Connection goes to.*"}[5m])) > 10
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops {{ $value | humanize }} packets a second: {{ $labels.reason }}"
+          summary: "{{ $labels.instance }} is dropping {{ $value | humanize }} packets per second: {{ $labels.reason }}"
           command: clusterctl observe --verdict DROPPED
           runbook: docs/alerts.md#landbridgedrops
       - alert: LandbridgeFlowsLost
@@ -209,6 +209,6 @@ groups:
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} reports {{ $value | humanize }} flows a second less than there are"
+          summary: "{{ $labels.instance }} is losing {{ $value | humanize }} flow events per second"
           command: clusterctl observe
           runbook: docs/alerts.md#landbridgeflowslost

@@ -54,10 +54,10 @@ spec:
       {{- end }}
       tolerations:
         {{- if .Values.cleanup }}
-        # A node may have got a taint after its agent started.
+        # A node may have been tainted after its agent started.
         - {operator: Exists}
         {{- else }}
-        # A node is not Ready until its agent runs. One that does not respond keeps its agent.
+        # A node is not Ready until its agent runs, and an unreachable node must keep its agent.
         - {key: node.kubernetes.io/not-ready, operator: Exists}
         - {key: node.kubernetes.io/unreachable, operator: Exists}
         {{- range .Values.tolerations }}
@@ -67,7 +67,7 @@ spec:
       terminationGracePeriodSeconds: 10
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-        # The profiles of container runtimes forbid to change kernel parameters and to enter network namespaces.
+        # The default runtime profiles forbid changing sysctls and entering network namespaces.
         appArmorProfile: {type: Unconfined}
         # With SELinux, only this type may write to host paths.
         seLinuxOptions: {type: spc_t}
@@ -152,7 +152,7 @@ spec:
             {{- end }}
             {{- end }}
           resources: {{ .Values.agent.resources | default .Values.resources | default (dict) | toJson }}
-          # A new node waits for its range of pod addresses before the port is open.
+          # On a new node, the port only opens once a pod CIDR has been allocated.
           startupProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /healthz}, periodSeconds: 1, failureThreshold: 300}
           readinessProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /readyz}, periodSeconds: 2}
           livenessProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /healthz}, periodSeconds: 10, timeoutSeconds: 5}
@@ -160,8 +160,8 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              # DAC_OVERRIDE: the folder of CNI plugins may belong to another user, as with Kubespray
-              # SYS_ADMIN: to enter the network namespaces of pods
+              # DAC_OVERRIDE is needed because the CNI plugin directory may belong to another user,
+              # as with Kubespray. SYS_ADMIN is needed to enter pod network namespaces.
               add: [BPF, DAC_OVERRIDE, NET_ADMIN, NET_RAW, PERFMON, SYS_ADMIN]
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}
@@ -191,7 +191,8 @@ spec:
         - {name: run, hostPath: {path: /run/landbridge, type: DirectoryOrCreate}}
         - {name: lib, hostPath: {path: /var/lib/landbridge/agent, type: DirectoryOrCreate}}
         - {name: network-namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
-        # For drills that delay packets, and WireGuard in user space. With the folder, the agent also starts on a node without /dev/net/tun.
+        # Used by delay drills and user-space WireGuard. Mounting the directory lets the agent start
+        # on nodes without /dev/net/tun.
         - {name: tun, hostPath: {path: /dev/net, type: DirectoryOrCreate}}
         # The apiserver creates both when it has started. Until then, this pod waits.
         - name: ca

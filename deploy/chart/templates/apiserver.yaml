@@ -14,7 +14,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: landbridge}
 automountServiceAccountToken: false
 ---
-# Likewise, for users who may only read.
+# The admin API account for read-only users.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -29,12 +29,12 @@ metadata:
   name: landbridge-apiserver
   labels: {app.kubernetes.io/part-of: landbridge}
 rules:
-  # What it publishes for agents and other clusters
+  # Objects that the apiserver publishes to agents and other clusters
   - {apiGroups: [""], resources: [namespaces, nodes, pods, services], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies, servicecidrs], verbs: [list, watch]}
   - {apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumcidrgroups], verbs: [list, watch]}
-  # Whether their definitions have all supported fields
+  # To check that the installed CRDs include all supported fields
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
     resourceNames: [ciliumnetworkpolicies.cilium.io, ciliumclusterwidenetworkpolicies.cilium.io, ciliumcidrgroups.cilium.io]
@@ -44,7 +44,7 @@ rules:
   - {apiGroups: [landbridge.io], resources: [globalservicepolicies/status], verbs: [patch]}
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch]}
   {{- if .Values.clustermesh.mcsapi.enabled }}
-  # Imports, and the Services that hold their addresses
+  # ServiceImports, and the Services that hold their IPs
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [get]}
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, create, patch, delete]}
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports/status, serviceimports/status], verbs: [patch]}
@@ -63,20 +63,20 @@ rules:
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [list, watch]}
   - {apiGroups: [""], resources: [services], verbs: [create, patch, delete]}
   {{- end }}
-  # The nodes of other replicas; ranges of nodes that have none, in an annotation
+  # To look up the nodes of other replicas, and to annotate nodes with allocated pod CIDRs
   - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
-  # Their condition NetworkUnavailable
+  # To update the NetworkUnavailable condition of nodes
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
   {{- if .Values.loadBalancer.pool }}
-  # Addresses of load balancers
+  # To assign load balancer IPs
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   {{- end }}
-  # Certificates of agents, and logins of clusterctl
+  # To authenticate certificate requests from agents and logins from clusterctl
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   # Connected clusters
   - {apiGroups: [landbridge.io], resources: [meshpeers], verbs: [get, list, create, patch, delete]}
   - {apiGroups: [landbridge.io], resources: [meshpeers/status], verbs: [patch]}
-  # Problems of objects
+  # To report problems with objects
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -112,7 +112,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {app.kubernetes.io/part-of: landbridge}
 rules:
-  # The members of the store; copies of identities, CA and keys, which outlive its data
+  # Store membership, and backups of identities, CA and keys that survive a loss of store data
   - {apiGroups: [""], resources: [configmaps], verbs: [get, list, create, patch, delete]}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], resourceNames: [landbridge-ca, landbridge-peer-keys], verbs: [get, patch]}
@@ -134,7 +134,7 @@ metadata:
   labels: {app.kubernetes.io/name: landbridge-apiserver, app.kubernetes.io/part-of: landbridge}
 spec:
   replicas: {{ if .Values.cleanup }}0{{ else }}{{ include "landbridge.replicas" . }}{{ end }}
-  # Each replica keeps its data on its node, and a majority has to run.
+  # Each replica keeps its data on its node, and a quorum must stay available.
   strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
   selector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
   template:
@@ -142,16 +142,17 @@ spec:
       labels:
         app.kubernetes.io/name: landbridge-apiserver
         app.kubernetes.io/part-of: landbridge
-      # On another node, it gets its data from the others.
+      # A replica that moves to another node recovers its data from the other replicas.
       annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "true", kubectl.kubernetes.io/default-container: apiserver}
     spec:
       serviceAccountName: landbridge-apiserver
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       priorityClassName: system-cluster-critical
-      # It starts before pods have a network.
+      # The apiserver starts before the pod network is available.
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.apiserver.nodeSelector | toJson }}
-      # Not that of a cordoned node. Kubernetes moves it away from a node that does not respond for five minutes.
+      # Cordoned nodes are not tolerated. Kubernetes evicts the pod from a node that is unreachable
+      # for five minutes.
       tolerations:
         - {key: node.kubernetes.io/not-ready, operator: Exists}
         - {key: node.kubernetes.io/network-unavailable, operator: Exists}
@@ -224,12 +225,13 @@ spec:
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ join "," .Values.loadBalancer.pool | quote }}}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}
             {{- end }}
-            # etcd of the control plane uses 2379 and 2380.
+            # The Kubernetes control plane's etcd uses ports 2379 and 2380.
             - {name: LANDBRIDGE_APISERVER_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2479"}
             - {name: LANDBRIDGE_APISERVER_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: LANDBRIDGE_APISERVER_NODE_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             - {name: LANDBRIDGE_APISERVER_CERTIFICATE_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2390"}
-            # A drain evicts it together with backends of services. It publishes their end before another replica takes over.
+            # A node drain evicts the apiserver together with service backends. The apiserver
+            # publishes their termination before another replica takes over.
             - {name: LANDBRIDGE_APISERVER_SHUTDOWN_DELAY, value: 3s}
             - {name: LANDBRIDGE_APISERVER_ADMIN_PORT, value: "2392"}
             - {name: LANDBRIDGE_APISERVER_STATUS_ADDRESS, value: "{{ include "landbridge.anyAddress" . }}:9880"}
@@ -269,7 +271,7 @@ spec:
             {{- end }}
         {{- if .Values.hubble.ui.enabled }}
             - {name: reader, mountPath: /run/reader}
-        # It can only read, and listens at 127.0.0.1. Its log has the link.
+        # The map UI is read-only and listens on 127.0.0.1. It logs its URL.
         - name: map
           image: {{ include "landbridge.image" . | quote }}
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
@@ -282,7 +284,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: reader, mountPath: /run/reader}
-            # It gets no token of the apiserver.
+            # Keep the apiserver's token out of this container.
             - {name: reader, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, subPath: empty, readOnly: true}
         {{- end }}
       volumes:
@@ -296,7 +298,7 @@ spec:
         # The admin API, for clusterctl on this node
         - {name: run, hostPath: {path: /run/landbridge, type: DirectoryOrCreate}}
 ---
-# A drain of nodes leaves a majority of the replicas.
+# Preserves a quorum of replicas during node drains.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -307,7 +309,7 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
 ---
-# Where other clusters reach the store
+# Exposes the store to other clusters
 apiVersion: v1
 kind: Service
 metadata:
@@ -332,7 +334,7 @@ spec:
     {{- end }}
 {{- if .Values.hubble.relay.enabled }}
 ---
-# Where Hubble's clients in this cluster read flows
+# Serves flows to Hubble clients in this cluster
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,6 @@
 {{- if .Values.proxy.enabled }}
-# Enforces rules for DNS, HTTP, TLS and Kafka. It gets its rules and its network namespace from the agent, and works on while that restarts.
+# The proxy enforces DNS, HTTP, TLS and Kafka policies. It receives its rules and network namespace
+# from the agent, and keeps working while the agent restarts.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -21,7 +22,7 @@ spec:
       automountServiceAccountToken: false
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       priorityClassName: {{ toJson .Values.priorityClassName }}
-      # It needs no address, and leaves this network at its start.
+      # The proxy needs no pod IP, and leaves the host network namespace at startup.
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
       {{- with .Values.affinity }}
@@ -35,7 +36,8 @@ spec:
         {{- range .Values.tolerations }}
         - {{ toJson . }}
         {{- end }}
-      # The old proxy exits when its last connection closes, or resets the others at the drain timeout. Kubernetes must not kill it before.
+      # The old proxy exits when its last connection closes, or resets the remaining connections at
+      # the drain timeout. Kubernetes must not kill it earlier.
       terminationGracePeriodSeconds: {{ add (int .Values.proxy.drainTimeoutSeconds) 10 }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
@@ -59,7 +61,7 @@ spec:
           livenessProbe:
             exec: {command: [/usr/bin/landbridge-proxy, --liveness-probe]}
             periodSeconds: 5
-            # A hang fails the probe at once. A probe that is slow on a busy node must not.
+            # A hung process fails the probe immediately. A slow probe on a busy node must not fail.
             timeoutSeconds: 60
             failureThreshold: 2
             terminationGracePeriodSeconds: 1
@@ -68,11 +70,12 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              # It drops SYS_ADMIN after it has entered its network namespace.
+              # The proxy drops SYS_ADMIN after entering its network namespace.
               add: [NET_RAW, SYS_ADMIN]
           volumeMounts:
             - {name: run, mountPath: /run/landbridge/proxy}
-        # Encrypts on nodes whose kernel has no WireGuard, and is idle on others. The agent gives it an interface and a socket.
+        # Encrypts traffic on nodes without kernel WireGuard, and is idle elsewhere. It receives its
+        # interface and socket from the agent.
         - name: wireguard
           image: {{ include "landbridge.image" . | quote }}
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
@@ -81,7 +84,7 @@ spec:
           livenessProbe:
             exec: {command: [/usr/bin/landbridge-wireguard, --liveness-probe]}
             periodSeconds: 5
-            # A hang fails the probe at once. A probe that is slow on a busy node must not.
+            # A hung process fails the probe immediately. A slow probe on a busy node must not fail.
             timeoutSeconds: 60
             failureThreshold: 2
             terminationGracePeriodSeconds: 1
