@@ -117,7 +117,7 @@ impl MetricSources {
         }
 
         encode_certificates(encoder, &self.certificates())?;
-        let help = "Duration of the passes that publish the cluster's objects";
+        let help = "Duration of reconciling the cluster's objects into the store";
         let duration = [([], self.publisher_pass_seconds.clone())];
         encode_samples(
             encoder,
@@ -166,7 +166,7 @@ impl MetricSources {
                 ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)),
             )
         });
-        let help = "Problems by the code that clusterctl explains";
+        let help = "Problems by check code (see clusterctl explain)";
         encode_samples(
             encoder,
             "landbridge_apiserver_problems",
@@ -203,7 +203,7 @@ impl MetricSources {
                 .parts()
                 .map(|(part, ramp)| (labels(peer, &part), share(ramp)))
         });
-        let help = "Share of its usual new connections that a drained part gets. The peer is empty for parts of this cluster";
+        let help = "Fraction of its normal new connections that a drain target receives. The peer label is empty for local targets";
         encode_samples(encoder, "landbridge_drain_share_ratio", help, None, shares)?;
 
         let age = |since: i64| ConstGauge::new(now.saturating_sub(since) as f64 / 1e3);
@@ -235,7 +235,8 @@ impl MetricSources {
                         )
                     })
                 });
-        let help = "Share of a cluster in a service that an operator has set for the clients of this cluster";
+        let help =
+            "Operator-configured share of a service's traffic that local clients send to a cluster";
         encode_samples(
             encoder,
             "landbridge_service_weight_ratio",
@@ -264,7 +265,7 @@ impl MetricSources {
         encode_samples(
             encoder,
             "landbridge_apiserver_peer_state",
-            "State of a peer, 1 for the current one",
+            "1 for the current state of a peer",
             None,
             states,
         )?;
@@ -282,7 +283,7 @@ impl MetricSources {
         let mirrored = peers
             .iter()
             .map(|(name, peer)| ([label(name)], ConstGauge::new(peer.mirrored_revision)));
-        let help = "Revision of a peer's store up to which its records are in the local store";
+        let help = "Latest revision of a peer's store that is synced to the local store";
         encode_samples(
             encoder,
             "landbridge_apiserver_peer_mirrored_revision",
@@ -313,7 +314,7 @@ impl MetricSources {
                 )
             })
         });
-        let help = "Records that a peer publishes, but this cluster refuses";
+        let help = "Records from a peer that this cluster rejects";
         encode_samples(
             encoder,
             "landbridge_apiserver_peer_refused_records",

@@ -238,7 +238,7 @@ pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
     let duration = Histogram::new(exponential_buckets(0.001, 4.0, 8));
     registry.register_with_unit(
         "landbridge_agent_reconciler_pass_duration",
-        "Duration of the passes that bring maps and routes up to date",
+        "Duration of BPF map and route reconciliation",
         Unit::Seconds,
         duration.clone(),
     );

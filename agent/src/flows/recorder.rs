@@ -277,7 +277,7 @@ impl Counters {
         );
         registry.register(
             "hubble_dns_response_types",
-            "Number of DNS responses by type of their records",
+            "Number of DNS responses by record type",
             self.dns_types.clone(),
         );
         registry.register(

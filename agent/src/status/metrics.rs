@@ -48,7 +48,7 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
     for (name, help, value) in [
         (
             "landbridge_agent_store_synced",
-            "Whether the store was read completely",
+            "Whether the initial sync with the store is complete",
             is_synced,
         ),
         (
@@ -85,7 +85,7 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
     let age = status
         .current_at
         .map(|time| ([], ConstGauge::new(time.elapsed().as_secs_f64())));
-    let help = "Time since the agent last had all changes of the store, normally below 15 s";
+    let help = "Time since the agent was last in sync with the store, normally below 15 s";
     encode_samples(
         encoder,
         "landbridge_agent_store_age",
@@ -121,7 +121,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
             )
         })
     });
-    let help = "Results of TCP connections to a service, of its requests with lb-l7, and of sampled UDP datagrams. Refused and unanswered count tries; failed, connections without a try left";
+    let help = "Outcomes of a service's TCP connections, lb-l7 requests and sampled UDP datagrams. Refused and unanswered count attempts; failed counts connections that exhausted their retries";
     encode_samples(
         encoder,
         "landbridge_agent_service_connects",
@@ -297,8 +297,7 @@ fn encode_peers(
         let is_up = nodes.values().any(|path| path.reachable);
         (label("peer", cluster), ConstGauge::new(i64::from(is_up)))
     });
-    let help =
-        "Whether a node of a connected cluster responds to this one, on the path of pod traffic";
+    let help = "Whether any node in a connected cluster responds to health probes from this node";
     encode_samples(encoder, "landbridge_peer_up", help, None, up)?;
 
     let round_trips = peers().filter_map(|(cluster, nodes)| {
@@ -311,7 +310,7 @@ fn encode_peers(
             ConstGauge::new(f64::from(longest) / 1e6),
         ))
     });
-    let help = "Longest round trip to the reachable nodes of a connected cluster";
+    let help = "Highest round-trip time to the reachable nodes of a connected cluster";
     encode_samples(
         encoder,
         "landbridge_peer_rtt",
@@ -331,7 +330,7 @@ fn encode_peers(
             ConstGauge::new(f64::from(highest) / 100.0),
         )
     });
-    let help = "Highest share of lost probes on the paths to a cluster, there and back";
+    let help = "Highest round-trip loss ratio of the health probes to a cluster";
     encode_samples(
         encoder,
         "landbridge_agent_path_loss_ratio",
@@ -350,7 +349,7 @@ fn encode_peers(
             ),
         )
     });
-    let help = "Nodes that this one avoids because their path is lossy or slow, by cluster";
+    let help = "Nodes that are avoided because their path is lossy or slow, by cluster";
     encode_samples(
         encoder,
         "landbridge_agent_degraded_nodes",
@@ -366,7 +365,7 @@ fn encode_peers(
             ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)),
         )
     });
-    let help = "Nodes that do not respond to this one, by cluster";
+    let help = "Nodes that are unreachable from this node, by cluster";
     encode_samples(
         encoder,
         "landbridge_agent_unreachable_nodes",
@@ -397,7 +396,7 @@ fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) ->
             (labels, ConstGauge::new(f64::from(*thousandths) / 1e3))
         })
     });
-    let help = "Share of a cluster in the new connections of such a service";
+    let help = "Fraction of a failed-over service's new connections sent to a cluster";
     encode_samples(
         encoder,
         "landbridge_agent_failover_share_ratio",
@@ -420,7 +419,7 @@ fn encode_encryption(
     encode_samples(
         encoder,
         "landbridge_agent_wireguard_device",
-        "1 for what runs WireGuard, while it is used",
+        "1 for the WireGuard implementation in use",
         None,
         device,
     )?;
@@ -447,7 +446,7 @@ fn encode_encryption(
             ConstGauge::new(i64::from(paths.oldest_handshake_seconds)),
         )
     });
-    let help = "Longest time without a handshake with a node of a cluster, normally below 150 s";
+    let help = "Highest WireGuard handshake age among a cluster's nodes, normally below 150 s";
     encode_samples(
         encoder,
         "landbridge_agent_wireguard_handshake_age",
@@ -466,7 +465,7 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
                 Some((labels, ConstGauge::new(i64::from(state.as_ref()?.is_ok()))))
             })
     });
-    let help = "Whether an uplink has XDP or pacing, if it should";
+    let help = "Whether XDP or pacing is active on an uplink, if enabled";
     encode_samples(
         encoder,
         "landbridge_agent_uplink_feature",
@@ -485,7 +484,7 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
         [([], packets)],
     )?;
 
-    let help = "CIDRs that the node drops";
+    let help = "CIDRs blocked by the node's prefilters";
     let cidrs = ConstGauge::new(i64::from(report.prefilter_cidrs));
     encode_samples(
         encoder,
@@ -495,8 +494,7 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
         [([], cidrs)],
     )?;
 
-    let help =
-        "Whether the network forwards the replies of direct server return, if that is tested";
+    let help = "Whether the network forwards direct server return replies, if tested";
     let is_open = report
         .has_return_path
         .map(|is_open| ([], ConstGauge::new(i64::from(is_open))));

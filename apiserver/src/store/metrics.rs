@@ -46,7 +46,7 @@ impl StoreMembers {
         for (name, help, counter) in [
             (
                 "etcd_server_leader_changes_seen",
-                "Changes of the leader",
+                "Number of leader changes",
                 &counters.leader_changes,
             ),
             (
