@@ -22,7 +22,8 @@ use crate::services::address_announcer;
 
 /// Remove the datapath, pod interfaces and agent files from this node
 ///
-/// Pods lose their network, unless it is that of another CNI. Stop the agent first. For the CNI plugin, set both --cni flags.
+/// Pods lose connectivity unless another CNI provides their network. Stop the agent first. To
+/// remove the CNI plugin, set both --cni flags.
 #[derive(Debug, Parser)]
 #[command(
     name = "landbridge-agent cleanup",
@@ -33,7 +34,7 @@ use crate::services::address_announcer;
 pub struct CleanupArgs {
     #[command(flatten)]
     places: Places,
-    /// Another directory to delete (repeatable)
+    /// Additional directory to delete (repeatable)
     #[arg(long, value_name = "DIR")]
     delete: Vec<PathBuf>,
     /// Keep running afterwards and serve /readyz at this address, for a `DaemonSet`

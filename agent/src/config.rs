@@ -23,11 +23,11 @@ use crate::status::StatusArgs;
 use crate::store::apiservers::{CERTIFICATE_PORT, STORE_PORT};
 use crate::store::{StoreArgs, StoreSettings};
 
-/// Run the agent of a node: it reads the cluster's store and programs the node's datapath
+/// Run the node agent, which watches the cluster's store and programs the node's datapath
 #[derive(Debug, Parser)]
 #[command(name = "landbridge-agent", version, after_help = EXAMPLES, mut_args = with_environment_variable)]
 pub struct Args {
-    /// Check that this machine meets the requirements of the agent, and change nothing
+    /// Check that this machine meets the agent's requirements, without making changes
     #[arg(long)]
     pub check: bool,
     #[command(flatten)]
@@ -102,7 +102,7 @@ pub(crate) struct Places {
         help_heading = "Files and ports"
     )]
     cni_bin_dir: Option<PathBuf>,
-    /// Write the configuration of the CNI plugin to this directory [default: write none]
+    /// Directory to write the CNI configuration to [default: do not write it]
     #[arg(
         long,
         env = "LANDBRIDGE_AGENT_CNI_CONF_DIR",

@@ -17,32 +17,37 @@ use crate::node::NodeContext;
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "External traffic")]
 pub(crate) struct EdgeArgs {
-    /// Forward clients of node ports and load balancers to other nodes in XDP, and apply prefilters there
+    /// Use XDP to forward NodePort and LoadBalancer traffic to other nodes, and to apply prefilters
     #[arg(long, value_name = "MODE", default_value = "disabled")]
     pub(crate) acceleration: Acceleration,
 
-    /// How clients outside reach backends on other nodes: snat, dsr (direct server return), or hybrid (dsr for TCP)
+    /// How external traffic is forwarded to backends on other nodes: snat, dsr (direct server
+    /// return), or hybrid (dsr for TCP)
     #[arg(long, value_name = "MODE", default_value = "snat")]
     forwarding_mode: ForwardingMode,
 
-    /// Connected clusters that take part in direct server return, separated by commas. They have to name this one, too
+    /// Connected clusters that take part in direct server return, separated by commas. They must
+    /// also list this cluster
     ///
-    /// Their nodes can make pods of this cluster send replies with any source address to the outside.
+    /// Nodes in those clusters can make local pods send replies with any source address to external
+    /// hosts.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     dsr_clusters: Vec<ClusterName>,
 
-    /// Pace new pods with kubernetes.io/egress-bandwidth, with the queueing discipline fq on the uplinks
+    /// Pace traffic from new pods annotated with kubernetes.io/egress-bandwidth, using the fq qdisc
+    /// on the uplinks
     #[arg(long)]
     pub(crate) bandwidth_manager: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Acceleration {
-    /// Only tc
+    /// Use tc only
     Disabled,
-    /// XDP in the drivers. An uplink without it uses tc, and is a problem in `clusterctl status`
+    /// Use native XDP. An uplink without driver support falls back to tc, and `clusterctl status`
+    /// reports a problem
     Native,
-    /// XDP where the driver has it
+    /// Use XDP where the driver supports it
     BestEffort,
 }
 

@@ -62,11 +62,11 @@ const MAX_REPORTED_NODES: usize = 5;
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Encryption")]
 pub(crate) struct EncryptionArgs {
-    /// What runs WireGuard, if traffic is encrypted
+    /// WireGuard implementation to use for encrypted traffic
     #[arg(long, value_name = "MODE", default_value = "auto")]
     wireguard: WireGuardMode,
 
-    /// Replace the WireGuard key of the node after this time; 0s for never
+    /// Rotation interval for the node's WireGuard key; 0s disables rotation
     #[arg(long, value_name = "DURATION", default_value = "30d")]
     key_lifetime: humantime::Duration,
 }

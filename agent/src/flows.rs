@@ -40,7 +40,7 @@ use crate::node::NodeContext;
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Hubble")]
 pub(crate) struct HubbleArgs {
-    /// Keep recent flows for Hubble's command line, Hubble Relay and the metrics `hubble_*`
+    /// Record recent flows for the Hubble CLI, Hubble Relay and the `hubble_*` metrics
     #[arg(
         long = "hubble",
         action = clap::ArgAction::Set,
@@ -49,18 +49,19 @@ pub(crate) struct HubbleArgs {
     )]
     pub(crate) is_enabled: bool,
 
-    /// Unix socket for Hubble's clients on this node. The default is that of Cilium
+    /// Unix socket for local Hubble clients. The default matches Cilium's
     #[arg(long, value_name = "PATH", default_value = "/run/cilium/hubble.sock")]
     pub(crate) hubble_socket: PathBuf,
 
-    /// Address for the apiserver and Hubble Relay, with the same port on all nodes. It is open with --hubble false, too
+    /// Listen address for the apiserver and Hubble Relay, even with --hubble false. The port must
+    /// be the same on all nodes
     ///
-    /// It needs TLS: without --tls-ca, the agent does not listen there. Clients need a certificate for the user
-    /// `hubble-<cluster>`, which `landbridge-apiserver certificate` issues.
+    /// The listener requires TLS and is disabled without --tls-ca. Clients need a certificate for
+    /// the user `hubble-<cluster>`, issued by `landbridge-apiserver certificate`.
     #[arg(long, value_name = "IP:PORT", default_value = "[::]:4244")]
     pub(crate) hubble_listen: SocketAddr,
 
-    /// Memory for recent flows, in MiB. Each MiB has room for about 5,000
+    /// Size of the flow buffer, in MiB. One MiB holds about 5,000 flows
     #[arg(
         long,
         value_name = "MIB",
@@ -69,7 +70,7 @@ pub(crate) struct HubbleArgs {
     )]
     hubble_buffer: u16,
 
-    /// Leave the queries of URLs out of flows
+    /// Redact URL query strings in flows
     #[arg(
         long = "hubble-redact-http-urlquery",
         value_name = "BOOL",
@@ -86,7 +87,8 @@ pub(crate) struct HubbleArgs {
     )]
     pub(crate) shown_headers: Vec<String>,
 
-    /// Largest number of flows per second and CPU. Further ones are missing in Hubble, its metrics and `monitor`
+    /// Maximum number of flows per second per CPU. Excess flows do not appear in Hubble, its
+    /// metrics or `monitor`
     #[arg(long, value_name = "N", default_value = "10000")]
     events_per_second: NonZeroU32,
 }

@@ -39,7 +39,8 @@ use crate::node::plan::{TargetAddresses, Targets};
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Health probes")]
 pub(crate) struct HealthArgs {
-    /// New connections avoid nodes with a longer round trip, while services have other backends
+    /// Round-trip time above which new connections avoid a node, as long as the service has other
+    /// backends
     #[arg(long, value_name = "DURATION", default_value = "400ms")]
     max_round_trip: humantime::Duration,
 }

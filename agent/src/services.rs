@@ -25,14 +25,15 @@ use crate::node::NodeContext;
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Services")]
 pub(crate) struct ServiceArgs {
-    /// Choose backends at `connect()` only for programs of the node; for pods, do it in their packets
+    /// Limit socket-level load balancing to the host namespace, and balance pod traffic at the
+    /// packet level
     ///
-    /// As `socketLB.hostNamespaceOnly` in Cilium. Service meshes with sidecars, such as Istio, need it: their proxies have
-    /// to see the address of the service.
+    /// Equivalent to `socketLB.hostNamespaceOnly` in Cilium. Sidecar service meshes such as Istio
+    /// require this, because their proxies must see the service IP.
     #[arg(long)]
     pub(crate) host_sockets_only: bool,
 
-    /// Serve node ports at the loopback addresses, too, for programs on the node
+    /// Also serve node ports on loopback addresses, for processes on the node
     #[arg(long)]
     pub(crate) localhost_node_ports: bool,
 

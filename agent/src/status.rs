@@ -28,7 +28,7 @@ use crate::store::feeds::PREFIXES;
 pub(crate) struct StatusArgs {
     /// Addresses for /healthz, /readyz and /metrics (repeatable, or separated by commas)
     ///
-    /// Each serves all three paths. A value replaces both defaults.
+    /// Each address serves all three paths. Setting this flag replaces both defaults.
     #[arg(
         long,
         value_name = "IP:PORT",

@@ -50,17 +50,17 @@ Examples:
   # Install Landbridge on a Kubernetes cluster
   clusterctl install --wait --set cluster.name=paris,cluster.id=1
 
-  # Connect the clusters of two contexts of the kubeconfig, and check the result
+  # Connect two clusters by their kubeconfig contexts, and check the result
   clusterctl connect paris rome
   clusterctl status paris rome
 
-  # Complete names of clusters in this shell; also for zsh and fish
+  # Enable shell completion (zsh and fish are also supported)
   source <(COMPLETE=bash clusterctl)
 
 Exit codes:
   0  success
   1  failure
-  2  wrong usage
+  2  invalid usage
   3  the command found problems
   4  --wait took longer than --timeout
   5  some clusters did not respond

@@ -30,7 +30,7 @@ const BEFORE_CONNECTION_RETRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c9
 pub(crate) struct Args {
     /// Name of the benchmark; add --help to see its options
     name: OsString,
-    /// Options of the benchmark, such as -o json
+    /// Options to pass to the benchmark, such as -o json
     #[arg(
         value_name = "OPTIONS",
         trailing_var_arg = true,

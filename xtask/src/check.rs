@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use crate::{cargo, process, setup, workspace};
 use report::{Outcome, Report};
 
-/// Check format, layers, lints, licences, advisories and documentation, like CI
+/// Check formatting, layering, lints, licences, advisories and documentation, as CI does
 ///
 /// Runs all checks, even if one fails, and ends with a summary.
 #[derive(clap::Args)]

@@ -13,7 +13,7 @@ use crate::{cargo, images, process, setup, workspace};
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
-  # Two clusters that stay, for your own commands
+  # Start two clusters and leave them running
   cargo xtask demo up")]
 pub(crate) struct Args {
     /// Use two real Kubernetes clusters, and install Landbridge on them
@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Builds Kubernetes first, which needs Go and takes 15 minutes the first time.
     #[arg(long)]
     kubernetes: bool,
-    /// Options of `clusterctl demo run`, or another command of `clusterctl demo`
+    /// Options for `clusterctl demo run`, or another `clusterctl demo` subcommand
     #[arg(
         value_name = "OPTIONS",
         trailing_var_arg = true,

@@ -13,10 +13,11 @@ const PICTURES: [(&str, &str); 2] = [
     ("drill-light.png", "drill.png"),
 ];
 
-/// Write the reference of commands, chart values and annotations, the guarantees, and the chart of the benchmarks
+/// Generate the command, chart value and annotation references, the guarantees page and the
+/// benchmark chart
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Also take the pictures of the map and of a drill's report. Needs root
+    /// Also take screenshots of the map and of a drill report. Requires root
     #[arg(long)]
     pictures: bool,
 }

@@ -23,24 +23,26 @@ use crate::{
     workspace,
 };
 
-/// Build the container image, as an OCI archive that `ctr`, `kind` and `skopeo` load
+/// Build the container image as an OCI archive for `ctr`, `kind` or `skopeo`
 ///
-/// The programs in it need no library, so that the agent can copy the CNI plugin to any node.
+/// The binaries are statically linked, so that the agent can copy the CNI plugin to any node.
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Architectures of the nodes, separated by commas [default: that of this machine]
+    /// Target architectures, separated by commas [default: the host architecture]
     ///
-    /// For another architecture, install the compiler that the error names.
+    /// To cross-compile, install the compiler named in the error message.
     #[arg(long, value_name = "ARCH", value_delimiter = ',')]
     arch: Vec<Architecture>,
     /// Push the image to this registry, with skopeo and its credentials
     #[arg(long, value_name = "REGISTRY")]
     push: Option<String>,
-    /// Write the files of the image to this folder, instead of an archive. For Dockerfiles
+    /// Write the image's root filesystem to this directory instead of an archive, for use in a
+    /// Dockerfile
     #[arg(long, value_name = "FOLDER", conflicts_with_all = ["arch", "push"])]
     root: Option<PathBuf>,
-    /// Use the programs in target/debug, with the libraries of this machine. For nodes on this machine
+    /// Use the binaries in target/debug and this machine's libraries, for nodes that run on this
+    /// machine
     #[arg(long)]
     debug: bool,
 }

@@ -14,7 +14,8 @@ use crate::{
     workspace,
 };
 
-/// Build hosts as network namespaces, run a real Kubernetes, or run a command under another kernel
+/// Simulate hosts with network namespaces, run a Kubernetes cluster, or run a command on another
+/// kernel
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {

@@ -29,7 +29,7 @@ Example:
   cargo xtask package
   apt install ./target/packages/landbridge_0.1.0_amd64.deb")]
 pub(crate) struct Args {
-    /// Architecture of the hosts [default: that of this machine]
+    /// Target architecture [default: the host architecture]
     #[arg(long, value_name = "ARCH")]
     arch: Option<Architecture>,
 }

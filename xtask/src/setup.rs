@@ -44,8 +44,9 @@ pub(crate) use tools::nextest;
 
 /// Install the tools for builds, the demo and `cargo xtask test`
 ///
-/// As root, installs missing Debian packages. Puts other tools, an etcd and kernels for tests into
-/// `~/.cache/landbridge`, or into `$LANDBRIDGE_CACHE`. The other commands do this themselves, for what they need.
+/// When run as root, this installs missing Debian packages. Other tools, etcd and test kernels go
+/// into `~/.cache/landbridge` or `$LANDBRIDGE_CACHE`. The other commands install their own
+/// prerequisites automatically.
 #[derive(clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Args {
@@ -58,7 +59,7 @@ pub(crate) struct Args {
     /// Also build Kubernetes' own network tests, for `cargo xtask soak kubernetes`
     #[arg(long)]
     kubernetes_tests: bool,
-    /// Also install QEMU and this kernel of Debian
+    /// Also install QEMU and this Debian kernel
     #[arg(long, value_name = "SERIES", value_parser = Linux::parse)]
     kernel: Option<Linux>,
     /// Print the steps, but do not run them

@@ -47,12 +47,13 @@ const SLOTS_PER_PROCESSOR: usize = 5;
 /// The seed of property tests. `cargo xtask soak` uses random ones.
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 
-/// Run the tests: the gate of CI, or all
+/// Run the default test suite, which gates CI, or the full suite
 ///
-/// The gate covers every feature at a small size, with the real kernel and real sockets. Installs missing tools first.
+/// The default suite covers every feature at a small scale, with the real kernel and real sockets.
+/// Missing tools are installed first.
 ///
-/// Tests with network namespaces and eBPF need root. A test that cannot run on this machine is skipped, and listed with
-/// the reason. With CI=true, it fails.
+/// Tests that use network namespaces or eBPF require root. A test that cannot run on this machine
+/// is skipped and listed with the reason, or fails if CI=true.
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -74,7 +75,7 @@ pub(crate) struct Args {
     /// interop, dns, encryption, edge, ejections, outages, mutations and large.
     #[arg(long)]
     full: bool,
-    /// Run each test in a virtual machine with this kernel of Debian: 6.1, 6.12, 6.18 or 7.3
+    /// Run each test in a virtual machine with this Debian kernel: 6.1, 6.12, 6.18 or 7.3
     ///
     /// Without a filter, runs the tests in modules named `guest`. Needs neither root nor KVM.
     #[arg(long, value_name = "SERIES", value_parser = Linux::parse)]

@@ -87,10 +87,11 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "camelCase")]
 pub enum DnsDenial {
-    /// The name does not exist. All resolvers go on with their next search domain
+    /// Respond that the name does not exist. All resolvers continue with the next search domain
     #[default]
     Nxdomain,
-    /// As Cilium does by default. musl and c-ares give up at the first search domain that is denied
+    /// Refuse the query, as Cilium does by default. musl and c-ares give up at the first denied
+    /// search domain
     Refused,
 }
 

@@ -72,10 +72,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of worker threads if `--threads` is not set.
 const MAX_THREADS: usize = 4;
 
-/// Run the proxy of a node: it enforces DNS, HTTP, TLS and Kafka policies, encrypts with mTLS, balances requests, and serves Gateways
+/// Run the node proxy, which enforces DNS, HTTP, TLS and Kafka policies, provides mTLS and L7 load
+/// balancing, and serves Gateways
 ///
-/// It gets its rules and sockets from the agent, and then also works without the agent. To upgrade it, start the new proxy. That
-/// takes over from the old proxy, which ends when its last connection has closed.
+/// The proxy receives its rules and sockets from the agent, and keeps working if the agent stops.
+/// To upgrade, start the new proxy. It takes over from the old proxy, which exits when its last
+/// connection has closed.
 #[derive(Debug, Parser)]
 #[command(
     name = "landbridge-proxy",
@@ -83,7 +85,7 @@ const MAX_THREADS: usize = 4;
     after_help = "Example:\n  landbridge-proxy --dir /run/landbridge/proxy"
 )]
 pub struct Args {
-    /// Directory that it shares with the agent: `proxy`, beside the agent's --socket
+    /// Directory shared with the agent: `proxy`, next to the agent's --socket
     #[arg(
         long,
         env = "LANDBRIDGE_PROXY_DIR",
@@ -91,10 +93,12 @@ pub struct Args {
         default_value = "/run/landbridge/proxy"
     )]
     dir: PathBuf,
-    /// Kubernetes or systemd restarts it. So it stays idle after a successor has taken over, until it gets a signal
+    /// Stay idle until signalled after a new proxy has taken over. Use this if Kubernetes or
+    /// systemd restarts the process
     #[arg(long, env = "LANDBRIDGE_PROXY_SUPERVISED")]
     supervised: bool,
-    /// How long open connections may go on after a successor has taken over. Those that are left are reset
+    /// Time to drain open connections after a new proxy has taken over. Remaining connections are
+    /// reset
     #[arg(
         long,
         env = "LANDBRIDGE_PROXY_DRAIN_TIMEOUT",
@@ -105,10 +109,12 @@ pub struct Args {
     /// Number of threads for HTTP, TLS and Kafka [default: the number of CPUs, at most 4]
     #[arg(long, env = "LANDBRIDGE_PROXY_THREADS", value_name = "N")]
     threads: Option<NonZeroUsize>,
-    /// Exit at once, with status 1 if the agent has marked this container's process as unresponsive
+    /// Run a liveness probe: exit with status 1 if the agent has marked this container's process as
+    /// unresponsive
     #[arg(long)]
     liveness_probe: bool,
-    /// Exit at once, with status 1 if the proxy of another container still serves the node
+    /// Run a startup probe: exit with status 1 if a proxy in another container still serves the
+    /// node
     #[arg(long, conflicts_with = "liveness_probe")]
     startup_probe: bool,
     #[command(flatten)]

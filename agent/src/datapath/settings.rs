@@ -36,21 +36,22 @@ pub(crate) struct BpfArgs {
 
     /// Maximum size of a BPF map in entries, such as policy=524288 (repeatable, or separated by commas)
     ///
-    /// Metrics: `landbridge_agent_map_entries` and, for the size, `landbridge_agent_map_max_entries`.
-    /// Connections continue when a size changes. Maps: `ipcache`, `cidrs`, `endpoints`, `policy`, `services`,
-    /// `backends`, `tables` (Maglev), `sources` (loadBalancerSourceRanges), `affinity`, `connections`,
-    /// `fragments`, `masquerade`, `service_flows`, `sockets`, `udp_peers` and `events` (in bytes).
+    /// The metrics `landbridge_agent_map_entries` and `landbridge_agent_map_max_entries` report
+    /// usage and capacity. Resizing a map preserves connections. Maps: `ipcache`, `cidrs`,
+    /// `endpoints`, `policy`, `services`, `backends`, `tables` (Maglev), `sources`
+    /// (loadBalancerSourceRanges), `affinity`, `connections`, `fragments`, `masquerade`,
+    /// `service_flows`, `sockets`, `udp_peers` and `events` (in bytes).
     #[arg(long, value_name = "MAP=SIZE", value_delimiter = ',', value_parser = map_size)]
     map_size: Vec<(String, u32)>,
 
-    /// Root of the cgroup v2 hierarchy, where programs select backends for sockets
+    /// Root of the cgroup v2 hierarchy, used for socket-level load balancing
     #[arg(long, value_name = "DIR", default_value = "/sys/fs/cgroup")]
     pub(crate) cgroup: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum TcMode {
-    /// tcx if the kernel has it, otherwise clsact
+    /// tcx if the kernel supports it, otherwise clsact
     Auto,
     /// tcx links (Linux 6.6 or later)
     Tcx,

@@ -34,10 +34,10 @@ const SOCKET_BYTES: usize = 4 << 20;
 /// What may run WireGuard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum WireGuardMode {
-    /// The kernel if it can, otherwise user space
+    /// Use kernel WireGuard if available, otherwise user space
     Auto,
     Kernel,
-    /// `landbridge-wireguard`. It needs /dev/net/tun, and more CPU
+    /// Use `landbridge-wireguard`, which requires /dev/net/tun and uses more CPU
     UserSpace,
 }
 

@@ -57,9 +57,9 @@ pub(crate) enum NodeNetworkError {
 /// How packets of pods reach other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Routing {
-    /// Tunnels, over any network
+    /// Encapsulate pod traffic, which works on any network
     Overlay,
-    /// No tunnels: the network must have a route to the pods of every node
+    /// Use native routing. The network must route the pod CIDR of every node
     Direct,
 }
 

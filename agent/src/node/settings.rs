@@ -41,11 +41,11 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "NAME")]
     cluster: ClusterName,
 
-    /// ID of the cluster, as given to its apiserver
+    /// Cluster ID. Must match the apiserver's setting
     #[arg(long, value_name = "ID")]
     cluster_id: u32,
 
-    /// Maximum number of connected clusters, as given to the apiserver: 255 or 511
+    /// Maximum number of connected clusters: 255 or 511. Must match the apiserver's setting
     #[arg(long, value_name = "NUMBER", default_value = "255", value_parser = max_clusters)]
     max_clusters: MaxClusters,
 
@@ -67,18 +67,20 @@ pub(crate) struct NodeArgs {
 #[command(next_help_heading = "Network")]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct NetworkArgs {
-    /// Network interfaces that lead to other nodes or to the outside: at most four, separated by commas [default: all with a route]
+    /// Up to four interfaces that connect to other nodes or external networks, separated by commas
+    /// [default: all with a route]
     ///
-    /// Pods reach the outside with the interface's address, and services answer there. `eth+` stands for all whose names begin
-    /// with `eth`, and `!tailscale0` excludes an interface. You can also give an IP address
-    /// of the node. The agent then finds the uplinks itself, and uses this address on the interface that has it.
+    /// The interface address is used to masquerade pod traffic and to expose services. `eth+`
+    /// matches all interfaces whose names begin with `eth`, and `!tailscale0` excludes an
+    /// interface. You can also specify a node IP. The agent then detects the uplinks, and uses that
+    /// IP on the interface it is assigned to.
     #[arg(long = "uplink", value_name = "INTERFACE", value_delimiter = ',')]
     uplinks: Vec<String>,
 
-    /// Largest packet that the network between all nodes forwards, in bytes [default: the smallest MTU of the uplinks]
+    /// MTU of the network between nodes, in bytes [default: the smallest uplink MTU]
     ///
-    /// Set it if a part of the network has a smaller MTU than the uplinks, such as a VPN between clusters. The agent
-    /// subtracts the size of tunnel headers. It applies to new pods.
+    /// Set this if part of the network, such as a VPN between clusters, has a smaller MTU than the
+    /// uplinks. The agent subtracts the tunnel overhead. Changes only apply to new pods.
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u32>,
 
@@ -86,15 +88,16 @@ pub(crate) struct NetworkArgs {
     #[arg(long, value_name = "MODE", value_enum, default_value_t = Routing::Overlay)]
     routing: Routing,
 
-    /// Protocol of tunnels, vxlan or geneve, the same on all nodes of all connected clusters
+    /// Tunnel protocol: vxlan or geneve. Must be the same on all nodes of all connected clusters
     #[arg(long, value_name = "PROTOCOL", default_value = "vxlan")]
     tunnel_protocol: TunnelProtocol,
 
-    /// UDP port of tunnels, the same on all nodes of all connected clusters [default: 8472; 6081 for Geneve]
+    /// UDP port for tunnels. Must be the same on all nodes of all connected clusters [default:
+    /// 8472; 6081 for Geneve]
     #[arg(long, value_name = "PORT")]
     tunnel_port: Option<NonZeroU16>,
 
-    /// The node ports of the cluster, as --service-node-port-range of kube-apiserver
+    /// NodePort range. Must match --service-node-port-range of kube-apiserver
     #[arg(long, value_name = "FIRST-LAST", default_value_t)]
     node_port_range: NodePortRange,
 
@@ -104,9 +107,9 @@ pub(crate) struct NetworkArgs {
 
     /// Source ports for masqueraded traffic
     ///
-    /// The range must not overlap --node-port-range. Reserve the ports in the kernel parameter
-    /// `net.ipv4.ip_local_reserved_ports`, or sockets of the node may get them and receive no replies. If this can
-    /// happen, the agent logs the command for it.
+    /// The range must not overlap --node-port-range. Reserve the ports with the sysctl
+    /// `net.ipv4.ip_local_reserved_ports`; otherwise host sockets may be assigned these ports and
+    /// receive no replies. If that is possible, the agent logs the command that reserves them.
     #[arg(
         long,
         value_name = "FIRST-LAST",
@@ -115,17 +118,19 @@ pub(crate) struct NetworkArgs {
     )]
     masquerade_ports: RangeInclusive<u16>,
 
-    /// With false, kube-proxy runs, too. It answers load balancers, and keeps the connections that it has
+    /// Replace kube-proxy. Set to false to run alongside kube-proxy, which then answers load
+    /// balancers and keeps its existing connections
     #[arg(long, action = clap::ArgAction::Set, default_value_t = true, value_name = "BOOL")]
     kube_proxy_replacement: bool,
 
-    /// Leave pods and services to the former CNI until the node has the label landbridge.io/migrated=true
+    /// Leave pods and services to the previous CNI until the node is labelled
+    /// landbridge.io/migrated=true
     #[arg(long)]
     migration: bool,
 
-    /// Run behind a CNI that keeps the addresses and routes of pods, and beside kube-proxy
+    /// Run in CNI chaining mode, alongside kube-proxy. The primary CNI manages pod IPs and routes
     ///
-    /// It overrides --routing and --masquerade. The apiserver needs --ipam chained.
+    /// This overrides --routing and --masquerade. The apiserver must run with --ipam chained.
     #[arg(long)]
     chained: bool,
 }
@@ -141,14 +146,15 @@ pub(crate) struct PolicyArgs {
     #[arg(long)]
     pub(crate) policy_audit_mode: bool,
 
-    /// Like --policy-audit-mode, but only for the policies of the node itself (`nodeSelector`)
+    /// Like --policy-audit-mode, but only for the host firewall (policies with a `nodeSelector`)
     #[arg(long)]
     host_policy_audit_mode: bool,
 
-    /// A server that the node may call whatever its policies say (repeatable, or separated by commas)
+    /// Destination that the host firewall always allows the node to reach (repeatable, or separated
+    /// by commas)
     ///
-    /// The store and the servers of the Kubernetes API need no entry, but a load balancer before them does. A name opens its
-    /// port at all addresses, and DNS.
+    /// The store and the Kubernetes API servers are always allowed, but a load balancer in front of
+    /// them must be listed. A host name allows its port on all addresses, and also allows DNS.
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -157,7 +163,7 @@ pub(crate) struct PolicyArgs {
     )]
     pub(crate) host_policy_exempt: Vec<String>,
 
-    /// The answer to a DNS query that no policy allows
+    /// Response to DNS queries that are denied by policy
     #[arg(long, value_name = "CODE", value_enum, default_value_t)]
     pub(crate) dns_denial: DnsDenial,
 }

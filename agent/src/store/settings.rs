@@ -40,7 +40,8 @@ pub(crate) struct StoreArgs {
     )]
     kvstore_endpoint: Vec<String>,
 
-    /// File with the URLs of the store, on Kubernetes. The agent follows its changes, and the members of the store
+    /// File that lists the store URLs, on Kubernetes. The agent watches both the file and the
+    /// store's membership
     ///
     /// Use it in place of --kvstore-endpoint and --certificate-url.
     #[arg(
@@ -56,7 +57,7 @@ pub(crate) struct StoreArgs {
     #[arg(long, value_name = "FILE", requires = "client_certificate")]
     tls_ca: Option<PathBuf>,
 
-    /// Client certificate (PEM) of the agent, if it is not issued by --certificate-url
+    /// Client certificate (PEM) of the agent, unless it is obtained from --certificate-url
     #[arg(
         long,
         value_name = "FILE",
@@ -71,8 +72,8 @@ pub(crate) struct StoreArgs {
 
     /// URL where an apiserver issues client certificates, on Kubernetes (repeatable, or separated by commas)
     ///
-    /// Use it in place of --tls-cert and --tls-key. --tls-ca verifies this URL, too. The agent proves its
-    /// identity with --token, and keeps key and certificate in its state directory.
+    /// Use this instead of --tls-cert and --tls-key. The server is verified with --tls-ca. The
+    /// agent authenticates with --token, and saves the key and certificate in its state directory.
     #[arg(
         long,
         value_name = "URL",
@@ -86,9 +87,10 @@ pub(crate) struct StoreArgs {
     #[arg(long, value_name = "FILE", requires = "issuer")]
     token: Option<PathBuf>,
 
-    /// Read the stores of connected clusters, instead of the apiserver's copies. The apiserver needs --direct-peers, too
+    /// Watch the stores of connected clusters directly, instead of the apiserver's cache. The
+    /// apiserver must also run with --direct-peers
     ///
-    /// The node then follows those clusters while its own apiserver is down.
+    /// The node then keeps receiving updates from those clusters while the local apiserver is down.
     #[arg(long)]
     direct_peers: bool,
 }

@@ -24,9 +24,10 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Otherwise a busy node would delay health probes until it is considered dead.
 const NICE: i32 = -15;
 
-/// Run WireGuard in user space, for a node whose kernel has none
+/// Run WireGuard in user space, on nodes without kernel support
 ///
-/// It gets its interface, key and peers from the agent, and then also works without it. It stays idle on other nodes.
+/// The process receives its interface, key and peers from the agent, and keeps working if the agent
+/// stops. It stays idle on nodes that do not need it.
 #[derive(Debug, Parser)]
 #[command(
     name = "landbridge-wireguard",
@@ -34,7 +35,7 @@ const NICE: i32 = -15;
     after_help = "Example:\n  landbridge-wireguard --dir /run/landbridge/wireguard"
 )]
 pub struct Args {
-    /// Directory that it shares with the agent: `wireguard`, beside the agent's --socket
+    /// Directory shared with the agent: `wireguard`, next to the agent's --socket
     #[arg(
         long,
         env = "LANDBRIDGE_WIREGUARD_DIR",
@@ -42,10 +43,12 @@ pub struct Args {
         default_value = "/run/landbridge/wireguard"
     )]
     dir: PathBuf,
-    /// Kubernetes or systemd restarts it. So it does not end with its interface
+    /// Keep running when the interface is removed. Use this if Kubernetes or systemd restarts the
+    /// process
     #[arg(long, env = "LANDBRIDGE_WIREGUARD_SUPERVISED")]
     supervised: bool,
-    /// Exit at once, with status 1 if the agent has marked this container's process as unresponsive
+    /// Run a liveness probe: exit with status 1 if the agent has marked this container's process as
+    /// unresponsive
     #[arg(long)]
     liveness_probe: bool,
     #[command(flatten)]

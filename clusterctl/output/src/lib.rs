@@ -32,7 +32,7 @@ pub use crate::template::Template;
 // comment as the description of the program.
 #[derive(Args, Debug)]
 pub struct OutputArgs {
-    /// Use colours
+    /// When to use colours
     #[arg(
         long,
         global = true,
@@ -46,7 +46,7 @@ pub struct OutputArgs {
     /// Print words instead of symbols
     #[arg(long, global = true, env = "CLUSTERCTL_ASCII", value_parser = FalseyValueParser::new(), hide_short_help = true)]
     ascii: bool,
-    /// Print long results directly, instead of with $PAGER
+    /// Do not pipe long output through $PAGER
     #[arg(long, global = true, env = "CLUSTERCTL_NO_PAGER", value_parser = FalseyValueParser::new(), hide_short_help = true)]
     no_pager: bool,
 }

@@ -37,13 +37,14 @@ const LAB_VARIABLE: &str = "CLUSTERCTL_LAB";
 /// The flags that select the files with the names of clusters.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Contexts {
-    /// File with names of clusters [default: ~/.config/landbridge/clusterctl.yaml]
+    /// Configuration file that lists the clusters [default: ~/.config/landbridge/clusterctl.yaml]
     ///
-    /// Clusters have the address of an admin API or a context of the kubeconfig: `clusters: [{name: a, admin:
-    /// "unix:///run/landbridge/admin.sock"}, {name: paris, context: admin@paris}]`.
+    /// Each cluster has either an admin API address or a kubeconfig context:
+    /// `clusters: [{name: a, admin: "unix:///run/landbridge/admin.sock"}, {name: paris, context: admin@paris}]`.
     #[arg(long, env = CONFIG_VARIABLE, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Kubeconfig. Each of its contexts is the name of a cluster, too [default: KUBECONFIG or ~/.kube/config]
+    /// Path to the kubeconfig file. Its contexts can be used as cluster names [default: KUBECONFIG
+    /// or ~/.kube/config]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// The parsed kubeconfig. It is cached because a mesh may have hundreds of contexts to resolve.

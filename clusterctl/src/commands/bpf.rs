@@ -18,9 +18,10 @@ use crate::commands::why::{Name, Target};
 use crate::runtime;
 use crate::terminal::completion::clusters;
 
-/// Show the BPF maps of a node: what its datapath does now
+/// Inspect the BPF maps of a node
 ///
-/// `why` explains a single connection. These commands show everything that a node knows.
+/// These commands show the node's current datapath state. To diagnose a single connection, use
+/// `why`.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Bpf {
@@ -30,20 +31,20 @@ pub(crate) struct Bpf {
 
 const EXAMPLES: &str = "\
 Examples:
-  # The backends that new connections from node a1 of cluster a can get
+  # List the backends available to new connections on node a1 of cluster a
   clusterctl bpf services list a/a1
   clusterctl bpf services list a/a1 shop/cart
 
-  # The rules for a pod
+  # List the policy rules for a pod
   clusterctl bpf policy list a/shop/db-1
 
-  # Who has an address?
+  # Look up the owner of an IP address
   clusterctl bpf ipcache list a/a1 10.2.1.7
 
-  # Connections of a pod
+  # List a pod's connections
   clusterctl bpf connections list a/shop/web-1
 
-  # The addresses that a pod has learned from DNS, and may connect to
+  # List the IP addresses that a pod has resolved and may connect to
   clusterctl bpf names list a/shop/web-1";
 
 #[derive(Debug, Subcommand)]
@@ -51,7 +52,7 @@ enum MapCommand {
     /// Services and their backends
     #[command(subcommand)]
     Services(Action),
-    /// Rules that allow and deny traffic of pods
+    /// Rules that allow or deny pod traffic
     #[command(subcommand)]
     Policy(Action),
     /// Addresses, with their pods, identities and nodes
@@ -60,7 +61,7 @@ enum MapCommand {
     /// Connections that policies have allowed
     #[command(subcommand)]
     Connections(Action),
-    /// Addresses that pods with rules for DNS have learned
+    /// IP addresses resolved by pods with DNS policies
     #[command(subcommand)]
     Names(Action),
 }
@@ -73,10 +74,10 @@ enum Action {
 
 #[derive(Args, Debug)]
 struct List {
-    /// A node, or a pod: then only entries about the pod, on its node
+    /// Node to query, or a pod to show only that pod's entries on its node
     #[arg(value_name = "CLUSTER/NODE|CLUSTER/NAMESPACE/POD", add = clusters())]
     place: String,
-    /// Only entries about this IP address, CIDR, pod or service
+    /// Only show entries for this IP address, CIDR, pod or service
     #[arg(value_name = "ADDRESS|NAMESPACE/NAME")]
     about: Option<String>,
     /// Maximum number of entries, up to 10000

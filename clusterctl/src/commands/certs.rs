@@ -14,7 +14,8 @@ use crate::terminal::reading::{Answers, Reading, SUMMARY, Shown};
 
 /// List certificates and when they expire
 ///
-/// Clusters renew their certificates themselves after two thirds of the validity, except for those of the CA and of users.
+/// Certificates are renewed automatically after two thirds of their lifetime, except for CA and
+/// user certificates.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Certs {

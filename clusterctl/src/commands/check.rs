@@ -14,7 +14,7 @@ use crate::commands::services::list::services_without_backends;
 use crate::terminal::completion::checks as check_codes;
 use crate::terminal::reading::{Answers, Reading, SUMMARY, Shown};
 
-/// Check clusters, and print hints for what fails
+/// Run diagnostic checks and suggest fixes
 ///
 /// Each check has a code. `clusterctl explain CODE` says what a failure means and what to do.
 #[derive(Args, Debug)]
@@ -239,7 +239,7 @@ fn text(outcomes: &[Outcome]) -> String {
     after_help = "Examples:\n  clusterctl explain M0302\n  clusterctl explain        # lists all codes"
 )]
 pub(crate) struct Explain {
-    /// Code of the check [default: lists all]
+    /// Check code to explain [default: list all codes]
     #[arg(value_name = "CODE", add = check_codes())]
     code: Option<String>,
 }

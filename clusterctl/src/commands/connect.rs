@@ -69,43 +69,48 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Connect two clusters
 ///
-/// The clusters exchange certificates and read each other's records. The command succeeds once all nodes have
-/// the records of the other cluster and packets have passed between all nodes. It lists nodes that are down,
-/// and leaves them out. If a step fails, both clusters are left unchanged. Nothing restarts.
+/// The clusters exchange certificates and sync each other's records. The command succeeds once
+/// every node has synced the other cluster and connectivity between all nodes is verified. Nodes
+/// that are down are listed and skipped. If a step fails, both clusters are rolled back. No
+/// component is restarted.
 ///
-/// The nodes encrypt their traffic with WireGuard, at UDP port 51871. That also works across NAT.
+/// Traffic between the nodes is encrypted with WireGuard on UDP port 51871, which also works
+/// through NAT.
 ///
-/// For clusters that are connected already, it renews the certificates, the addresses of the stores and the pod CIDRs. Only
-/// `clusterctl node-cidrs` changes where they may have nodes.
+/// If the clusters are already connected, the command renews their certificates and updates the
+/// store addresses and pod CIDRs. To change the allowed node CIDRs, use `clusterctl node-cidrs`.
 ///
-/// If a cluster was rebuilt, or only one cluster still has the other as its peer, the command asks before it replaces the old
-/// connection. That connection does not come back if a later step fails.
+/// If a cluster was rebuilt, or the peering only exists on one side, the command asks for
+/// confirmation before replacing the old connection. The old connection is not restored if a later
+/// step fails.
 ///
-/// A cluster on Kubernetes has the name of its context in the kubeconfig. One of two clusters may run Cilium instead of Landbridge.
+/// Refer to a Kubernetes cluster by its kubeconfig context. One of the two clusters may run Cilium
+/// instead of Landbridge.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Connect {
-    /// First cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
+    /// First cluster: a kubeconfig context, a configured cluster name, or an admin API address
     #[arg(value_name = "CLUSTER", add = clusters())]
     near: String,
-    /// Second cluster. With more, all pairs are connected at the same time
+    /// Second cluster. If you list more clusters, all pairs are connected in parallel
     #[arg(value_name = "PEER", required = true, add = clusters())]
     far: Vec<String>,
-    /// Undo all steps if the nodes are not connected after this time, at most 30m [default: 30s; 5m with Cilium; 30m with
-    /// --cilium-values]
+    /// Roll back if the nodes are not connected within this time, at most 30m [default: 30s; 5m
+    /// with Cilium; 30m with --cilium-values]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<humantime::Duration>,
-    /// Whether each cluster may read the flows of the other, for `clusterctl observe` and Hubble [default: unchanged, at
-    /// first false]
+    /// Allow the clusters to read each other's flows, for `clusterctl observe` and Hubble [default:
+    /// unchanged, initially false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     share_flows: Option<bool>,
-    /// Whether the traffic between the clusters is encrypted. A switch breaks no connection [default: unchanged, at first on]
+    /// Whether to encrypt traffic between the clusters. Changing this preserves open connections
+    /// [default: unchanged, initially on]
     #[arg(long, value_name = "MODE")]
     encryption: Option<Encryption>,
-    /// Check that the clusters can be connected, without changes
+    /// Check that the clusters can be connected, without making changes
     #[arg(long)]
     dry_run: bool,
-    /// Replace the old connection to a rebuilt cluster without asking
+    /// Replace the existing connection to a rebuilt cluster without asking for confirmation
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -122,7 +127,7 @@ Examples:
   # Connect each of three clusters to the two others
   clusterctl connect a b c
 
-  # Save the CPU time for encryption, in a private network
+  # Disable encryption to save CPU on a private network
   clusterctl connect a b --encryption off
 
   # Connect a cluster that is not in the configuration

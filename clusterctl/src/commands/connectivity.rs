@@ -44,7 +44,7 @@ pub(crate) struct Connectivity {
 #[derive(Debug, Subcommand)]
 enum Command {
     Test(Box<Test>),
-    /// Answer the probes of other pods
+    /// Respond to probes from other pods
     #[command(hide = true)]
     Serve {
         name: String,
@@ -61,24 +61,25 @@ enum Command {
 
 /// Check pods, services, node ports, DNS, policies, large packets and encryption, within and between clusters
 ///
-/// It starts a few pods in a new namespace of each cluster, and deletes it again, also after Ctrl-C. The pods use the image of the
-/// agents, and need no privileges. Connected clusters are also tested with each other. It needs Kubernetes.
+/// The test starts a few pods in a temporary namespace in each cluster, and deletes the namespace
+/// afterwards, even if interrupted. The pods are unprivileged and use the agent image. Traffic
+/// between connected clusters is also tested. Requires Kubernetes.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 struct Test {
-    /// Clusters to test [default: all of the configuration, or the current context]
+    /// Clusters to test [default: all configured clusters, or the current context]
     #[arg(value_name = "CLUSTER", add = clusters())]
     clusters: Vec<String>,
-    /// Number of nodes in each cluster that get a pod
+    /// Number of nodes per cluster that run a test pod
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=20))]
     nodes: u8,
     /// Only use nodes with these labels, such as pool=new
     #[arg(long, value_name = "SELECTOR")]
     node_selector: Option<String>,
-    /// Longest wait for the pods to start
+    /// How long to wait for the pods to start
     #[arg(long, default_value = "2m", value_name = "DURATION")]
     timeout: humantime::Duration,
-    /// Test nothing, and delete the namespaces of all tests, such as those of a killed command
+    /// Instead of testing, delete all test namespaces, such as those left by a killed run
     #[arg(long)]
     cleanup: bool,
     /// Output format

@@ -12,7 +12,8 @@ use landbridge_output::OutputArgs;
 
 /// Try Landbridge on this machine, without Kubernetes
 ///
-/// It needs Linux, root, and a clone of the repository. `clusterctl demo --help` lists its commands.
+/// Requires Linux, root, and a clone of the repository. Run `clusterctl demo --help` to list the
+/// subcommands.
 #[derive(Args, Debug)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Demo {

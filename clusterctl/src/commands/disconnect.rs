@@ -16,20 +16,22 @@ use crate::{PARTIAL, REFUSED, runtime};
 
 /// Disconnect two clusters
 ///
-/// Each cluster removes the other one and its records. If one cluster is down or no longer exists, the other
-/// one still removes it. Run the command again when the cluster is back.
+/// Each cluster removes its peer and the peer's records, even if that peer is down or no longer
+/// exists. If a cluster was down, run the command again once it is back.
 ///
-/// If the clients of one cluster have healthy backends only in the other one, the command refuses.
+/// The command refuses to proceed if clients in one cluster only have healthy backends in the other
+/// cluster.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Disconnect {
-    /// First cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
+    /// First cluster: a kubeconfig context, a configured cluster name, or an admin API address
     #[arg(value_name = "CLUSTER", add = clusters())]
     near: String,
     /// Second cluster
     #[arg(value_name = "PEER", add = clusters())]
     far: String,
-    /// Disconnect also if services lose their last healthy backends, or if Cilium cannot be changed
+    /// Disconnect even if services would lose their last healthy backends, or Cilium cannot be
+    /// reconfigured
     #[arg(long)]
     force: bool,
     /// Only check whether services would lose their last healthy backends

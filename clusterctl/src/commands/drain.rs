@@ -26,28 +26,29 @@ use crate::{PARTIAL, REFUSED, runtime};
 
 /// Take a cluster, a node or a service out of service
 ///
-/// New connections go to the backends of other clusters and nodes. Open connections and pods stay. This lasts until
-/// `undrain`, also after restarts.
+/// New connections go to backends in other clusters or on other nodes. Open connections and pods
+/// are not affected. The drain persists across restarts until you run `undrain`.
 ///
-/// If the clients of any cluster have healthy backends only there, the command refuses. With --force, the services that it
-/// names refuse new connections until they have other backends.
+/// The command refuses to drain the last healthy backends available to the clients of any cluster.
+/// With --force, it lists the affected services, which refuse new connections until they have other
+/// backends.
 #[derive(Args, Debug)]
 #[command(after_help = DRAIN_EXAMPLES)]
 pub(crate) struct Drain {
     #[command(flatten)]
     target: Target,
-    /// Move new connections gradually, over this time [default: at once]
+    /// Shift new connections away gradually over this period [default: immediately]
     #[arg(long, value_name = "DURATION")]
     over: Option<humantime::Duration>,
-    /// Why, for others who see the drain in `clusterctl status`. Connected clusters see it, too
+    /// Reason for the drain, shown in `clusterctl status` and visible to connected clusters
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
     wait: Wait,
-    /// Close the connections that are still open this long after the drain is complete. Their clients get a reset
+    /// Reset connections that are still open this long after the drain has completed
     #[arg(long, value_name = "DURATION", conflicts_with = "from")]
     close_after: Option<humantime::Duration>,
-    /// Close them one by one, over this time
+    /// Spread the connection resets over this period
     #[arg(
         long,
         default_value = "10s",
@@ -55,13 +56,14 @@ pub(crate) struct Drain {
         requires = "close_after"
     )]
     close_over: humantime::Duration,
-    /// Also remove the last healthy backends of services. These services then refuse new connections
+    /// Drain even the last healthy backends of a service, which then refuses new connections
     #[arg(long)]
     force: bool,
     /// Only check whether services would lose their last healthy backends
     #[arg(long, conflicts_with_all = ["confirmed", "idle"])]
     dry_run: bool,
-    /// Output format. Others than `table` print the drain at the end, and all messages to standard error
+    /// Output format. Formats other than `table` print the drain at the end, and send all messages
+    /// to standard error
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
 }
@@ -75,11 +77,11 @@ Examples:
   # Also wait for open connections, and close those that are left after 10 minutes
   clusterctl drain b --wait-idle --close-after 10m
 
-  # One node of it, or one service
+  # Drain a single node or service
   clusterctl drain b/node1
   clusterctl drain b --service shop/cart
 
-  # Cluster b is down: keep the clients of cluster a away from it, also when it returns
+  # Cluster b is down: keep the clients of cluster a away from it, even after it recovers
   clusterctl drain b --from a
 
 Exit codes:
@@ -101,13 +103,13 @@ struct Document<'a> {
     drains: &'a [DrainStatus],
 }
 
-/// Send new connections to a drained cluster, node or service again
+/// Restore traffic to a drained cluster, node or service
 #[derive(Args, Debug)]
 #[command(after_help = UNDRAIN_EXAMPLES)]
 pub(crate) struct Undrain {
     #[command(flatten)]
     target: Target,
-    /// Return gradually, over this time [default: at once]
+    /// Restore traffic gradually over this period [default: immediately]
     #[arg(long, value_name = "DURATION")]
     over: Option<humantime::Duration>,
     /// Only print what would change
@@ -117,7 +119,7 @@ pub(crate) struct Undrain {
 
 const UNDRAIN_EXAMPLES: &str = "\
 Examples:
-  # Return cluster b to service, gently, because its caches are empty
+  # Return cluster b to service gradually, because its caches are cold
   clusterctl undrain b --over 10m
 
 Exit codes:
@@ -131,13 +133,14 @@ struct Target {
     /// A cluster, or one of its nodes
     #[arg(value_name = "CLUSTER[/NODE]", add = clusters())]
     name: String,
-    /// Only this service in the cluster
+    /// Only apply to this service in the cluster
     #[arg(long, value_name = "NAMESPACE/NAME", add = services())]
     service: Option<String>,
-    /// Only for clients in these clusters, separated by commas. This works also if CLUSTER is down [default: all clusters]
+    /// Only apply to clients in these clusters, separated by commas. Works even if CLUSTER is down
+    /// [default: all clusters]
     #[arg(long, value_name = "CLUSTERS", value_delimiter = ',')]
     from: Vec<String>,
-    /// Longest wait for the connection to a cluster. It does not limit --wait
+    /// Timeout for connecting to a cluster. Does not apply to --wait
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]

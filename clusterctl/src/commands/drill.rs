@@ -55,7 +55,7 @@ enum Command {
     Schedule(Box<schedule::Schedule>),
 }
 
-/// List the reports of former drills
+/// List the reports of past drills
 #[derive(Args, Debug)]
 struct List {
     #[command(flatten)]
@@ -63,12 +63,12 @@ struct List {
     /// Output format
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
-    /// Print again when there is a new report, until Ctrl-C
+    /// Watch for new reports until interrupted
     #[arg(short, long)]
     watch: bool,
 }
 
-/// Show the report of a former drill
+/// Show the report of a past drill
 #[derive(Args, Debug)]
 struct Show {
     /// ID from `clusterctl drill list`, or `latest`

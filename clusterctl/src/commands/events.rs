@@ -16,9 +16,10 @@ use crate::commands::services::shares;
 use crate::runtime;
 use crate::terminal::reading::{Answers, Asking, SUMMARY};
 
-/// Print what changes in the health of clusters, until Ctrl-C
+/// Stream cluster health events
 ///
-/// Reports problems when they begin and end, and connections that move to another cluster. `clusterctl status` shows the state now.
+/// Reports when problems start and resolve, and when traffic fails over to another cluster. Runs
+/// until interrupted. Use `clusterctl status` to see the current state.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  clusterctl events\n  clusterctl events a -o json | jq 'select(.code == \"M0306\")'"
@@ -28,7 +29,7 @@ pub(crate) struct Events {
     asking: Asking,
     /// Output format
     ///
-    /// Each event is a document of its own. In JSON, it has one line.
+    /// Each event is a separate document. JSON output has one event per line.
     #[arg(short, long, value_parser = Format::without_columns(), default_value = "table", value_name = "FORMAT")]
     output: Format,
 }

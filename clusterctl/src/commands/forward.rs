@@ -21,16 +21,17 @@ use crate::terminal::signals::Signals;
 /// The maximum number of concurrent connections. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 100;
 
-/// Forward the flow relay of a cluster to a Unix socket on this machine, for Hubble's command line
+/// Forward a cluster's flow relay to a local Unix socket, for the Hubble CLI
 ///
-/// The socket also has the admin API, so only its owner can open it. It is removed when the command ends.
+/// The socket also exposes the admin API, so only its owner can open it. It is removed when the
+/// command exits.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Forward {
-    /// A context of the kubeconfig, or a name in the configuration
+    /// A kubeconfig context or a configured cluster name
     #[arg(value_name = "CLUSTER")]
     cluster: String,
-    /// Where to create the socket
+    /// Path of the socket to create
     #[arg(value_name = "PATH")]
     socket: PathBuf,
     #[command(flatten)]
@@ -39,7 +40,7 @@ pub(crate) struct Forward {
 
 const EXAMPLES: &str = "\
 Examples:
-  # Use Hubble's command line with the cluster of a kubeconfig
+  # Use the Hubble CLI with a cluster from your kubeconfig
   clusterctl forward paris /tmp/paris.sock &
   hubble observe --server unix:///tmp/paris.sock --follow";
 

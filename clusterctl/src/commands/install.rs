@@ -49,13 +49,13 @@ use crate::runtime;
 /// The cluster, and the namespace for Landbridge.
 #[derive(Args, Debug)]
 struct Target {
-    /// Context of the kubeconfig [default: its current context]
+    /// Kubeconfig context to use [default: the current context]
     #[arg(long, value_name = "NAME", global = true)]
     context: Option<String>,
-    /// Kubeconfig [default: KUBECONFIG or ~/.kube/config]
+    /// Path to the kubeconfig file [default: KUBECONFIG or ~/.kube/config]
     #[arg(long, value_name = "FILE", global = true)]
     kubeconfig: Option<PathBuf>,
-    /// Namespace of Landbridge
+    /// Namespace that Landbridge runs in
     #[arg(
         long,
         value_name = "NAME",
@@ -74,24 +74,25 @@ impl Target {
 /// Settings of the installation.
 #[derive(Args, Debug)]
 struct Settings {
-    /// Set a value of the Helm chart (repeatable, or separated by commas). It wins over --values
+    /// Set a Helm chart value (repeatable, or separated by commas). Takes precedence over --values
     ///
     /// `clusterctl install --show-values` lists all values.
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// YAML file with values of the Helm chart (repeatable, the last file wins)
+    /// YAML file with Helm chart values (repeatable; later files take precedence)
     #[arg(short = 'f', long, value_name = "FILE")]
     values: Vec<PathBuf>,
-    /// Print which objects would change, and change nothing
+    /// Only print the objects that would change
     #[arg(long)]
     dry_run: bool,
     /// Wait until the agents run and Kubernetes reports all nodes as Ready
     #[arg(long)]
     wait: bool,
-    /// Continue even if the checks find problems, and start no pods for checks
+    /// Continue even if the preflight checks find problems, and do not start preflight pods
     #[arg(long)]
     ignore_problems: bool,
-    /// Longest time for the checks and --wait together. If it ends during --wait, Kubernetes continues without clusterctl
+    /// Total timeout for the preflight checks and --wait. If it expires during --wait, the rollout
+    /// continues in the background
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: humantime::Duration,
 }
@@ -128,14 +129,15 @@ impl Settings {
 
 /// Install Landbridge on a Kubernetes cluster
 ///
-/// It becomes the CNI of the cluster, and replaces kube-proxy, or runs beside them (see `migrate`). Run the command again to finish an interrupted
-/// installation.
+/// Landbridge replaces the cluster's CNI and kube-proxy, or runs alongside them (see `migrate`).
+/// Run the command again to resume an interrupted installation.
 ///
-/// Before it changes anything, the command looks for other CNIs, kube-proxy, versions of
-/// Kubernetes and Linux that are too old, and nodes with addresses in the range for pods. Then a short-lived
-/// pod on each node checks the image, the kernel, and that no other CNI has left something in the way.
+/// Before making changes, preflight checks look for other CNIs, kube-proxy, outdated Kubernetes or
+/// Linux versions, and node IPs inside the pod CIDR. A short-lived pod on each node then checks the
+/// image and the kernel, and looks for conflicting leftovers from other CNIs.
 ///
-/// Afterwards, `clusterctl status` and `clusterctl connect` find the cluster by its context in the kubeconfig.
+/// Afterwards, refer to the cluster by its kubeconfig context in `clusterctl status` and
+/// `clusterctl connect`.
 #[derive(Args, Debug)]
 #[command(after_help = INSTALL_EXAMPLES)]
 pub(crate) struct Install {
@@ -146,12 +148,13 @@ pub(crate) struct Install {
     /// Print the manifests, for example for Git. Does not connect to the cluster
     #[arg(long, conflicts_with_all = ["dry_run", "wait"])]
     print: bool,
-    /// Print all values of the Helm chart, with their meaning and defaults
+    /// Print all Helm chart values with their descriptions and defaults
     #[arg(long, exclusive = true)]
     show_values: bool,
     /// Delete kube-proxy, aws-node and kindnet first, and restart the pods of the old network afterwards
     ///
-    /// It restarts all of them at once. Other CNIs need steps on the nodes, which the checks explain.
+    /// All of these pods are restarted at the same time. Other CNIs require manual steps on the
+    /// nodes, which the preflight checks describe.
     #[arg(long, requires = "wait", conflicts_with = "dry_run")]
     remove_others: bool,
 }
@@ -161,17 +164,19 @@ Examples:
   # Install Landbridge on the cluster of the current context
   clusterctl install --wait --set cluster.name=paris,cluster.id=1
 
-  # Print the manifests. The command cannot ask the cluster, so it needs the address of the Kubernetes API,
-  # and the range of pod addresses
+  # Print the manifests. The cluster is not contacted, so specify the Kubernetes API address
+  # and the pod CIDR
   clusterctl install --print --set cluster.name=paris,cluster.id=1 \\
     --set k8sServiceHost=192.0.2.7 \\
     --set ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
 
-/// Change the version or the values of Landbridge on a Kubernetes cluster
+/// Upgrade or reconfigure Landbridge on a Kubernetes cluster
 ///
-/// The cluster gets the version of this program. Values that are not given stay as they are.
+/// The cluster is upgraded to the version of clusterctl. Values that you do not specify are left
+/// unchanged.
 ///
-/// It has the same checks as `install`. All nodes load a new image before any agent restarts.
+/// The command runs the same preflight checks as `install`. All nodes pull the new image before any
+/// agent restarts.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:

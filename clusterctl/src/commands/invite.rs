@@ -24,9 +24,10 @@ use crate::terminal::completion::clusters;
 use crate::terminal::reading::Asking;
 use crate::terminal::reading::calls::Responses;
 
-/// Let the cluster of another administrator connect to yours, without sharing credentials
+/// Invite another administrator's cluster to connect, without sharing credentials
 ///
-/// Prints a token for `clusterctl join`. One cluster can use it, once, until it expires. Pass it on like a password.
+/// Prints a token for `clusterctl join`. The token can be used once, by one cluster, until it
+/// expires. Treat it like a password.
 #[derive(Args, Debug)]
 #[command(after_help = INVITE_EXAMPLES)]
 pub(crate) struct Invite {
@@ -35,10 +36,10 @@ pub(crate) struct Invite {
     /// Time until the token expires, at most 7days
     #[arg(long, default_value = "15m", value_name = "DURATION")]
     expires: humantime::Duration,
-    /// The only cluster that can use the token [default: the first one that does]
+    /// Restrict the token to this cluster [default: the first cluster that uses it]
     #[arg(long = "for", value_name = "NAME")]
     for_cluster: Option<String>,
-    /// Where the invited cluster may have nodes [default: the subnets of its nodes, if they are private]
+    /// Allowed node CIDRs for the invited cluster [default: its node subnets, if they are private]
     #[arg(long = "node-cidr", value_name = "CIDR", value_delimiter = ',')]
     node_cidrs: Vec<IpPrefix>,
 }
@@ -48,13 +49,13 @@ Examples:
   # You operate cluster b, and another administrator cluster a
   clusterctl invite --cluster b --expires 15m > b.token
 
-  # They get the file, and run
+  # Send them the file. They then run
   clusterctl join b.token --cluster a";
 
-/// Connect your cluster to one that has invited it
+/// Connect to another cluster using an invite token
 ///
-/// Does the same as `clusterctl connect`, with the token of the other cluster in place of its credentials. The apiserver of your
-/// cluster has to reach that of the other one, at TCP port 2391.
+/// Works like `clusterctl connect`, but uses the token instead of credentials for the other
+/// cluster. Your apiserver must be able to reach the other cluster's apiserver on TCP port 2391.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  clusterctl join b.token --cluster a\n  clusterctl join - --cluster a < b.token"
@@ -65,18 +66,18 @@ pub(crate) struct Join {
     token: PathBuf,
     #[command(flatten)]
     own_cluster: OwnCluster,
-    /// Longest time until all nodes are connected, at most 30m
+    /// How long to wait for all nodes to connect, at most 30m
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::commands::connect::parse_timeout)]
     timeout: humantime::Duration,
-    /// Whether the traffic between the clusters is encrypted
+    /// Whether to encrypt traffic between the clusters
     #[arg(long, default_value = "on", value_name = "MODE")]
     encryption: Encryption,
-    /// Check that the clusters can be connected, without changes
+    /// Check that the clusters can be connected, without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// List invites that are valid, or revoke one
+/// List or revoke active invites
 #[derive(Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -100,7 +101,7 @@ enum InvitesCommand {
 
 #[derive(Args, Debug)]
 struct Revoke {
-    /// The invite, as `clusterctl invites` lists it
+    /// Invite to revoke, as listed by `clusterctl invites`
     #[arg(value_name = "CLUSTER/ID")]
     invite: String,
     #[command(flatten)]
@@ -110,7 +111,7 @@ struct Revoke {
 /// The cluster of the user.
 #[derive(Args, Debug)]
 struct OwnCluster {
-    /// Your cluster: a context of the kubeconfig, or a name in the configuration [default: the only one]
+    /// Your cluster: a kubeconfig context or a configured cluster name [default: the only cluster]
     #[arg(long = "cluster", value_name = "CLUSTER", add = clusters())]
     name: Option<String>,
     #[command(flatten)]

@@ -9,7 +9,7 @@ use clap::CommandFactory as _;
 
 use crate::Args;
 
-/// Write a page of the manual for each command
+/// Generate a man page for each command
 #[derive(clap::Args, Debug)]
 pub(crate) struct ManPages {
     folder: PathBuf,

@@ -13,14 +13,15 @@ use crate::client::contexts::Contexts;
 use crate::terminal::completion::clusters;
 use crate::{REFUSED, runtime};
 
-/// Change the CIDRs in which a connected cluster may have nodes
+/// Change the allowed node CIDRs of a connected cluster
 ///
-/// A peer gets the traffic to the addresses of its nodes. So `clusterctl connect` fixes their subnets, and a cluster refuses other
-/// addresses. `clusterctl peers -o wide` shows the CIDRs.
+/// Traffic to a peer's node IPs is sent to that peer. `clusterctl connect` therefore pins the
+/// peer's node subnets, and node IPs outside them are rejected. `clusterctl peers -o wide` shows
+/// the CIDRs.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("change").required(true).multiple(true))]
 pub(crate) struct NodeCidrs {
-    /// Your cluster: a context of the kubeconfig, a name in the configuration, or the address of an admin API
+    /// Your cluster: a kubeconfig context, a configured cluster name, or an admin API address
     #[arg(add = clusters())]
     cluster: String,
     /// Name of the connected cluster
@@ -32,7 +33,7 @@ pub(crate) struct NodeCidrs {
     /// No longer allow nodes in these CIDRs
     #[arg(long, value_name = "CIDR", value_parser = cidr, value_delimiter = ',', group = "change")]
     remove: Vec<IpPrefix>,
-    /// Also remove a CIDR that has nodes. Their pods become unreachable
+    /// Remove a CIDR even if it contains nodes. Their pods become unreachable
     #[arg(long, requires = "remove")]
     force: bool,
     #[command(flatten)]

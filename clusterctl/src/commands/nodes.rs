@@ -12,7 +12,8 @@ use crate::terminal::reading::{Answers, Reading};
 
 /// List the nodes of clusters
 ///
-/// Nodes measure reachability, round-trip times and loss with probes that take the path of pod traffic.
+/// Nodes measure reachability, round-trip time and packet loss with health probes, which take the
+/// same path as pod traffic.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl nodes\n  clusterctl nodes a -o wide --watch")]
 pub(crate) struct Nodes {

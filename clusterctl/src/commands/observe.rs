@@ -35,36 +35,38 @@ use crate::{PARTIAL, runtime};
 /// The number of recent flows to show if no selection flag is given.
 const DEFAULT_LAST: u64 = 20;
 
-/// Show the traffic of pods: forwarded and dropped packets, decisions of policies, and calls of services
+/// Show flows: forwarded and dropped packets, policy verdicts and service calls
 ///
-/// A flow must match all filters. If a filter is repeated, one of its values has to match. Default: the last 20 flows.
+/// A flow must match all filters. A repeated filter matches any of its values. By default, the last
+/// 20 flows are shown.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Observe {
-    /// Show flows of these clusters [default: all clusters of the configuration; without one, the cluster of this machine
-    /// or of the current context]
+    /// Show flows from these clusters [default: all configured clusters; without a configuration,
+    /// this machine's cluster or the current context]
     ///
     /// With a single cluster, the output includes the flows of connected clusters that share them (`clusterctl connect
     /// --share-flows`).
     #[arg(value_name = "CLUSTER")]
     clusters: Vec<String>,
-    /// Show only the last flows of all nodes together
+    /// Show this many of the most recent flows across all nodes
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["first", "all"], help_heading = "Selection")]
     last: Option<u64>,
-    /// Show the oldest flows
+    /// Show this many of the oldest flows
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["follow", "all"], help_heading = "Selection")]
     first: Option<u64>,
-    /// Show all flows that nodes have in memory
+    /// Show all flows in the nodes' buffers
     #[arg(long, help_heading = "Selection")]
     all: bool,
-    /// Show flows since a time: an age such as 5m, or a date such as 2026-12-01T08:00:00Z
+    /// Show flows since this time: a duration such as 5m, or a timestamp such as
+    /// 2026-12-01T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time, help_heading = "Selection")]
     since: Option<SystemTime>,
-    /// Show flows until a time
+    /// Show flows until this time
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "follow", help_heading = "Selection")]
     until: Option<SystemTime>,
-    /// Continue with new flows
+    /// Stream new flows
     #[arg(short, long, help_heading = "Selection")]
     follow: bool,
     #[command(flatten)]
@@ -72,13 +74,13 @@ pub(crate) struct Observe {
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Compact, value_name = "FORMAT")]
     output: Format,
-    /// Show the node that has reported each flow
+    /// Show the node that reported each flow
     #[arg(long)]
     print_node_name: bool,
-    /// Accepted for scripts that were written for Hubble: policies are always named
+    /// Accepted for compatibility with Hubble. Policy names are always shown
     #[arg(long = "print-policy-names")]
     _print_policy_names: bool,
-    /// With -o json, ask only for these fields, such as `time,source.pod_name,verdict`
+    /// With -o json, request only these fields, such as `time,source.pod_name,verdict`
     #[arg(long, value_name = "FIELDS", value_delimiter = ',')]
     field_mask: Vec<String>,
     #[command(flatten)]

@@ -11,7 +11,7 @@ use crate::terminal::reading::{Answers, Reading, SUMMARY};
 
 /// List the connections between clusters
 ///
-/// Each cluster copies the records of its peers: nodes, addresses of pods, and global services.
+/// Each cluster syncs the nodes, pod IPs and global services of its peers.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl peers\n  clusterctl peers a -o wide")]
 pub(crate) struct Peers {

@@ -37,17 +37,20 @@ enum PolicyCommand {
 
 /// Find likely mistakes in network policies
 ///
-/// Reports policies that apply to no pods, rules that select nothing or repeat another rule, parts that cannot be evaluated, and
-/// selectors that leave out connected clusters by mistake. Compares them with the pods of all connected clusters.
+/// Reports policies that select no pods, rules that match nothing or are redundant, fields that
+/// cannot be evaluated, and selectors that accidentally exclude connected clusters. Selectors are
+/// evaluated against the pods of all connected clusters.
 ///
-/// Checks the policies of the clusters, or those in files before you apply them. Files need no cluster.
+/// You can check the policies in a cluster, or check files before you apply them. Checking files
+/// does not require a cluster.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 struct Lint {
-    /// Check the policies in this file or folder instead; `-` reads standard input (repeatable)
+    /// Check the policies in this file or directory instead; `-` reads standard input (repeatable)
     #[arg(short, long = "filename", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Ask no cluster, and so do not check which pods the files select [default: if you name none, and none responds]
+    /// Do not contact a cluster, and skip checking which pods the policies select [default: on if
+    /// no cluster is specified and none responds]
     #[arg(long, requires = "files", conflicts_with_all = ["clusters", "context"])]
     offline: bool,
     /// Output format
@@ -66,7 +69,7 @@ Examples:
   clusterctl policy lint -f policies/ a
   helm template shop | clusterctl policy lint -f - a
 
-  # Before you install Landbridge: who would lose what?
+  # Before installing Landbridge, check which traffic would be lost
   clusterctl policy lint -f policies/ --offline
 
 Exit codes:

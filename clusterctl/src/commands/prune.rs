@@ -10,15 +10,16 @@ use crate::client::admin::Cluster;
 use crate::client::contexts::Contexts;
 use crate::runtime;
 
-/// Remove objects that are missing all at once, without waiting
+/// Confirm a mass deletion of objects, skipping the grace period
 ///
-/// If ten or more, and over a fifth, of a cluster's pods, services, policies or nodes vanish at once, it keeps them for 30
-/// seconds: its directory of manifests may be half copied. `clusterctl status` says so. If you have deleted them, this
-/// command removes them now.
+/// If at least ten, and more than a fifth, of a cluster's pods, services, policies or nodes
+/// disappear at once, they are kept for 30 seconds in case the manifest directory is only partially
+/// copied. `clusterctl status` reports this. If the deletion was intended, this command removes the
+/// objects immediately.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Prune {
-    /// A context of the kubeconfig, a name in the configuration, or the address of an admin API
+    /// A kubeconfig context, a configured cluster name, or an admin API address
     cluster: String,
     #[command(flatten)]
     contexts: Contexts,

@@ -16,17 +16,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long `--force` waits. By then, every running agent has received the new CA.
 const FORCE_AFTER: Duration = Duration::from_mins(5);
 
-/// Replace the CA of a cluster, without an interruption
+/// Rotate a cluster's CA without downtime
 ///
-/// Creates a new CA, waits until all agents, apiservers and connected clusters use it, and then ends the trust in the old
-/// one. On Kubernetes, this takes some minutes. If you interrupt the command, both stay valid; run it again to continue.
+/// Creates a new CA, waits until all agents, apiservers and connected clusters use it, and then
+/// stops trusting the old CA. On Kubernetes, this takes a few minutes. If you interrupt the
+/// command, both CAs remain valid; run it again to resume.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ReplaceCa {
-    /// A context of the kubeconfig, a name in the configuration, or the address of an admin API
+    /// A kubeconfig context, a configured cluster name, or an admin API address
     cluster: String,
-    /// Keep the old CA valid, too: for programs that got their certificate from `landbridge-apiserver certificate`. Give
-    /// them new ones, and run the command again without this flag
+    /// Keep trusting the old CA, for clients with certificates from
+    /// `landbridge-apiserver certificate`. Reissue their certificates, then run the command again
+    /// without this flag
     #[arg(long)]
     keep_old: bool,
     /// Wait at most 5 minutes. Agents and clusters that still use the old CA then lose access to the store

@@ -52,8 +52,10 @@ const DOWNLOAD_TIMEOUT_FACTOR: u32 = 5;
 
 /// Collect logs and status for a bug report
 ///
-/// It has the status of all clusters, the result of all checks, the last dropped packets, the BPF maps of three nodes of each
-/// cluster, and on Kubernetes the last lines of all logs. It has no keys. Addresses are replaced, each by the same word everywhere. Names of clusters, nodes, pods and services stay.
+/// The archive contains the status of all clusters, the results of all checks, recent packet drops,
+/// the BPF maps of three nodes per cluster and, on Kubernetes, the tail of every log. It contains
+/// no keys. Each address is replaced with a consistent placeholder. Cluster, node, pod and service
+/// names are not redacted.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Report {
@@ -62,7 +64,7 @@ pub(crate) struct Report {
     /// File to write [default: landbridge-report-TIME.tar.gz]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Keep addresses
+    /// Do not redact addresses
     #[arg(long)]
     with_addresses: bool,
 }

@@ -17,23 +17,25 @@ use crate::{TimedOut, runtime};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Replace the WireGuard keys of nodes. No connection breaks
+/// Rotate the nodes' WireGuard keys without breaking connections
 ///
-/// Each node creates a key, and changes to it when all nodes that it reaches have learned it. A node whose agent is down does so
-/// when that is back. Nodes also replace their keys by themselves, every 30 days by default.
+/// Each node generates a key, and switches to it once all reachable nodes have learned it. If a
+/// node's agent is down, the key is rotated when the agent returns. Keys are also rotated
+/// automatically, every 30 days by default.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RotateKeys {
-    /// A context of the kubeconfig, a name in the configuration, or the address of an admin API
+    /// A kubeconfig context, a configured cluster name, or an admin API address
     #[arg(add = clusters())]
     cluster: String,
-    /// Only this node (repeatable) [default: all]
+    /// Only rotate this node's key (repeatable) [default: all nodes]
     #[arg(long, value_name = "NODE")]
     node: Vec<String>,
-    /// Do not wait for other nodes. Those that do not know the new key have no traffic with its node until they do
+    /// Do not wait for other nodes. They cannot exchange traffic with the node until they learn its
+    /// new key
     #[arg(long)]
     force: bool,
-    /// Longest wait. The nodes go on after it
+    /// How long to wait. The rotation continues after the timeout
     #[arg(long, default_value = "1m", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]
@@ -44,7 +46,7 @@ const EXAMPLES: &str = "\
 Examples:
   clusterctl rotate-keys paris
 
-  # The key of a node was stolen
+  # Replace a compromised node key
   clusterctl rotate-keys paris --node n1 --force";
 
 impl RotateKeys {

@@ -29,11 +29,12 @@ use crate::{PARTIAL, runtime};
 /// How much traffic history the service list covers.
 const TRAFFIC_PERIOD: Duration = Duration::from_mins(1);
 
-/// List and operate services that span clusters
+/// List and manage services that span clusters
 ///
-/// Shows which clusters share the backends of a service, and which use them. `2/3` means that 2 of 3 backends are healthy.
-/// The column TRAFFIC has the clusters that served the new connections of the last 10 s, or else of the last minute. FAILED and
-/// OPEN are about TCP connections. Arguments of the form NAMESPACE/NAME select services.
+/// Shows which clusters share a service's backends, and which clusters use them. `2/3` means that 2
+/// of 3 backends are healthy. The TRAFFIC column lists the clusters that served new connections in
+/// the last 10 s or, if there were none, in the last minute. FAILED and OPEN refer to TCP
+/// connections. Arguments of the form NAMESPACE/NAME select services.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, after_help = LIST_EXAMPLES)]
 pub(crate) struct Services {
@@ -42,7 +43,7 @@ pub(crate) struct Services {
     /// Also list services that belong to a single cluster
     #[arg(long)]
     all: bool,
-    /// Only list the services of this namespace
+    /// Only list services in this namespace
     #[arg(short, long, value_name = "NAMESPACE", conflicts_with = "at_risk")]
     namespace: Option<String>,
     /// Only list services that would lose all healthy backends if one cluster or node failed. The exit code is 3 if there are any
@@ -74,14 +75,15 @@ enum ServicesCommand {
     Unpublish(publish::Unpublish),
 }
 
-/// Set how many new connections each cluster gets
+/// Split a service's new connections between clusters by weight
 ///
-/// The weights hold for clients in all clusters that have the service, and replace the annotation landbridge.io/weights.
-/// Clusters without a weight get new connections only if the others have no healthy backend.
+/// The weights apply to clients in all clusters that have the service, and override the
+/// landbridge.io/weights annotation. Clusters without a weight only receive new connections if the
+/// other clusters have no healthy backends.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 struct Weight {
-    /// The service
+    /// Service whose traffic to shift
     #[arg(value_name = "NAMESPACE/NAME", add = services())]
     service: String,
     /// Weight of each cluster, from 0 to 1000
@@ -91,10 +93,10 @@ struct Weight {
         conflicts_with = "reset"
     )]
     weights: Vec<ClusterWeight>,
-    /// Change the weights gradually, over this time [default: at once]
+    /// Change the weights gradually over this period [default: immediately]
     #[arg(long, value_name = "DURATION", conflicts_with = "reset")]
     over: Option<humantime::Duration>,
-    /// Return to the weights of the Service
+    /// Restore the weights configured on the Service
     #[arg(long)]
     reset: bool,
     /// Show how new connections are distributed, until each share is within 5 percentage points of its weight, or Ctrl-C
@@ -103,7 +105,7 @@ struct Weight {
     /// Only check whether all clusters accept the weights
     #[arg(long, conflicts_with = "watch")]
     dry_run: bool,
-    /// Longest wait for the connection to a cluster
+    /// Timeout for connecting to a cluster
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]
@@ -115,7 +117,7 @@ Examples:
   # Move most connections to cluster a within half an hour
   clusterctl services weight shop/cart a=90 b=10 --over 30m
 
-  # Distribute them as before
+  # Restore the original weights
   clusterctl services weight shop/cart --reset
 
 Exit codes:

@@ -20,17 +20,17 @@ use crate::commands::{certs, nodes, peers, services};
 use crate::terminal::cells::{list, time_left};
 use crate::terminal::reading::{Answers, Reading, SUMMARY, Shown, Unreachable};
 
-/// Show whether all clusters work
+/// Show the health of all clusters
 ///
-/// Shows the paths between clusters, the services that suffer and where their connections go, and all problems, each with the
-/// next step. `-o wide` also shows apiservers, nodes, peers, certificates and
-/// services.
+/// Shows connectivity between clusters, degraded services and where their traffic goes, and all
+/// problems with a suggested next step. `-o wide` also shows apiservers, nodes, peers, certificates
+/// and services.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     reading: Reading,
-    /// Wait until all clusters respond and have no problems, at most this long
+    /// Wait up to this long for all clusters to respond and report no problems
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "5m", conflicts_with = "watch")]
     wait: Option<humantime::Duration>,
 }

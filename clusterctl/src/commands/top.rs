@@ -19,14 +19,16 @@ use crate::terminal::reading::{Answers, Question, Reading, SUMMARY};
 /// The period over which traffic is measured.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Show how much services are called, with errors and connect times
+/// Show connection rate, errors and connect latency per service
 ///
-/// Counts new connections within the last 10 seconds. FAILED are those that no backend has accepted, or that got no response to
-/// their data. The connect time ends with the first packet of the backend, also if its process hangs.
+/// Counts new connections over the last 10 seconds. FAILED counts connections that no backend
+/// accepted, or that sent data and got no response. Connect latency is measured up to the backend's
+/// first packet, which arrives even if its process hangs.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Top {
-    /// Show the requests of HTTP, gRPC and Kafka that each workload gets. Only those with rules for layer 7 are seen
+    /// Show the HTTP, gRPC and Kafka requests that each workload receives. Only traffic covered by
+    /// L7 policies is visible
     #[arg(long)]
     requests: bool,
     #[command(flatten)]
@@ -38,7 +40,7 @@ Examples:
   # Show the busiest services first, until Ctrl-C
   clusterctl top --watch
 
-  # Show which tries were refused, and which packets were dropped
+  # Show which connection attempts were refused, and which packets were dropped
   clusterctl top -o wide
 
   # Show rate, errors and duration of requests

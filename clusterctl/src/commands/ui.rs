@@ -32,7 +32,8 @@ use crate::terminal::reading::Asking;
 
 /// Show a live map of the mesh in a browser: connections, latencies and dropped packets
 ///
-/// This command serves the page on this machine until Ctrl-C. Only you can open it, with the link that this command prints.
+/// The page is served locally until you interrupt the command. It can only be opened with the
+/// private URL that the command prints.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Ui {
@@ -46,14 +47,14 @@ pub(crate) struct Ui {
         value_name = "PORT"
     )]
     port: u16,
-    /// Only print the link
+    /// Print the URL without opening a browser
     #[arg(long)]
     no_browser: bool,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  # The map of all clusters of the configuration
+  # Show a map of all configured clusters
   clusterctl ui
 
   # On another machine: forward the port, then open the link in your browser

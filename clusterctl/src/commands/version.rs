@@ -8,11 +8,11 @@ use landbridge_output::{escaped, print_line};
 use crate::terminal::reading::{Asking, SUMMARY};
 use crate::{PARTIAL, runtime};
 
-/// Print the versions of this program and of the clusters
+/// Print the client and cluster versions
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl version\n  clusterctl version --client")]
 pub(crate) struct Version {
-    /// Only that of this program
+    /// Only print the client version
     #[arg(long)]
     client: bool,
     #[command(flatten)]

@@ -34,28 +34,33 @@ use crate::terminal::reading::SUMMARY;
 
 /// Explain why a connection fails
 ///
-/// Follows a new connection from the client to the server: policies, service, route, and what the BPF maps of both nodes say
-/// about it. Names the first obstacle and how to repair it. Sends no packet to the server.
+/// Traces a new connection from client to server through policies, service, route, and the BPF maps
+/// of both nodes. Reports the first step that fails and how to fix it. No packets are sent to the
+/// server.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Why {
-    /// The client: CLUSTER/NAMESPACE/POD, CLUSTER/NODE, or an address outside, for which only prefilters are examined
+    /// Source: CLUSTER/NAMESPACE/POD, CLUSTER/NODE, or an external IP address, for which only
+    /// prefilters are checked
     #[arg(value_name = "CLIENT")]
     from: String,
-    /// The server: a pod or service as CLUSTER/NAMESPACE/NAME:PORT, CLUSTER/NODE:PORT, an IP address, or a name outside
+    /// Destination: a pod or service as CLUSTER/NAMESPACE/NAME:PORT, CLUSTER/NODE:PORT, an IP
+    /// address, or an external host name
     ///
-    /// Without a cluster, a service is that of the client's cluster, with its backends in all clusters.
+    /// If you omit the cluster, the service is looked up in the client's cluster, and includes its
+    /// backends in all clusters.
     #[arg(value_name = "SERVER[:PORT]")]
     to: String,
-    /// Protocol of the connection [default: tcp, or that after the port, such as :53/udp]
+    /// Protocol of the connection [default: tcp, or the port's suffix, as in :53/udp]
     #[arg(long, value_enum)]
     protocol: Option<Protocol>,
-    /// Also check a request against the rules for HTTP: `METHOD /PATH`, or `METHOD http://HOST/PATH`
+    /// Also check a request against HTTP policies: `METHOD /PATH`, or `METHOD http://HOST/PATH`
     ///
-    /// Conditions on headers, and on a host that is left out, count as met. The answer names them.
+    /// Header conditions are assumed to match, as are host conditions if you omit the host. The
+    /// output lists these assumptions.
     #[arg(long, value_name = "REQUEST", value_parser = http_request, conflicts_with = "policy")]
     http: Option<String>,
-    /// The server is a pod, even if a service has the same name
+    /// Treat the destination as a pod, even if a service has the same name
     #[arg(long)]
     pod: bool,
     /// Print a policy that allows the connection. Apply it in the cluster that denies it
@@ -76,10 +81,10 @@ Examples:
   # Allow it with a new policy in cluster b
   clusterctl why a/shop/web-1 b/shop/db:5432 --policy | kubectl --context b apply -f -
 
-  # Do the rules for HTTP allow a request?
+  # Do the HTTP policies allow a request?
   clusterctl why a/shop/web-1 b/shop/cart:80 --http 'GET /admin'
 
-  # A service, a name server by UDP, an address outside, and ping
+  # Trace a service, a DNS server over UDP, an external address, and a ping
   clusterctl why a/shop/web-1 shop/cart
   clusterctl why a/shop/web-1 kube-system/kube-dns:53/udp
   clusterctl why a/shop/web-1 192.0.2.1:443

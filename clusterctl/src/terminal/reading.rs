@@ -53,14 +53,15 @@ impl From<GetStatusRequest> for Question {
 /// The flags of commands that ask several clusters.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Asking {
-    /// Contexts of the kubeconfig, names in the configuration, or addresses of admin APIs [default: all clusters of the
-    /// configuration; without one, those of `demo up`, the cluster of this machine, or that of the current context]
+    /// Kubeconfig contexts, configured cluster names, or admin API addresses [default: all
+    /// configured clusters; without a configuration, the `demo up` clusters, this machine's
+    /// cluster, or the current context]
     #[arg(value_name = "CLUSTER", add = clusters())]
     clusters: Vec<String>,
-    /// The same as CLUSTER, for the habits of kubectl
+    /// Same as CLUSTER, for consistency with kubectl
     #[arg(long, value_name = "CLUSTER", conflicts_with = "clusters", add = clusters(), hide_short_help = true)]
     context: Option<String>,
-    /// Longest wait for a cluster
+    /// How long to wait for a cluster to respond
     #[arg(long, default_value = "3s", value_name = "DURATION")]
     timeout: humantime::Duration,
     #[command(flatten)]
@@ -75,7 +76,7 @@ pub(crate) struct Reading {
     /// Output format
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     pub(crate) output: Format,
-    /// Print again when something has changed, until Ctrl-C
+    /// Watch for changes until interrupted
     #[arg(short, long)]
     watch: bool,
 }

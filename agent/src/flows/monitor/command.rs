@@ -17,7 +17,8 @@ use tonic::transport::Endpoint;
 
 /// Display packet drops, policy verdicts, connections and service calls on this node
 ///
-/// It shows flows from now on, like `clusterctl observe --follow`, and needs neither the apiserver nor Hubble.
+/// The command streams new flows, like `clusterctl observe --follow`, but requires neither the
+/// apiserver nor Hubble.
 #[derive(Debug, Parser)]
 #[command(
     name = "landbridge-agent monitor",
@@ -28,7 +29,7 @@ use tonic::transport::Endpoint;
 pub struct MonitorArgs {
     #[command(flatten)]
     filters: Filters,
-    /// Also show packets when they arrive, and messages that sockets receive. A busy node has many
+    /// Also show arriving packets and messages received by sockets. This is verbose on a busy node
     #[arg(long)]
     arrivals: bool,
     /// Output format
@@ -54,9 +55,9 @@ Examples:
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// One line for each flow
+    /// One line per flow
     Text,
-    /// One JSON object for each flow, as from `hubble observe -o json`
+    /// One JSON object per flow, in the format of `hubble observe -o json`
     Json,
 }
 

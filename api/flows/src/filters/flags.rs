@@ -127,7 +127,7 @@ fn side_flags() -> Vec<Flag> {
             ["fqdn", "from-fqdn", "to-fqdn"],
             None,
             "PATTERN",
-            "a DNS name, such as *.example.com. Only pods with rules for DNS have names in their flows",
+            "a DNS name, such as *.example.com. Only pods with DNS policies have names in their flows",
             Condition::Side {
                 source: |filter, value| text(&mut filter.source_fqdn, value),
                 destination: |filter, value| text(&mut filter.destination_fqdn, value),
@@ -165,7 +165,7 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "protocol",
             "NAME",
-            "Show flows of a protocol: tcp, udp, icmp, icmpv6, sctp, dns, http, kafka",
+            "Filter by protocol: tcp, udp, icmp, icmpv6, sctp, dns, http, kafka",
             |filter, value| text(&mut filter.protocol, value),
         ),
         flow(
@@ -200,7 +200,7 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "node-name",
             "PATTERN",
-            "Show flows of nodes, such as a1 or b/*",
+            "Filter by node name, such as a1 or b/*",
             |filter, value| text(&mut filter.node_name, value),
         ),
         flow(
@@ -225,13 +225,13 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "node-label",
             "SELECTOR",
-            "Show flows of nodes with labels, such as zone=west",
+            "Filter by node labels, such as zone=west",
             |filter, value| text(&mut filter.node_labels, value),
         ),
         flow(
             "interface",
             "NAME",
-            "Show packets at a network interface of the node",
+            "Filter by the node's network interface",
             |filter, value| {
                 push(
                     &mut filter.interface,
@@ -245,13 +245,13 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "http-status",
             "CODE",
-            "Show responses of HTTP with a status, such as 403 or 5+",
+            "Filter by HTTP status code, such as 403 or 5+",
             |filter, value| text(&mut filter.http_status_code, value),
         ),
         flow(
             "http-method",
             "METHOD",
-            "Show flows of HTTP with a method, such as POST",
+            "Filter by HTTP method, such as POST",
             |filter, value| text(&mut filter.http_method, value),
         ),
         flow(
@@ -269,7 +269,7 @@ fn flow_flags() -> Vec<Flag> {
         flow(
             "ip-version",
             "VERSION",
-            "Show flows of IPv4 or IPv6",
+            "Filter by IP version",
             ip_version,
         ),
         flow(
@@ -292,7 +292,7 @@ fn switches() -> Vec<Flag> {
     let reply = flow(
         "reply",
         "BOOL",
-        "Show only replies, or with =false no replies",
+        "Show only replies, or hide replies with =false",
         |filter, value| push(&mut filter.reply, parse(value, "use true or false")),
     );
     let encrypted = |filter: &mut FlowFilter, value: &str| {
@@ -317,7 +317,7 @@ fn switches() -> Vec<Flag> {
             flow(
                 "encrypted",
                 "",
-                "Show only packets that WireGuard carries",
+                "Show only packets encrypted with WireGuard",
                 encrypted,
             ),
         ),
@@ -334,12 +334,12 @@ fn switches() -> Vec<Flag> {
         switch(
             Some('4'),
             "4",
-            flow("ipv4", "", "Show flows of IPv4", ip_version),
+            flow("ipv4", "", "Show only IPv4 flows", ip_version),
         ),
         switch(
             Some('6'),
             "6",
-            flow("ipv6", "", "Show flows of IPv6", ip_version),
+            flow("ipv6", "", "Show only IPv6 flows", ip_version),
         ),
     ]
 }

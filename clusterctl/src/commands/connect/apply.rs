@@ -24,26 +24,27 @@ use crate::client::contexts::Contexts;
 use crate::commands::disconnect::needs_peer;
 use crate::{PROBLEMS, REFUSED, runtime};
 
-/// Connect and disconnect clusters as a file says
+/// Connect and disconnect clusters to match a file
 ///
-/// It changes only connections between the clusters that the file lists, and needs all of them. Each pair is connected as by
-/// `clusterctl connect`, and all at the same time. Settings that the file leaves out stay as they are.
+/// Only connections between the clusters listed in the file are changed, and all of those clusters
+/// must be reachable. Pairs are connected in parallel, in the same way as with
+/// `clusterctl connect`. Settings omitted from the file are left unchanged.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Apply {
-    /// The mesh in YAML; - for the standard input
+    /// YAML file that describes the mesh; `-` reads standard input
     #[arg(short, long, alias = "filename", value_name = "FILE")]
     file: PathBuf,
-    /// Print the difference and check that it can be applied, without changes
+    /// Print the diff and check that it can be applied, without making changes
     #[arg(long)]
     dry_run: bool,
-    /// Disconnect clusters also if services lose their last healthy backends
+    /// Disconnect clusters even if services would lose their last healthy backends
     #[arg(long)]
     force: bool,
-    /// Undo a new connection if its nodes are not connected after this time, at most 30m
+    /// Roll back a new connection if its nodes are not connected within this time, at most 30m
     #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = parse_timeout)]
     timeout: humantime::Duration,
-    /// Output format of the difference
+    /// Output format of the diff
     #[arg(short, long, default_value = "table", value_name = "FORMAT", value_parser = Format::without_columns())]
     output: Format,
     #[command(flatten)]

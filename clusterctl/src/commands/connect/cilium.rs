@@ -44,10 +44,11 @@ const FIELD_MANAGER: &str = "clusterctl-connect";
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "With a cluster that runs Cilium")]
 pub(crate) struct CiliumOptions {
-    /// Its pod CIDRs [default: those in its settings]
+    /// Pod CIDRs of the Cilium cluster [default: read from Cilium's configuration]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     cilium_pod_cidr: Vec<IpPrefix>,
-    /// Do not change it, but write values for its Helm chart to this new file, and wait until you have applied them
+    /// Instead of modifying the Cilium cluster, write Helm values to this new file and wait until
+    /// you have applied them
     #[arg(long, value_name = "FILE")]
     cilium_values: Option<PathBuf>,
 }

@@ -30,11 +30,11 @@ const PROBE_TIME: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Encryption {
-    /// With WireGuard
+    /// Encrypt traffic with WireGuard
     #[value(alias = "wireguard")]
     #[serde(alias = "wireguard")]
     On,
-    /// For private networks without NAT
+    /// Do not encrypt traffic. Intended for private networks without NAT
     Off,
 }
 

@@ -25,15 +25,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Args, Debug)]
 pub(super) struct Wait {
-    /// Wait until every node of every client cluster has confirmed that it opens no new connections. Ctrl-C ends the command, not
-    /// the drain
+    /// Wait until every node in every client cluster has confirmed that it opens no new
+    /// connections. Ctrl-C stops waiting but does not cancel the drain
     #[arg(long = "wait")]
     confirmed: bool,
-    /// Like --wait, and then until no TCP connection is open any more
+    /// Like --wait, but also wait until all TCP connections have closed
     #[arg(long = "wait-idle")]
     idle: bool,
-    /// Longest wait after --over, and after the last connection should be closed [default: 30s; for open connections without
-    /// --close-after: 10m]
+    /// How long to keep waiting after --over, and after the last connection is due to close
+    /// [default: 30s; 10m for open connections without --close-after]
     #[arg(long = "wait-timeout", id = "wait_timeout", value_name = "DURATION")]
     timeout: Option<humantime::Duration>,
 }

@@ -12,9 +12,9 @@ use super::report::{Report, latency, latency_of, percent_text, seconds};
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl drill compare 2026-11-20-1 latest")]
 pub(super) struct Compare {
-    /// ID from `clusterctl drill list`, or `latest`
+    /// Earlier drill: an ID from `clusterctl drill list`, or `latest`
     before: String,
-    /// The same for the later drill
+    /// Later drill: an ID from `clusterctl drill list`, or `latest`
     #[arg(default_value = "latest")]
     after: String,
     #[command(flatten)]

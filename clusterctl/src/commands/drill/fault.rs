@@ -30,13 +30,14 @@ const OUTAGE_DELAY: Duration = Duration::from_secs(1);
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub(crate) struct FaultArgs {
-    /// Make a cluster or a node unreachable for all others
+    /// Make a cluster or node unreachable from all others
     #[arg(long, value_name = "CLUSTER[/NODE]", add = clusters())]
     kill: Option<Place>,
-    /// Lose all packets between two clusters; with --one-way only those from the first to the second
+    /// Drop all packets between two clusters, or with --one-way only from the first to the second
     #[arg(long, value_name = "CLUSTER:CLUSTER")]
     cut: Option<Link>,
-    /// Lose a share of all packets to and from a cluster (b=5%) or a node (b/node1=5%), or between two clusters (a:b=5%)
+    /// Drop a percentage of packets to and from a cluster (b=5%) or a node (b/node1=5%), or between
+    /// two clusters (a:b=5%)
     #[arg(long, value_name = "WHERE=PERCENT")]
     loss: Option<Placed<Percent>>,
     /// Delay all packets to a cluster (b=100ms) or a node (b/node1=100ms), or between two clusters (a:b=100ms)
@@ -48,7 +49,8 @@ pub(crate) struct FaultArgs {
     /// Refuse all connections to the backends of the service in a cluster
     #[arg(long, value_name = "CLUSTER", add = clusters())]
     refuse_backends: Option<String>,
-    /// Take the backends of the service in a cluster away, as if their pods were gone. Also for the clients of that cluster
+    /// Remove the service's backends in a cluster, as if their pods were deleted. This also affects
+    /// clients in that cluster
     #[arg(long, value_name = "CLUSTER", add = clusters())]
     remove_backends: Option<String>,
     /// Isolate the leader of a cluster's store from the other members

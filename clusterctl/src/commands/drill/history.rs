@@ -26,7 +26,7 @@ pub(super) struct History {
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Folder {
-    /// Folder with the reports of drills [default: ~/.local/share/landbridge/drills]
+    /// Directory for drill reports [default: ~/.local/share/landbridge/drills]
     #[arg(long, env = "CLUSTERCTL_DRILLS", value_name = "FOLDER")]
     reports: Option<PathBuf>,
 }

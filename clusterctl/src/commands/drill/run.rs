@@ -42,29 +42,32 @@ const MAX_BASELINE_EXTENSION: Duration = Duration::from_secs(5);
 /// The report notes an overloaded node if it achieves less than this percentage of `--rate`.
 const OVERLOADED_RATE_PERCENT: u64 = 90;
 
-/// Cause a fault on purpose, and measure what clients notice
+/// Inject a fault and measure its impact on clients
 ///
-/// A node calls the service again and again: before, during and after the fault. The fault ends by itself: after --duration,
-/// with too many errors, after Ctrl-C, and within 10 seconds if this program dies.
+/// A node calls the service continuously before, during and after the fault. The fault is removed
+/// automatically after --duration, when the error budget is exceeded, on Ctrl-C, or within 10
+/// seconds if clusterctl crashes.
 ///
-/// The calls of a node get no second try. So they show how long the mesh takes to avoid the fault, and pods see fewer errors.
+/// Calls from a node do not use connection retries, so they show how long failover takes. Pods see
+/// fewer errors.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Run {
-    #[command(flatten, next_help_heading = "Faults, one of")]
+    #[command(flatten, next_help_heading = "Faults (choose one)")]
     fault: FaultArgs,
     #[command(flatten, next_help_heading = "Options")]
     load: LoadArgs,
-    /// With --cut, --loss or --delay between two clusters: only from the first to the second
+    /// Apply --cut, --loss or --delay only to traffic from the first cluster to the second
     #[arg(long)]
     one_way: bool,
-    /// Errors that end the drill, as a share of the calls that are planned for --duration and --recovery
+    /// Error budget, as a percentage of the calls planned for --duration and --recovery. Exceeding
+    /// it aborts the drill
     #[arg(long, default_value = "5%", value_name = "PERCENT")]
     max_errors: Percent,
-    /// Longest time from the start of the fault to the last failed call
+    /// Maximum recovery time, from the start of the fault to the last failed call
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     max_recovery: humantime::Duration,
-    /// Continue after too many errors, to measure how long they last
+    /// Continue after the error budget is exceeded, to measure how long the errors last
     #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
@@ -83,7 +86,7 @@ Examples:
   # Do the clients of shop/cart notice when cluster b fails?
   clusterctl drill run --kill b --service shop/cart --http / --max-recovery 3s
 
-  # Do the clients in cluster a go elsewhere when their own backends are gone?
+  # Do the clients in cluster a fail over when their own backends are gone?
   clusterctl drill run --remove-backends a --service shop/cart
 
   # Only show what would happen
@@ -104,7 +107,7 @@ Exit codes:
 /// How the service is called, and when.
 #[derive(Args, Clone, Debug)]
 struct LoadArgs {
-    /// The service that is measured
+    /// Service to measure
     #[arg(long, value_name = "NAMESPACE/NAME", add = services())]
     service: String,
     /// Port of the service [default: its only TCP port]
@@ -113,25 +116,26 @@ struct LoadArgs {
     /// Send GET requests for this path [default: only open connections]
     #[arg(long, value_name = "PATH")]
     http: Option<String>,
-    /// Where the calls come from [default: a cluster without the fault]
+    /// Where to generate the load [default: a cluster without the fault]
     #[arg(long, value_name = "CLUSTER[/NODE]")]
     from: Option<Place>,
     /// Calls per second, each with a new connection
     #[arg(long, default_value_t = 200, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rate: u32,
-    /// Connections that stay open beside the calls. The report says how many broke; they are not among the errors
+    /// Number of additional long-lived connections. Broken connections are reported, but do not
+    /// count as errors
     #[arg(long, default_value_t = 8, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=100))]
     long_lived: u32,
-    /// Time after which a call has failed
+    /// Timeout per call
     #[arg(long, default_value = "1s", value_name = "DURATION")]
     timeout: humantime::Duration,
     /// Duration of the fault
     #[arg(long, default_value = "30s", value_name = "DURATION")]
     duration: humantime::Duration,
-    /// Time before the fault
+    /// How long to measure before the fault
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     baseline: humantime::Duration,
-    /// Time after the fault
+    /// How long to measure after the fault
     #[arg(long, default_value = "20s", value_name = "DURATION")]
     recovery: humantime::Duration,
 }
@@ -141,10 +145,11 @@ struct Consent {
     /// Only check whether the drill is possible, and print what it would do
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask. Drills on the clusters of `demo up` never ask
+    /// Do not ask for confirmation. Drills on `demo up` clusters never ask
     #[arg(short, long)]
     yes: bool,
-    /// Start also if services lose their last healthy backends, some nodes cannot inject the fault, or the fault would affect no call
+    /// Start even if services would lose their last healthy backends, some nodes cannot inject the
+    /// fault, or no call would be affected
     #[arg(long)]
     force: bool,
 }

@@ -31,7 +31,8 @@ const CONFIG_HOME: &str = "/etc/drill";
 
 /// Print a CronJob or a systemd timer that repeats a drill
 ///
-/// The flags after `--` are those of `clusterctl drill run`. Failed drills appear as failed jobs or units.
+/// Flags after `--` are passed to `clusterctl drill run`. Failed drills appear as failed jobs or
+/// units.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Schedule {
@@ -49,23 +50,24 @@ pub(super) struct Schedule {
     /// Name of the CronJob or the units [default: `landbridge-drill-` and a checksum of the fault and the service]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Keep the reports of the CronJob in this persistent volume claim [default: only in the log of each job]
+    /// Persistent volume claim for the CronJob's reports [default: only write reports to the job
+    /// log]
     #[arg(long, value_name = "NAME", conflicts_with = "calendar")]
     volume_claim: Option<String>,
-    /// Image of the CronJob, with clusterctl
+    /// Container image for the CronJob. Must contain clusterctl
     #[arg(long, default_value = concat!("localhost/landbridge:", env!("CARGO_PKG_VERSION")), value_name = "IMAGE")]
     image: String,
-    /// Write the files into this folder
+    /// Write the files to this directory
     #[arg(long, value_name = "FOLDER")]
     into: Option<PathBuf>,
-    /// Flags of `clusterctl drill run`
+    /// Flags to pass to `clusterctl drill run`
     #[arg(last = true, required = true, value_name = "FLAGS")]
     drill: Vec<String>,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  # Every Monday at 3:00, on Kubernetes. clusterctl.yaml names a context of the kubeconfig for each cluster of the mesh
+  # Every Monday at 3:00, on Kubernetes. clusterctl.yaml lists a kubeconfig context for each cluster
   kubectl create secret generic landbridge-drill --from-file=config=drill.kubeconfig --from-file=clusterctl.yaml
   clusterctl drill schedule --cron '0 3 * * 1' -- --kill b --service shop/cart --max-errors 0.1% | kubectl apply -f -
 

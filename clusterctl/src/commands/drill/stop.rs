@@ -13,9 +13,9 @@ use crate::client::mesh::Mesh;
 use crate::terminal::reading::Asking;
 use crate::{PARTIAL, runtime};
 
-/// End the faults of all running drills, also those of others
+/// Remove the faults of all running drills, including other users' drills
 ///
-/// Each drill ends with its next call to a cluster, and writes its report.
+/// Each drill stops the next time it contacts a cluster, and then writes its report.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl drill stop")]
 pub(super) struct Stop {

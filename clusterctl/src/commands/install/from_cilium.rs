@@ -28,10 +28,10 @@ const POLICY_KINDS: [(&str, &str); 3] = [
     ("cilium.io/v2", "CiliumClusterwideNetworkPolicy"),
 ];
 
-/// List what would work, differ or be missing if a cluster changed from Cilium to Landbridge
+/// Report what would work, differ or be missing after migrating from Cilium
 ///
-/// Reads the settings, policies, other objects and annotations of Cilium, and changes nothing. Prints the values for the chart of
-/// Landbridge that match the settings.
+/// Reads Cilium's configuration, policies, annotations and other objects without changing them, and
+/// prints the equivalent Landbridge chart values.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -41,10 +41,10 @@ Exit codes:
   0  nothing is missing
   3  the cluster uses something that Landbridge lacks")]
 pub(crate) struct FromCilium {
-    /// Context of the kubeconfig [default: its current context]
+    /// Kubeconfig context to use [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// Kubeconfig [default: KUBECONFIG or ~/.kube/config]
+    /// Path to the kubeconfig file [default: KUBECONFIG or ~/.kube/config]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Write the values to this file, for `clusterctl install --values`

@@ -47,10 +47,10 @@ Until the migration is finished, these policies hold:
   pods of Landbridge       all, but connections from the world pass and are reported (clusterctl observe --verdict AUDIT).
                            If the former CNI masquerades its pods, they count as the world.";
 
-/// Move the nodes of a running cluster from another CNI to Landbridge, one at a time
+/// Migrate a running cluster from another CNI, one node at a time
 ///
-/// Install Landbridge with migration.enabled=true first. Without a command, it shows how far the migration is, and which
-/// policies hold meanwhile.
+/// Install Landbridge with migration.enabled=true first. Without a subcommand, this shows the
+/// progress of the migration and which policies are enforced in the meantime.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -69,9 +69,9 @@ pub(crate) struct Migrate {
 enum Command {
     /// Move nodes to Landbridge: cordon, drain, switch, check, uncordon
     Node(Move),
-    /// Move nodes back to the former CNI, with the same steps
+    /// Move nodes back to the previous CNI, using the same steps
     Back(Move),
-    /// End the migration after the last node, so that all policies hold
+    /// Complete the migration after the last node, so that all policies are enforced
     Finish,
 }
 
@@ -80,16 +80,16 @@ struct Move {
     /// Names of the nodes
     #[arg(value_name = "NODE", required_unless_present = "all")]
     nodes: Vec<String>,
-    /// All nodes, one after the other
+    /// Migrate all nodes, one at a time
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
-    /// Also evict pods without a controller, which do not come back, and pods with data in an emptyDir
+    /// Also evict pods without a controller, which are not recreated, and pods with emptyDir data
     #[arg(long)]
     force: bool,
-    /// Do not check connections, for example because a policy denies them
+    /// Skip the connectivity check, for example if a policy denies its connections
     #[arg(long)]
     no_check: bool,
-    /// Longest time for one node
+    /// Timeout per node
     #[arg(long, value_name = "TIME", default_value = "10m")]
     timeout: humantime::Duration,
 }

@@ -30,9 +30,9 @@ use crate::client::kubernetes::{Connection, api_error};
 use crate::runtime;
 use crate::terminal::confirmation;
 
-/// Remove Landbridge from a Kubernetes cluster, with everything on its nodes
+/// Remove Landbridge from a Kubernetes cluster and clean up its nodes
 ///
-/// Pods lose their network: install another one, and restart them.
+/// Pods lose connectivity until you install another CNI and restart them.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -40,21 +40,22 @@ Example:
 pub(crate) struct Uninstall {
     #[command(flatten)]
     target: Target,
-    /// Remove only the Kubernetes objects of Landbridge, for example if nodes cannot load its image
+    /// Only remove Landbridge's Kubernetes objects, for example if nodes cannot pull the image
     ///
-    /// BPF programs, interfaces, routes and files stay. `landbridge-agent cleanup` (Debian package) removes them.
+    /// BPF programs, interfaces, routes and files remain on the nodes. Remove them with
+    /// `landbridge-agent cleanup` (Debian package).
     #[arg(long)]
     skip_nodes: bool,
     /// Set a value for the pods that clean up the nodes, such as `image.repository` [default: as installed]
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// Print which objects would be deleted, and change nothing
+    /// Only print the objects that would be deleted
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask. Without a terminal, the command never asks
+    /// Do not ask for confirmation. The command never asks without a terminal
     #[arg(long, short)]
     yes: bool,
-    /// Longest time for the removal. Afterwards, run the command again to continue
+    /// Timeout for the removal. If it expires, run the command again to resume
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: humantime::Duration,
 }

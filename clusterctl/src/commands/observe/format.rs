@@ -21,13 +21,13 @@ const HEADER: [&str; 8] = [
 /// Output format
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
-    /// One line for each flow
+    /// One line per flow
     Compact,
     /// Aligned columns
     Table,
-    /// One line for each field
+    /// One line per field
     Dict,
-    /// One JSON object for each flow, as from `hubble observe -o json`
+    /// One JSON object per flow, in the format of `hubble observe -o json`
     #[value(aliases = ["jsonpb", "ndjson"])]
     Json,
 }

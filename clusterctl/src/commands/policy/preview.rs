@@ -21,12 +21,12 @@ use crate::{PARTIAL, runtime};
 
 /// List the recent connections that changed policies would drop or allow
 ///
-/// Each node runs the flows that it remembers against the policies in the files, together with the other policies of its cluster.
-/// That includes connections from and to other clusters. It changes nothing.
+/// Each node replays its buffered flows, including cross-cluster flows, against the policies in the
+/// files and the cluster's other policies. No changes are made.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, mut_arg("timeout", |timeout| timeout.default_value("30s")))]
 pub(super) struct Preview {
-    /// File or folder with new or changed policies; `-` reads standard input (repeatable)
+    /// File or directory with new or changed policies; `-` reads standard input (repeatable)
     #[arg(short, long = "filename", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Show what happens if these policies are deleted

@@ -31,25 +31,25 @@ const ANNOTATION: &str = "service.cilium.io/global";
 
 /// Make a service global, so that all connected clusters use its backends
 ///
-/// Sets the annotation service.cilium.io/global of the Service, in each cluster that has it. A cluster without the Service has no
-/// address for it.
+/// Sets the service.cilium.io/global annotation on the Service in every cluster where it exists.
+/// Clusters without the Service have no service IP for it.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Publish {
-    /// The service
+    /// Service to publish
     #[arg(value_name = "NAMESPACE/NAME", add = all_services())]
     service: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Stop to share a service between clusters
+/// Stop sharing a service between clusters
 ///
 /// Clients then use the backends of their own cluster only.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  clusterctl services unpublish shop/web")]
 pub(super) struct Unpublish {
-    /// The service
+    /// Service to unpublish
     #[arg(value_name = "NAMESPACE/NAME", add = services())]
     service: String,
     #[command(flatten)]
@@ -58,7 +58,7 @@ pub(super) struct Unpublish {
 
 #[derive(Args, Debug)]
 struct Change {
-    /// Only in these clusters [default: all known clusters]
+    /// Only apply to these clusters [default: all known clusters]
     #[arg(long, value_name = "CLUSTERS", value_delimiter = ',', add = clusters())]
     clusters: Vec<String>,
     /// Only print what would change

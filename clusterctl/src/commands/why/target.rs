@@ -36,7 +36,7 @@ pub(crate) enum Protocol {
     Tcp,
     Udp,
     Sctp,
-    /// Echo request, as `ping` sends it
+    /// ICMP echo request, as sent by `ping`
     Icmp,
 }
 
