@@ -18,9 +18,10 @@ use crate::store::StoreArgs;
 #[command(after_help = SERVE_EXAMPLE)]
 #[command(mut_args = |flag| with_environment_variable("LANDBRIDGE_APISERVER", flag))]
 pub struct ServeArgs {
-    /// Keep working for this time after a signal
+    /// How long to keep running after a termination signal
     ///
-    /// A drain evicts the apiserver together with other pods. With a delay, it still publishes that they leave their services.
+    /// A node drain evicts the apiserver together with other pods. The delay lets it publish their
+    /// removal from services.
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     pub shutdown_delay: humantime::Duration,
 

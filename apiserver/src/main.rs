@@ -85,8 +85,8 @@ struct CertificateArgs {
     pki: PkiArgs,
     /// Validity of the certificate, from 10m to 365d [default: 365d]
     ///
-    /// Agents renew theirs when two thirds of the time are over. Replace all others yourself: `clusterctl status` warns before
-    /// the last one of a user expires.
+    /// Agents renew their certificates after two thirds of the lifetime. Replace other certificates
+    /// manually; `clusterctl status` warns before a user's latest certificate expires.
     #[arg(
         long,
         env = "LANDBRIDGE_APISERVER_CERTIFICATE_VALIDITY",
@@ -98,8 +98,8 @@ struct CertificateArgs {
 
 /// Revoke a client certificate, and all others with its key
 ///
-/// The store, the flow relay and all agents refuse it at once, also on open connections. This cannot be undone. The apiserver
-/// has to run.
+/// The store, the flow relay and all agents reject it immediately, even on open connections. This cannot be undone. The apiserver
+/// must be running.
 #[derive(Args)]
 #[command(after_help = "\
 Example:
@@ -107,7 +107,8 @@ Example:
 struct RevokeArgs {
     /// File with the certificate
     ///
-    /// pki/manual/ in the data directory has the last one of admin-<cluster>, hubble-<cluster> and local-<cluster>.
+    /// The latest certificates for admin-<cluster>, hubble-<cluster> and local-<cluster> are in
+    /// pki/manual/ in the data directory.
     #[arg(long, value_name = "FILE")]
     certificate: PathBuf,
     /// URL of the cluster's store

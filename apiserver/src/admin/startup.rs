@@ -30,27 +30,29 @@ pub struct AdminArgs {
     #[arg(long, value_name = "PATH", default_value = DEFAULT_ADMIN_SOCKET)]
     pub admin_socket: PathBuf,
 
-    /// Another Unix socket of the admin API, at which clients can only read [default: none]
+    /// Additional Unix socket for read-only access to the admin API [default: none]
     ///
-    /// Its group may open it. In a directory with the set-group-ID bit, that is the group of the directory.
+    /// The socket is accessible to its group, which it inherits from a directory with the
+    /// set-group-ID bit.
     #[arg(long, value_name = "PATH")]
     pub reader_socket: Option<PathBuf>,
 
-    /// Also serve the admin API at this port of 127.0.0.1, for clusterctl through a port-forward of Kubernetes [default: off]
+    /// Also serve the admin API on this port of 127.0.0.1, for clusterctl through Kubernetes port
+    /// forwarding [default: off]
     ///
     /// Clients need a token of the service account landbridge-admin or landbridge-reader. clusterctl uses port 2392.
     #[arg(long, value_name = "PORT", conflicts_with = "manifests")]
     pub admin_port: Option<u16>,
 
-    /// Address of the flow relay, for Hubble's clients and for clusters that may read flows, such as 0.0.0.0:4245
-    /// [default: off]
+    /// Listen address of the flow relay, such as 0.0.0.0:4245, for Hubble clients and clusters that
+    /// may read flows [default: off]
     ///
     /// Clients need a certificate for the user `hubble-<cluster>`. `clusterctl observe` does not need the address.
     #[arg(long, value_name = "IP:PORT")]
     pub hubble_relay_listen: Option<SocketAddr>,
 
-    /// Address for clusters that have an invite. The port is open only while there are invites [default: port 2391 of the
-    /// address in --listen]
+    /// Listen address for invited clusters. Only open while there are active invites [default: port
+    /// 2391 on the --listen address]
     #[arg(long, value_name = "IP:PORT")]
     pub join_listen: Option<SocketAddr>,
 }

@@ -48,10 +48,10 @@ pub struct ClusterArgs {
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
 
-    /// Namespace for copies of the cluster's CA, keys and identities, on Kubernetes
+    /// Kubernetes namespace for backups of the cluster's CA, keys and identities
     ///
-    /// They are in Secrets and ConfigMaps, and restored if the data directory is lost. With --manifests,
-    /// copies are in the data directory.
+    /// Backups are kept in Secrets and ConfigMaps, and restored if the data directory is lost. With
+    /// --manifests, they are kept in the data directory.
     #[arg(
         long,
         env = "POD_NAMESPACE",
@@ -73,7 +73,7 @@ pub struct ClusterArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Network")]
 pub struct NetworkArgs {
-    /// IP ranges for pods, unique among connected clusters (repeatable, or separated by commas)
+    /// Pod CIDRs, unique among connected clusters (repeatable, or separated by commas)
     ///
     /// A Node without `spec.podCIDRs` gets a /24 of the first IPv4 range, or a /64 if all ranges are IPv6. On Kubernetes,
     /// it gets one of each family.
@@ -87,7 +87,7 @@ pub struct NetworkArgs {
     )]
     pub pod_cidr: Vec<IpPrefix>,
 
-    /// IP range for services, or one range each for IPv4 and IPv6 (separated by commas)
+    /// Service CIDR, or one CIDR each for IPv4 and IPv6 (separated by commas)
     ///
     /// Required with --manifests. On Kubernetes, omit the flag: the control plane has the ranges. Before
     /// Kubernetes 1.33, use the value of kube-apiserver's --service-cluster-ip-range.
@@ -100,42 +100,42 @@ pub struct NetworkArgs {
     )]
     pub service_cidr: Vec<IpPrefix>,
 
-    /// Where the pod CIDR of a node comes from
+    /// IPAM mode, which determines how nodes get their pod CIDRs
     #[arg(long, value_name = "MODE", value_enum, default_value_t)]
     pub ipam: Ipam,
 
-    /// Node ports for the services of --manifests, as --node-port-range of the agents
+    /// NodePort range for services in --manifests. Must match the agents' --node-port-range
     #[arg(long, value_name = "FIRST-LAST", default_value_t)]
     pub node_port_range: NodePortRange,
 
-    /// Whether services get the addresses in their externalIPs
+    /// Whether to honour the externalIPs of services
     ///
-    /// Anyone who may create a service can then take the traffic to a host outside of the mesh. Limit that with
-    /// --external-ip-cidr.
+    /// Anyone who can create a service can then intercept traffic to hosts outside the mesh.
+    /// Restrict this with --external-ip-cidr.
     #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
     pub external_ips: bool,
 
-    /// Range that externalIPs have to be in (repeatable, or separated by commas) [default: any]
+    /// CIDR allowed for externalIPs (repeatable, or separated by commas) [default: any]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub external_ip_cidr: Vec<IpPrefix>,
 
-    /// Whether the nodes of this cluster encrypt the traffic of pods among each other, with WireGuard
+    /// Whether to encrypt pod traffic between the nodes of this cluster with WireGuard
     ///
-    /// Between clusters, `clusterctl connect` decides.
+    /// Encryption between clusters is configured with `clusterctl connect`.
     #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
     pub encryption: bool,
 
-    /// Addresses for services of type LoadBalancer, in a network of the nodes, which announce them by ARP and NDP
-    /// (repeatable, or separated by commas)
+    /// IP pool for LoadBalancer services. Must be in a node subnet, where nodes announce the IPs
+    /// with ARP and NDP (repeatable, or separated by commas)
     ///
     /// Ranges such as 192.0.2.10-192.0.2.20 and 192.0.2.0/28, of one IP family or both. Without this flag, other load
     /// balancers assign addresses. Nothing else may use these addresses.
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     pub load_balancer_pool: Vec<AddressRange>,
 
-    /// Whether services without a loadBalancerClass get addresses of the pool
+    /// Whether to assign pool addresses to services without a loadBalancerClass
     ///
-    /// If not, only services with the class landbridge.io/l2-announcer do.
+    /// If false, only services of class landbridge.io/l2-announcer get an address.
     #[arg(long, action = clap::ArgAction::Set, default_value_t = true, value_name = "BOOL")]
     pub load_balancer_default: bool,
 }
@@ -149,11 +149,12 @@ pub struct ApiArgs {
     #[expect(clippy::doc_markdown, reason = "it is a help text")]
     pub mcs_api: bool,
 
-    /// Serve Gateways and routes. It then reads the TLS Secrets and the ConfigMaps of all namespaces. With manifests, it always does
+    /// Serve Gateways and routes, which requires reading TLS Secrets and ConfigMaps in all
+    /// namespaces. Always enabled with --manifests
     #[arg(long)]
     pub gateway_api: bool,
 
-    /// Write endpoint slices with the backends of other clusters, for global services that ask for them
+    /// Create endpoint slices for the remote backends of global services that opt in
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
     pub sync_endpoint_slices: bool,
 }

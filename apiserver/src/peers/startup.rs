@@ -15,7 +15,8 @@ use crate::cluster::{ClusterContext, PublisherRole};
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connected clusters")]
 pub struct PeerArgs {
-    /// Give the agents the keys for the stores of connected clusters. Agents with --direct-peers read them themselves
+    /// Give agents the credentials for the stores of connected clusters, so that agents with
+    /// --direct-peers can watch those stores directly
     #[arg(long)]
     pub direct_peers: bool,
 }

@@ -26,7 +26,8 @@ pub struct StoreArgs {
 
     /// URL where agents and other clusters reach the store (repeatable, or separated by commas)
     ///
-    /// A single apiserver needs it. With --replicas, the default is the host of this replica and the port of --listen.
+    /// Required for a single apiserver. With --replicas, defaults to this replica's host and the
+    /// --listen port.
     #[arg(
         long,
         value_name = "URL",
@@ -37,16 +38,17 @@ pub struct StoreArgs {
 
     /// URL where other clusters reach the store through NAT, such as a forwarded port (repeatable, or separated by commas)
     ///
-    /// They get it instead of --advertise, and of the addresses of the store's Service on Kubernetes.
+    /// Other clusters use this URL instead of --advertise, and instead of the addresses of the
+    /// store's Kubernetes Service.
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     pub public_url: Vec<String>,
 
     /// All replicas of the apiserver with their URLs for Raft, such as a1=https://10.0.0.1:2380 (repeatable, or
     /// separated by commas)
     ///
-    /// Three replicas tolerate the loss of one. All need the same list. The first one creates the cluster. With
-    /// --manifests, the others need its CA before their first start: copy `ca.crt` and `ca.key` from `pki/` in its
-    /// data directory.
+    /// Three replicas tolerate one failure. All replicas need the same list, and the first replica
+    /// bootstraps the cluster. With --manifests, copy `ca.crt` and `ca.key` from `pki/` in its data
+    /// directory to the other replicas before they first start.
     #[arg(
         long,
         value_name = "NAME=URL",
@@ -56,10 +58,11 @@ pub struct StoreArgs {
     )]
     pub replicas: Vec<String>,
 
-    /// Address of the node, if Kubernetes places the replicas. They find each other through its API
+    /// Node IP, if Kubernetes schedules the replicas. They discover each other through the
+    /// Kubernetes API
     ///
-    /// Raft uses the port after that of --listen. If half of the nodes with a replica are deleted, the store is rebuilt from its
-    /// copies.
+    /// Raft uses the --listen port plus one. If half of the nodes that run a replica are deleted,
+    /// the store is rebuilt from its backups.
     #[arg(
         long,
         value_name = "IP",
@@ -69,11 +72,11 @@ pub struct StoreArgs {
     )]
     pub node_address: Option<IpAddr>,
 
-    /// Name of this replica in --replicas, or that of its node
+    /// Name of this replica in --replicas, or its node name
     #[arg(long, value_name = "NAME", requires = "placement")]
     pub name: Option<String>,
 
-    /// Continue with this replica alone, after most replicas have lost their data for good
+    /// Continue as a single replica, after a majority of replicas have permanently lost their data
     ///
     /// Writes that this replica has missed are lost. If it has no data either, it uses its backup. Start the others
     /// with an empty `store/` afterwards, and omit this flag from then on.
@@ -196,7 +199,7 @@ fn check_store_urls(advertise: &[String], public_urls: &[String]) -> anyhow::Res
 #[command(next_help_heading = "External etcd")]
 #[expect(clippy::struct_field_names, reason = "they are the names of the flags")]
 struct EtcdArgs {
-    /// Keep the records in this etcd instead of the embedded store: URLs of its members, separated by commas
+    /// Endpoints of an external etcd to use instead of the embedded store, separated by commas
     ///
     /// Agents and connected clusters still connect to the apiservers, which check their permissions.
     #[arg(
@@ -206,13 +209,14 @@ struct EtcdArgs {
         conflicts_with = "force_new_cluster"
     )]
     kvstore_endpoints: Vec<String>,
-    /// CA certificate of its members
+    /// CA certificate that verifies the external etcd
     #[arg(long, value_name = "FILE", requires = "kvstore_endpoints")]
     kvstore_ca: Option<PathBuf>,
-    /// Client certificate. Its user has to read and write the keys below cilium/ and landbridge/
+    /// Client certificate for the external etcd. Its user needs read and write access to the
+    /// cilium/ and landbridge/ prefixes
     #[arg(long, value_name = "FILE", requires = "kvstore_endpoints")]
     kvstore_cert: Option<PathBuf>,
-    /// Private key of that certificate
+    /// Private key for --kvstore-cert
     #[arg(long, value_name = "FILE", requires = "kvstore_endpoints")]
     kvstore_key: Option<PathBuf>,
 }

@@ -42,14 +42,14 @@ pub struct ClusterCidrs {
 /// Where the pod CIDR of a node comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Ipam {
-    /// Its spec.podCIDRs, or --pod-cidr if it has none
+    /// Use the node's spec.podCIDRs, or allocate from --pod-cidr if it has none
     #[default]
     Kubernetes,
-    /// Always --pod-cidr, on Kubernetes
+    /// Always allocate from --pod-cidr, on Kubernetes
     ClusterPool,
-    /// Likewise, while a former CNI still uses spec.podCIDRs
+    /// Like cluster-pool, while the previous CNI still uses spec.podCIDRs
     Migration,
-    /// Nodes have none: another CNI assigns the addresses of pods, from --pod-cidr
+    /// Nodes have no pod CIDR. Another CNI assigns pod IPs from --pod-cidr
     Chained,
 }
 

@@ -18,17 +18,18 @@ const MIN_VALIDITY: Duration = Duration::from_mins(10);
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Certificates")]
 pub struct IssuerArgs {
-    /// Address where agents on Kubernetes get their certificates, with the service account tokens of their
-    /// pods
+    /// Listen address for certificate requests from agents on Kubernetes, which authenticate with
+    /// service account tokens
     ///
     /// Without it, issue certificates with `landbridge-apiserver certificate`.
     #[arg(long, value_name = "IP:PORT", conflicts_with = "manifests")]
     pub certificate_listen: Option<SocketAddr>,
 
-    /// Longest validity of a certificate, such as 24h [default: 90 days for connected clusters, 30 days for agents on
-    /// Kubernetes, 24 hours for pods, a year for all others]
+    /// Maximum certificate lifetime, such as 24h [default: 90 days for connected clusters, 30 days
+    /// for agents on Kubernetes, 24 hours for pods, a year for all others]
     ///
-    /// It only shortens the defaults. Less than 10m is refused. Certificates are renewed when two thirds of the time are over.
+    /// This can only shorten the defaults. The minimum is 10m. Certificates are renewed after two
+    /// thirds of their lifetime.
     #[arg(long, value_name = "DURATION", value_parser = parse_validity)]
     pub certificate_validity: Option<Duration>,
 }
