@@ -39,60 +39,54 @@ spec:
             description: |-
               Failover between clusters for the global services of a namespace.
 
-              It wins over the annotations of services.
+              The policy takes precedence over service annotations.
             properties:
               connectTries:
-                description: "How many backends a TCP connection tries if they refuse it or do not answer. Default: 3."
+                description: "Maximum backends to try per TCP connection if they refuse or do not answer. Default: 3."
                 format: int32
                 maximum: 3.0
                 minimum: 1.0
                 nullable: true
                 type: integer
               ejectAfter:
-                description: "After how many failures a backend is ejected for a client. 0 ejects none. Default: 5."
+                description: "Number of failures after which a client ejects a backend. 0 disables ejection. Default: 5."
                 format: int32
                 minimum: 0.0
                 nullable: true
                 type: integer
               ejectionTime:
-                description: "How long the first ejection of a backend takes. Default: `10s`."
+                description: "Duration of a backend's first ejection. Default: `10s`."
                 nullable: true
                 type: string
               maxConnections:
-                description: "The limit of open TCP connections from one node to one backend. Default: 0, no limit."
+                description: "Maximum open TCP connections from one node to one backend. Default: 0, no limit."
                 format: int32
                 minimum: 0.0
                 nullable: true
                 type: integer
               maxEjected:
-                description: "The largest share of backends that is ejected for a client. Default: `50%`."
+                description: "Maximum percentage of backends that a client ejects. Default: `50%`."
                 nullable: true
                 pattern: ^([0-9]{1,2}|100)%$
                 type: string
               maxErrors:
-                description: "The status shows a problem if a larger share of tries is refused or unanswered. Default: `5%`."
+                description: "Rate of refused or unanswered attempts above which a problem is reported. Default: `5%`."
                 nullable: true
                 pattern: ^([0-9]{1,2}|100)%$
                 type: string
               minHealthy:
-                description: >-
-                  A cluster gets fewer connections if a smaller part of its backends is healthy,
-                  such as `70%`.
+                description: "Percentage of healthy backends, such as `70%`, below which a cluster gets fewer connections."
                 nullable: true
                 pattern: ^([0-9]{1,2}|100)%$
                 type: string
               order:
-                description: >-
-                  Preferred clusters, the best one first. `local` is the cluster of the client.
-                  Others come last.
+                description: "Clusters in order of preference. `local` is the client's cluster. Unlisted clusters come last."
                 items:
                   type: string
                 nullable: true
                 type: array
               selector:
-                description: >-
-                  Labels of the selected services; `{}` selects all. Without names and labels,
-                  the policy selects the one with its name.
+                description: "Label selector for services; `{}` selects all. If neither `services` nor `selector` is set, the policy selects the service with the same name."
                 nullable: true
                 properties:
                   matchExpressions:
@@ -123,16 +117,14 @@ spec:
                   type: string
                 type: array
               slowStart:
-                description: >-
-                  How long a backend that becomes healthy gets fewer connections than others,
-                  such as `30s`.
+                description: "Slow start window, such as `30s`, in which a newly healthy backend gets fewer connections."
                 nullable: true
                 type: string
               weights:
                 additionalProperties:
                   format: int32
                   type: integer
-                description: Share of each cluster in new connections, from 0 to 1000.
+                description: "Weight of each cluster for new connections, from 0 to 1000."
                 nullable: true
                 type: object
             type: object

@@ -83,7 +83,7 @@ spec:
                     minimum: 1.0
                     type: integer
                   encryption:
-                    description: "Whether the traffic with the peer's nodes is encrypted: `on`, or `prepared` during a switch. Missing if it is not."
+                    description: "Encryption mode: `on`, or `prepared` during a transition. Unset if traffic is not encrypted."
                     nullable: true
                     type: string
                   endpoints:
@@ -97,7 +97,7 @@ spec:
                       type: string
                     type: array
                   givenURLs:
-                    description: URLs of this cluster's store that a peer with Cilium was given.
+                    description: "URLs of this cluster's store that were configured in a Cilium peer."
                     items:
                       type: string
                     type: array
@@ -109,14 +109,14 @@ spec:
                       type: string
                     type: array
                   nodeCIDRs:
-                    description: Where the peer may have nodes. Other addresses are refused.
+                    description: "The peer's allowed node CIDRs. Node IPs outside them are rejected."
                     items:
                       format: cidr
                       type: string
                     nullable: true
                     type: array
                   podCIDRs:
-                    description: Addresses of the peer's pods. Others are refused.
+                    description: "The peer's pod CIDRs. Pod IPs outside them are rejected."
                     items:
                       format: cidr
                       type: string
@@ -177,7 +177,7 @@ spec:
                 x-kubernetes-list-type: map
               revisionsBehind:
                 default: 0
-                description: Revisions of the peer's store that are not copied yet.
+                description: "Number of revisions of the peer's store that are not synced yet."
                 format: int64
                 type: integer
             type: object

@@ -19,9 +19,7 @@ spec:
             description: The sources to drop.
             properties:
               cidrs:
-                description: >-
-                  CIDRs or addresses. Those with nodes, connected clusters or the Kubernetes API
-                  are refused.
+                description: "CIDRs or IPs to block. Entries that cover nodes, connected clusters or the Kubernetes API are rejected."
                 items:
                   pattern: ^[0-9A-Fa-f.:]+(/[0-9]+)?$
                   type: string

@@ -27,7 +27,7 @@ pub struct Prefilter {
 )]
 #[serde(deny_unknown_fields)]
 struct PrefilterSpec {
-    /// CIDRs or addresses. Those with nodes, connected clusters or the Kubernetes API are refused.
+    /// CIDRs or IPs to block. Entries that cover nodes, connected clusters or the Kubernetes API are rejected.
     #[schemars(length(max = PrefilterRecord::MAX_CIDRS), inner(pattern(r"^[0-9A-Fa-f.:]+(/[0-9]+)?$")))]
     cidrs: Vec<String>,
 }

@@ -91,11 +91,11 @@ pub struct PeerConnection {
     pub endpoints: Vec<String>,
     /// CA certificate of the peer's store, in PEM format.
     pub ca_certificate: String,
-    /// Addresses of the peer's pods. Others are refused.
+    /// The peer's pod CIDRs. Pod IPs outside them are rejected.
     #[serde(rename = "podCIDRs")]
     #[schemars(extend("items" = { "type": "string", "format": "cidr" }))]
     pub pod_cidrs: Vec<String>,
-    /// Where the peer may have nodes. Other addresses are refused.
+    /// The peer's allowed node CIDRs. Node IPs outside them are rejected.
     #[serde(default, rename = "nodeCIDRs", skip_serializing_if = "Option::is_none")]
     #[schemars(extend("items" = { "type": "string", "format": "cidr" }))]
     pub node_cidrs: Option<Vec<String>>,
@@ -109,13 +109,13 @@ pub struct PeerConnection {
     /// URLs of the peer's flow relay. Missing if this cluster may not read its flows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flow_relays: Vec<String>,
-    /// Whether the traffic with the peer's nodes is encrypted: `on`, or `prepared` during a switch. Missing if it is not.
+    /// Encryption mode: `on`, or `prepared` during a transition. Unset if traffic is not encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<String>,
     /// Whether the peer runs Cilium.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cilium: bool,
-    /// URLs of this cluster's store that a peer with Cilium was given.
+    /// URLs of this cluster's store that were configured in a Cilium peer.
     #[serde(default, rename = "givenURLs", skip_serializing_if = "Vec::is_empty")]
     pub given_urls: Vec<String>,
 }
@@ -139,7 +139,7 @@ pub struct MeshPeerStatus {
     #[serde(default)]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<PeerCondition>,
-    /// Revisions of the peer's store that are not copied yet.
+    /// Number of revisions of the peer's store that are not synced yet.
     #[serde(default)]
     pub revisions_behind: i64,
 }

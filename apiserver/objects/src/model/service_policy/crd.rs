@@ -16,7 +16,7 @@ use crate::model::service_policy::{self, FailoverSettings};
 
 /// Failover between clusters for the global services of a namespace.
 ///
-/// It wins over the annotations of services.
+/// The policy takes precedence over service annotations.
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, CustomResource, Serialize, Deserialize, JsonSchema,
 )]
@@ -56,43 +56,43 @@ pub struct GlobalServicePolicySpec {
     /// Names of the selected services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
-    /// Labels of the selected services; `{}` selects all. Without names and labels, the policy selects the one with its name.
+    /// Label selector for services; `{}` selects all. If neither `services` nor `selector` is set, the policy selects the service with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<ServiceSelector>,
-    /// Preferred clusters, the best one first. `local` is the cluster of the client. Others come last.
+    /// Clusters in order of preference. `local` is the client's cluster. Unlisted clusters come last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<Vec<String>>,
-    /// A cluster gets fewer connections if a smaller part of its backends is healthy, such as `70%`.
+    /// Percentage of healthy backends, such as `70%`, below which a cluster gets fewer connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
     pub min_healthy: Option<String>,
-    /// How long a backend that becomes healthy gets fewer connections than others, such as `30s`.
+    /// Slow start window, such as `30s`, in which a newly healthy backend gets fewer connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_start: Option<String>,
-    /// How many backends a TCP connection tries if they refuse it or do not answer. Default: 3.
+    /// Maximum backends to try per TCP connection if they refuse or do not answer. Default: 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>", range(min = 1, max = 3))]
     pub connect_tries: Option<u32>,
-    /// After how many failures a backend is ejected for a client. 0 ejects none. Default: 5.
+    /// Number of failures after which a client ejects a backend. 0 disables ejection. Default: 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>", range(min = 0))]
     pub eject_after: Option<u32>,
-    /// How long the first ejection of a backend takes. Default: `10s`.
+    /// Duration of a backend's first ejection. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ejection_time: Option<String>,
-    /// The largest share of backends that is ejected for a client. Default: `50%`.
+    /// Maximum percentage of backends that a client ejects. Default: `50%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
     pub max_ejected: Option<String>,
-    /// The limit of open TCP connections from one node to one backend. Default: 0, no limit.
+    /// Maximum open TCP connections from one node to one backend. Default: 0, no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>", range(min = 0))]
     pub max_connections: Option<u32>,
-    /// The status shows a problem if a larger share of tries is refused or unanswered. Default: `5%`.
+    /// Rate of refused or unanswered attempts above which a problem is reported. Default: `5%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^([0-9]{1,2}|100)%$"))]
     pub max_errors: Option<String>,
-    /// Share of each cluster in new connections, from 0 to 1000.
+    /// Weight of each cluster for new connections, from 0 to 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     // Kubernetes does not know the format of u32.
     #[schemars(with = "Option<BTreeMap<String, i32>>")]
