@@ -266,12 +266,7 @@ fn flow_flags() -> Vec<Flag> {
             "Show HTTP flows with a matching URL",
             |filter, value| text(&mut filter.http_url, value),
         ),
-        flow(
-            "ip-version",
-            "VERSION",
-            "Filter by IP version",
-            ip_version,
-        ),
+        flow("ip-version", "VERSION", "Filter by IP version", ip_version),
         flow(
             "uuid",
             "UUID",
