@@ -1,4 +1,4 @@
-//! Names of Kubernetes objects. Each is one segment of a key.
+//! Validated names of Kubernetes objects. Each name forms one path segment of a store key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,8 +20,10 @@ pub struct ObjectName(Arc<str>);
 impl ObjectName {
     pub const MAX_BYTES: usize = 253;
 
+    /// Validates the name of a Kubernetes object.
+    ///
     /// # Errors
-    /// [`InvalidName`] if `name` breaks a rule of the type.
+    /// [`InvalidName`] if `name` does not have the format described at [`ObjectName`].
     pub fn new(name: &str) -> Result<Self, InvalidName> {
         let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let is_valid = name.len() <= Self::MAX_BYTES
@@ -57,7 +59,7 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// A string that is not an [`ObjectName`].
+/// The error for a string that is not a valid Kubernetes object name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not an object name: up to 253 lower case letters, digits and inner '-' and '.'")]
 pub struct InvalidName(pub Excerpt);
@@ -70,8 +72,10 @@ pub struct NamespacedName {
 }
 
 impl NamespacedName {
+    /// Validates the namespace and name of a Kubernetes object.
+    ///
     /// # Errors
-    /// [`InvalidName`] with the part that is not an [`ObjectName`].
+    /// [`InvalidName`] if the namespace or the name is not a valid [`ObjectName`].
     pub fn new(namespace: &str, name: &str) -> Result<Self, InvalidName> {
         Ok(Self {
             namespace: ObjectName::new(namespace)?,

@@ -11,7 +11,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::excerpt::Excerpt;
 
-/// The two address families. The trait is sealed.
+/// An IP address family. The trait is sealed, and implemented only for IPv4 and IPv6 addresses.
 pub trait Family:
     Copy + fmt::Debug + fmt::Display + Ord + Hash + FromStr + Into<IpAddr> + sealed::Sealed
 {
@@ -24,7 +24,7 @@ pub trait Family:
     #[must_use]
     fn network(self, len: u8) -> Self;
 
-    /// The address as a number, in network byte order.
+    /// Converts the IP address to an integer, with the first octet as the most significant byte.
     #[must_use]
     fn number(self) -> u128;
 
@@ -86,6 +86,8 @@ pub type Ipv4Prefix = Prefix<Ipv4Addr>;
 pub type Ipv6Prefix = Prefix<Ipv6Addr>;
 
 impl<A: Family> Prefix<A> {
+    /// Creates a CIDR from a network address and a prefix length.
+    ///
     /// # Errors
     /// [`InvalidPrefix`] if `len` is too large for the family, if a bit after the prefix is set, or for an
     /// IPv4 address that is mapped into IPv6.
@@ -101,7 +103,7 @@ impl<A: Family> Prefix<A> {
     /// The CIDR of length `len` that contains `address`. Clears the host bits.
     ///
     /// # Errors
-    /// [`InvalidPrefix`] like [`Prefix::new`], except for host bits.
+    /// [`InvalidPrefix`] if `len` is too large for the family, or for an IPv4-mapped IPv6 address.
     pub fn containing(address: A, len: u8) -> Result<Self, InvalidPrefix> {
         let is_mapped =
             matches!(address.into(), IpAddr::V6(address) if address.to_ipv4_mapped().is_some());
@@ -205,7 +207,7 @@ pub enum IpPrefix {
 }
 
 impl IpPrefix {
-    /// The CIDR with `address` only, of length 32 or 128.
+    /// Returns the /32 or /128 CIDR that contains only `address`.
     pub fn host(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(network) => Self::V4(Prefix {
@@ -219,8 +221,10 @@ impl IpPrefix {
         }
     }
 
+    /// Creates an IPv4 or IPv6 CIDR from a network address and a prefix length.
+    ///
     /// # Errors
-    /// [`InvalidPrefix`] as for [`Prefix::new`].
+    /// Returns the same errors as [`Prefix::new`].
     pub fn new(network: IpAddr, len: u8) -> Result<Self, InvalidPrefix> {
         match network {
             IpAddr::V4(network) => Prefix::new(network, len).map(Self::V4),
@@ -228,7 +232,7 @@ impl IpPrefix {
         }
     }
 
-    /// The CIDR of this length that contains `address`.
+    /// Returns the CIDR with prefix length `len` that contains `address`.
     ///
     /// # Errors
     /// [`InvalidPrefix`] as for [`Prefix::containing`].
@@ -313,7 +317,7 @@ impl IpOrPrefix {
         }
     }
 
-    /// The addresses as a CIDR. For one address, its length is 32 or 128.
+    /// Returns the covered IP addresses as a CIDR. A single address becomes a /32 or /128.
     pub const fn covered(&self) -> IpPrefix {
         self.covered
     }
@@ -334,9 +338,9 @@ impl fmt::Display for IpOrPrefix {
     }
 }
 
-/// Accepts only the spelling of [`IpOrPrefix`]'s `Display` (RFC 5952 for IPv6).
+/// Parses an IP address or CIDR, and accepts only the canonical notation (RFC 5952 for IPv6).
 ///
-/// Another spelling would be another key.
+/// Otherwise, the same address could appear under several store keys.
 impl FromStr for IpOrPrefix {
     type Err = InvalidPrefix;
 
@@ -364,7 +368,8 @@ impl InvalidPrefix {
     }
 }
 
-/// Parses an address. IPv4 mapped into IPv6 becomes IPv4. Zones are refused, as in Cilium.
+/// Parses an IP address, and converts an IPv4-mapped IPv6 address to IPv4. IPv6 zone identifiers are
+/// rejected, as in Cilium.
 pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
     text.parse::<IpAddr>()
         .ok()

@@ -1,15 +1,15 @@
-//! Reasons for refusing a record.
+//! The reasons for which a record read from the store can fail validation.
 
 use crate::cilium::identity::NumericIdentity;
 use crate::cilium::key::RecordName;
 use crate::cluster::{ClusterId, ClusterName, InvalidClusterId, Origin};
 use crate::excerpt::Excerpt;
 
-/// A refused record, with its key and the reason.
+/// The error for a store record that failed validation, with the record's key and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("refused record {key}")]
 pub struct RecordError {
-    /// The key in the store.
+    /// The store key of the rejected record.
     pub key: String,
     #[source]
     pub rejection: Rejection,
@@ -27,13 +27,13 @@ impl RecordError {
 /// Why a record is refused. `field` is the name of the field on the wire, and `value` is its value.
 ///
 /// These are the rules of Cilium's readers (`pkg/clustermesh`, `pkg/node/store`, `pkg/identity/cache`), which
-/// also skip the record and log a warning. Variants name the rules that Cilium does not have.
+/// also skip the record and log a warning. Where Cilium lacks a rule, the variant's comment says so.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The value exceeds the size limit for its kind. Cilium has no such limit.
     #[error("value of {size_bytes} bytes is larger than {max_bytes}")]
     TooLarge { size_bytes: usize, max_bytes: usize },
-    /// The value is not JSON, or a field has another type.
+    /// The record's value is not valid JSON, or a field has the wrong type.
     #[error("value is not valid JSON for this record: {value}")]
     Malformed {
         /// Error of the JSON parser, with line and column.
@@ -51,7 +51,7 @@ pub enum Rejection {
     /// The record contains the name of another cluster.
     #[error("{field} is {value}, but the record comes from cluster {expected}")]
     ClusterMismatch {
-        /// The field, or the key of the label.
+        /// The name of the field or label that contains the wrong cluster name.
         field: &'static str,
         value: Excerpt,
         /// The cluster that the record was read from.
@@ -71,20 +71,21 @@ pub enum Rejection {
         field: &'static str,
         source: InvalidClusterId,
     },
-    /// A cluster config is from a mesh of another size. Only checked in a mesh of 511 clusters.
+    /// A cluster config declares a different maximum number of clusters than the local mesh. This is
+    /// checked only if the local maximum is 511.
     #[error("{field} is {value}, but this mesh has {expected}")]
     MaxClustersMismatch {
         field: &'static str,
         value: u32,
-        /// The size of the reader's mesh.
+        /// The maximum number of clusters that the local mesh is configured for.
         expected: u16,
     },
     #[error("{field} is {value}, which is unknown")]
     UnknownExportMode { field: &'static str, value: Excerpt },
-    /// Not an IP address, or an address with a zone.
+    /// A field is not a valid IP address, or contains an IPv6 zone identifier.
     #[error("{field} holds {value}, which is not an address")]
     InvalidAddress { field: &'static str, value: Excerpt },
-    /// Not a CIDR: the prefix is too long, or the mask is not contiguous.
+    /// A field is not a valid CIDR, because the prefix is too long or the mask is not contiguous.
     #[error("{field} holds {value}, which is not a CIDR")]
     InvalidPrefix { field: &'static str, value: Excerpt },
     /// The record has two spellings of the same address. Cilium keeps an arbitrary one of the two.
@@ -102,18 +103,18 @@ pub enum Rejection {
     #[error("{field} holds port {value} with number 0")]
     PortZero {
         field: &'static str,
-        /// The name of the port.
+        /// The name of the port whose number is 0.
         value: Excerpt,
     },
-    /// An identity with the same meaning in every cluster. Cilium accepts these from peers; cilium#45065 has
-    /// the consequences.
+    /// The record uses a reserved security identity, which has the same meaning in every cluster.
+    /// Cilium accepts such identities from peer clusters; see cilium#45065 for the consequences.
     #[error("{field} is the reserved identity {value}")]
     ReservedIdentity {
         /// The name of the field, or `key` if the identity is in the record's key.
         field: &'static str,
         value: NumericIdentity,
     },
-    /// An identity outside of the cluster's range.
+    /// The record uses a security identity outside the numeric range of the publishing cluster.
     #[error("{field} is identity {value}, which is not one of cluster {cluster}")]
     ForeignIdentity {
         /// The name of the field, or `key` if the identity is in the record's key.
@@ -124,13 +125,14 @@ pub enum Rejection {
     },
     #[error("label k8s:io.cilium.k8s.policy.cluster is missing")]
     MissingClusterLabel,
-    /// The cluster label does not come from Kubernetes.
+    /// The label that names an identity's cluster has a source prefix other than `k8s`.
     #[error("label io.cilium.k8s.policy.cluster has source {value}, not k8s")]
     ClusterLabelSource {
-        /// The source of the cluster label.
+        /// The source prefix that the cluster name label has instead of `k8s`.
         value: Excerpt,
     },
-    /// A label whose source never crosses clusters. Cilium does not check this.
+    /// A label has a node-local source prefix, so it must not be shared between clusters. Cilium
+    /// does not check this.
     #[error("label {value} has a node-local source")]
     NodeLocalLabel { value: Excerpt },
     #[error("{value} is not a label")]
@@ -150,7 +152,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// The reason as the value of a metric label.
+    /// Returns a short name for the rejection reason, for use as a metric label value.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::TooLarge { .. } => "too_large",

@@ -1,6 +1,6 @@
-//! `landbridge/shared/`: records for peers and for this cluster's own agents.
+//! The store records under `landbridge/shared/`, which both peer clusters and local agents read.
 //!
-//! A new record that peers read goes here, unless Cilium's schema has one for it.
+//! Add a new record for peer clusters here, unless Cilium's schema already has an equivalent.
 
 use std::collections::BTreeSet;
 
@@ -28,9 +28,12 @@ impl SharedFacts {
     }
 }
 
-/// Labels that identities leave out, but policies of this cluster use to select pods of other clusters.
+/// The keys of the pod labels that this cluster requests from peer clusters, because local policies
+/// select remote pods by these labels and security identities do not include them.
 ///
-/// Peers answer in [`IpIdentityPair::pod_labels`](crate::IpIdentityPair::pod_labels). Without such policies there is no record.
+/// Peer clusters publish the values in
+/// [`IpIdentityPair::pod_labels`](crate::IpIdentityPair::pod_labels). This record exists only while
+/// a policy needs such labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WantedLabels {
@@ -93,7 +96,8 @@ impl WantedLabels {
     }
 }
 
-/// Where peers reach the store of this cluster, and how they verify it. Both may have changed since they were connected.
+/// The current URLs and CA certificates of this cluster's store. They are published for peer
+/// clusters because both can change after the clusters were connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoreEndpoints {
@@ -108,12 +112,13 @@ pub struct StoreEndpoints {
     pub flow_relay: Option<FlowRelay>,
 }
 
-/// Where peers read the flows of this cluster. The relay has the same certificate as the store.
+/// The relay server from which peer clusters read this cluster's flow logs. The relay uses the same
+/// certificate as the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowRelay {
-    /// The URLs of the relay, in the form `https://<host>:<port>`.
+    /// The URLs of the flow log relay, in the form `https://<host>:<port>`.
     pub urls: Vec<String>,
-    /// The peers that may use the relay. The relay refuses all other peers.
+    /// The peer clusters that may read flow logs from the relay. All other clusters are rejected.
     pub readers: Vec<ClusterName>,
 }
 
@@ -125,18 +130,20 @@ impl StoreEndpoints {
     }
 }
 
-/// Key of this cluster's request for a new client certificate of the store of `peer` (PKCS #10, PEM).
+/// Returns the store key of the certificate signing request (PKCS #10, PEM) with which this cluster
+/// asks `peer` for a new client certificate.
 pub fn certificate_request_key(peer: &ClusterName) -> LandbridgeKey {
     key(Area::Shared, &["certificate-requests", peer.as_str()])
 }
 
-/// Returns the key that holds the serial number of the CA of `peer` that this cluster uses, meaning
-/// that this cluster trusts the CA and has a certificate signed by it.
+/// Returns the store key under which this cluster reports, by serial number, which of `peer`'s CAs
+/// it uses. Using a CA means trusting the CA and holding a certificate signed by it.
 pub fn used_ca_key(peer: &ClusterName) -> LandbridgeKey {
     key(Area::Shared, &["used-cas", peer.as_str()])
 }
 
-/// Key of the client certificate that this cluster signed last for `reader` (X.509, PEM).
+/// Returns the store key of the latest client certificate (X.509, PEM) that this cluster signed for
+/// the peer cluster `reader`.
 pub fn signed_certificate_key(reader: &ClusterName) -> LandbridgeKey {
     key(Area::Shared, &["certificates", reader.as_str()])
 }

@@ -1,4 +1,4 @@
-//! Shifts of traffic between clusters: drains, and the weights of services.
+//! Store records that shift traffic between clusters by draining backends or weighting services.
 //!
 //! ```text
 //! landbridge/shared/drains              Drains         what this cluster takes out of service
@@ -7,8 +7,8 @@
 //! landbridge/local/client-traffic       ClientTraffic  for the clients of this cluster only
 //! ```
 //!
-//! A cluster decides about its own backends and its own clients, never about those of another cluster. All states are a
-//! function of a record and the time, so that a shift continues while no apiserver runs.
+//! A cluster controls only its own backends and its own clients. The progress of a traffic shift is
+//! computed from its record and the current time, so the shift continues while no apiserver runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,13 +23,13 @@ use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, NamespacedName, ObjectN
 const MAX_STEPS: i64 = 20;
 const MILLIS_PER_SECOND: i64 = 1000;
 
-/// A share of traffic that changes in steps between two times.
+/// A gradual traffic shift: a fraction of traffic that changes in steps from a start to an end time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ramp {
-    /// When the ramp starts, in milliseconds since the Unix epoch.
+    /// When the gradual traffic shift starts, in milliseconds since the Unix epoch.
     pub start: i64,
-    /// When the ramp ends, in milliseconds since the Unix epoch.
+    /// When the gradual traffic shift ends, in milliseconds since the Unix epoch.
     pub end: i64,
     /// The fraction of traffic before `start`, in thousandths and at most [`Ramp::ALL`].
     pub from: u32,
@@ -38,7 +38,7 @@ pub struct Ramp {
 }
 
 impl Ramp {
-    /// The share that stands for all traffic. Shares are measured in thousandths.
+    /// The value that represents 100% of traffic. Traffic fractions are measured in thousandths.
     pub const ALL: u32 = 1000;
 
     /// Creates a traffic schedule that always yields the same fraction of traffic, in thousandths.
@@ -51,9 +51,10 @@ impl Ramp {
         }
     }
 
-    /// Returns a ramp from the current share to the share `to` over `duration` milliseconds.
+    /// Returns a schedule that moves the fraction of traffic from its current value to `to` over
+    /// `duration` milliseconds.
     ///
-    /// If this ramp already leads to `to` and ends no later, it is kept, so that repeating a
+    /// If the existing schedule already reaches `to` by then, it is kept, so that repeating a
     /// command changes nothing.
     #[must_use]
     pub fn towards(self, to: u32, now: i64, duration: i64) -> Self {
@@ -61,7 +62,7 @@ impl Ramp {
         if self.to == to && self.end <= end {
             self
         } else if duration <= 0 {
-            // A constant share takes effect immediately, regardless of a node's clock.
+            // Use a constant, so that the traffic shift is immediate even if a node's clock is off.
             Self::constant(to)
         } else {
             Self {
@@ -103,8 +104,8 @@ impl Ramp {
         Some(i64::try_from(change_time).unwrap_or(self.end).min(self.end))
     }
 
-    /// Returns the final share as a constant ramp, or `None` if this ramp has not ended. A constant
-    /// ramp yields the same share on a node whose clock is behind.
+    /// Returns the final value of a finished traffic shift as a constant, or `None` if the shift has
+    /// not ended. The constant is also correct on a node whose clock is behind.
     pub fn ended(&self, now: i64) -> Option<Self> {
         (now >= self.end).then_some(Self::constant(self.to))
     }
@@ -127,10 +128,11 @@ impl Ramp {
     }
 }
 
-/// The parts of a cluster that get fewer new connections, or none. If several apply to a backend, the smallest share
-/// counts.
+/// The drains of a cluster. A drain reduces or stops new connections to the whole cluster, a node
+/// or a service. If several drains apply to a backend, the lowest traffic fraction wins.
 ///
-/// A service without other healthy backends still uses the drained ones, unless the drain was forced for it.
+/// A service with no other healthy backends keeps using drained backends, unless the drain is forced
+/// for that service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Drains {
@@ -146,11 +148,11 @@ pub struct Drains {
     /// For each drained node, the services for which the drain removes even the last backends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forced_on_nodes: BTreeMap<ObjectName, BTreeSet<NamespacedName>>,
-    /// A number that increases with each change, so that nodes can confirm the change. Older
-    /// versions leave it at 0.
+    /// The version of the drain record. It increases with each change, so that nodes can confirm
+    /// which change they have applied. Older Landbridge releases leave it at 0.
     #[serde(skip_serializing_if = "is_default")]
     pub generation: i64,
-    /// A note for each part of the cluster that is drained or being drained.
+    /// The author, reason and progress of each drain, keyed by the drained cluster, node or service.
     #[serde(skip_serializing_if = "is_default")]
     pub notes: BTreeMap<DrainedPart, DrainNote>,
     /// Proposed drains, which begin unless a cluster would lose its last backends. A proposal does
@@ -159,7 +161,7 @@ pub struct Drains {
     pub proposals: BTreeMap<DrainedPart, Proposal>,
 }
 
-/// A cluster, or a part of it. Its text is `cluster`, `node/NAME` or `service/NAMESPACE/NAME`.
+/// The target of a drain, written as `cluster`, `node/NAME` or `service/NAMESPACE/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub enum DrainedPart {
@@ -217,38 +219,42 @@ pub struct DrainNote {
     pub reason: String,
     /// When the drain began, in milliseconds since the Unix epoch.
     pub since: i64,
-    /// The first [`Drains::generation`] in which the drained part gets no new connections,
-    /// regardless of a node's clock. This is 0 until the drain's ramp has ended.
+    /// The first version of the drain record ([`Drains::generation`]) that stops all new connections
+    /// to the drain target regardless of a node's clock. This is 0 until the drain has finished.
     pub complete_in: i64,
-    /// The share of the drained part's open connections that may stay open.
+    /// The schedule for closing connections to the drained backends, expressed as the fraction of
+    /// connections that may stay open.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub close: Option<Ramp>,
 }
 
-/// A drain that waits for the [`ClientView`] of all peers.
+/// A proposed drain, which waits until every peer cluster has reported the impact on its clients in
+/// a [`ClientView`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Proposal {
-    /// When the proposal is deleted in case its apiserver has stopped, in milliseconds since the
-    /// Unix epoch.
+    /// When the proposed drain expires, in milliseconds since the Unix epoch. Expiry cleans up after
+    /// an apiserver that stopped while its proposal was pending.
     pub expires: i64,
     /// Whether this is a dry run. Such a drain never begins, so other drains can ignore it.
     pub is_dry_run: bool,
 }
 
-/// What the drains of a peer mean for the clients of this cluster. All lists have a few elements at most.
+/// A report on how a peer cluster's drains affect the clients in this cluster. Each list in the
+/// report is limited to a few items.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClientView {
-    /// The [`Drains::generation`] that `last_backends` is about.
+    /// The version of the peer cluster's drain record ([`Drains::generation`]) for which
+    /// `last_backends` was computed.
     pub generation: i64,
     /// For each proposed drain, the services that would lose their last healthy backends.
     pub last_backends: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
-    /// The nodes that are furthest behind, with the generation that their BPF maps reflect, or
-    /// `None` if a node's agent does not report. Unlisted nodes are at least as up to date. If
-    /// fewer than [`ClientView::MAX_NODES`] nodes are listed, all unlisted nodes are at `generation`.
+    /// The nodes that are slowest to apply the drains, each with the drain record version in its BPF
+    /// maps, or `None` if its agent does not report. Unlisted nodes are at least as up to date. If
+    /// fewer than [`ClientView::MAX_NODES`] nodes are listed, all others have applied `generation`.
     pub behind: BTreeMap<ObjectName, Option<i64>>,
-    /// Services that still use drained parts, because they have no other backends.
+    /// For each drain, the services that still use drained backends because they have no others.
     pub last_resort: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
 }
 
@@ -257,7 +263,7 @@ impl LandbridgeRecord for ClientView {}
 impl ClientView {
     pub const MAX_NODES: usize = 10;
 
-    /// Key of the record about the drains of `peer`.
+    /// Returns the store key of this cluster's report on how the drains of `peer` affect its clients.
     pub fn key(peer: &ClusterName) -> LandbridgeKey {
         key(Area::Shared, &["clients", peer.as_str()])
     }
@@ -287,7 +293,8 @@ impl Drains {
         super::folder(Area::Local, PEER_DRAINS)
     }
 
-    /// Returns the share of new connections for the backends of a service on a node.
+    /// Returns the fraction of new connections, in thousandths, that the drains still allow to a
+    /// service's backends on a node.
     pub fn share(&self, service: &NamespacedName, node: Option<&ObjectName>, now: i64) -> u32 {
         let node = node.and_then(|node| self.nodes.get(node));
         let applicable_ramps = self
@@ -322,7 +329,7 @@ impl Drains {
             }
     }
 
-    /// Returns every part of the cluster that has a ramp, together with that ramp.
+    /// Returns every drain target (the cluster, a node or a service) with its traffic schedule.
     pub fn parts(&self) -> impl Iterator<Item = (DrainedPart, &Ramp)> {
         let nodes = self
             .nodes
@@ -339,11 +346,11 @@ impl Drains {
             .chain(services)
     }
 
-    /// Applies `change` and updates the notes to match the ramps. If the record has changed, it
-    /// gets a new generation.
+    /// Applies `change` to the drain record, and then makes sure that exactly the active drains have
+    /// a [`DrainNote`]. If anything has changed, the record's version (`generation`) is increased.
     ///
-    /// `now` is in milliseconds since the Unix epoch. The new generation is at least `now`, so that
-    /// generations keep increasing even if the record was deleted in the meantime.
+    /// `now` is in milliseconds since the Unix epoch. The new version is at least `now`, so that
+    /// versions keep increasing even if the record was deleted in the meantime.
     pub fn change<T>(&mut self, now: i64, change: impl FnOnce(&mut Self) -> T) -> T {
         let old_drains = self.clone();
         let result = change(self);
@@ -358,7 +365,7 @@ impl Drains {
         self.notes
             .retain(|part, _| completion_by_part.contains_key(part));
         for (part, is_complete) in completion_by_part {
-            // A drain that an older version started has no note.
+            // Drains started by an older release lack a `DrainNote`, so create a default note.
             let note = self.notes.entry(part).or_insert_with(|| DrainNote {
                 since: now,
                 ..DrainNote::default()
@@ -381,8 +388,8 @@ impl Drains {
             .chain(self.services.values())
     }
 
-    /// Replaces ended ramps with constants that do not depend on the clock. Removes the ramps that
-    /// have returned to the full share, and expired proposals.
+    /// Replaces finished traffic shifts with constants that do not depend on the clock. Removes
+    /// drains whose target is back at full traffic, and proposed drains that have expired.
     pub fn settle(&mut self, now: i64) {
         // Replaces a finished traffic shift with its final value, and returns whether its entry is
         // still needed.
@@ -406,10 +413,12 @@ impl Drains {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClientTraffic {
-    /// Drained peers, and drained parts of them. Needed if a peer cannot publish its own [`Drains`].
+    /// Drains that this cluster applies to peer clusters, or to their nodes or services. They are
+    /// needed when a peer cluster cannot publish its own [`Drains`].
     #[serde(skip_serializing_if = "is_default")]
     pub peers: BTreeMap<ClusterName, Drains>,
-    /// Share of each cluster in a service. It replaces the annotation `landbridge.io/weights`.
+    /// For each service, the fraction of traffic that is sent to each cluster. These weights
+    /// override the annotation `landbridge.io/weights`.
     #[serde(skip_serializing_if = "is_default")]
     pub weights: BTreeMap<NamespacedName, BTreeMap<ClusterName, Ramp>>,
 }
@@ -426,7 +435,8 @@ impl ClientTraffic {
         self.peers.values().flat_map(Drains::ramps).chain(weights)
     }
 
-    /// Replaces ended ramps with constants, and removes empty drains. See [`Drains::settle`].
+    /// Replaces finished traffic shifts with their final values, and removes empty drain records.
+    /// See [`Drains::settle`].
     pub fn settle(&mut self, now: i64) {
         for drains in self.peers.values_mut() {
             drains.settle(now);
@@ -442,13 +452,14 @@ impl ClientTraffic {
 /// All drain and weight records in one cluster's store. Times are Unix times in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrafficRecords {
-    /// What this cluster and its peers take out of service.
+    /// The drains that the local cluster and its peer clusters have published, keyed by cluster.
     pub drains: BTreeMap<ClusterName, Drains>,
     pub clients: ClientTraffic,
 }
 
 impl TrafficRecords {
-    /// Returns the share of new connections from this cluster for the backends of a service, at most [`Ramp::ALL`].
+    /// Returns the fraction of this cluster's new connections that the drains still allow to a
+    /// service's backends. The result is in thousandths, and at most [`Ramp::ALL`].
     pub fn share(
         &self,
         service: &NamespacedName,
@@ -497,8 +508,8 @@ impl TrafficRecords {
     }
 }
 
-/// Whether `key` holds a drain or weight record in `landbridge/local/`, where the publisher deletes
-/// unknown records.
+/// Whether `key` holds a drain or weight record in `landbridge/local/`. The apiserver has to
+/// recognize these keys, because it deletes unknown records under that prefix.
 pub fn is_local_traffic_key(key: &str) -> bool {
     key == ClientTraffic::key().to_string() || Drains::copies().contains(key.as_bytes())
 }

@@ -26,7 +26,8 @@ impl TunnelProtocol {
         }
     }
 
-    /// The UDP port that Linux and Cilium use. For VXLAN, RFC 7348 has 4789 instead.
+    /// Returns the UDP port that Linux and Cilium use for the tunnel protocol by default. For VXLAN,
+    /// this differs from port 4789 in RFC 7348.
     pub const fn default_port(self) -> u16 {
         match self {
             Self::Vxlan => 8472,

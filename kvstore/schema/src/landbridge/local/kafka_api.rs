@@ -1,4 +1,4 @@
-//! The kinds of requests to Kafka ("Api Keys" in the guide to its protocol, version 4.4).
+//! Kafka request types, as listed under "Api Keys" in the Kafka protocol guide (version 4.4).
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ const NAMES: &str = "\
     DeleteShareGroupState ReadShareGroupStateSummary StreamsGroupHeartbeat StreamsGroupDescribe DescribeShareGroupOffsets \
     AlterShareGroupOffsets DeleteShareGroupOffsets";
 
-/// An API of Kafka, by its key.
+/// A Kafka request type, identified by its numeric API key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KafkaApi(pub i16);
 
@@ -35,7 +35,7 @@ impl KafkaApi {
     const GET_TELEMETRY_SUBSCRIPTIONS: Self = Self(71);
     const PUSH_TELEMETRY: Self = Self(72);
 
-    /// Finds an API by its name in Kafka or Cilium, ignoring case.
+    /// Looks up a Kafka API by the name that Kafka or Cilium uses for it, ignoring case.
     pub fn named(name: &str) -> Option<Self> {
         let name = if name.eq_ignore_ascii_case("offsets") {
             "ListOffsets"

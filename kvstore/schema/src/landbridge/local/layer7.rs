@@ -16,7 +16,8 @@ const MAX_REGEX_BYTES: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Layer7Rules {
-    /// The names that DNS queries may ask for. Records store them in a [`DnsRule`](crate::DnsRule).
+    /// The domain names that a pod may look up. Stored policies keep these names in a
+    /// [`DnsRule`](crate::DnsRule).
     Dns(BTreeSet<DnsPattern>),
     Http(Vec<HttpRule>),
     Kafka(Vec<KafkaRule>),
@@ -52,11 +53,11 @@ pub struct HeaderMatch {
     pub mismatch: Option<Mismatch>,
 }
 
-/// What happens with a header that is missing or has another value.
+/// The action to take when a request header is missing or does not have the expected value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Mismatch {
-    /// The name of the header is reported in the flow.
+    /// Reports the name of the mismatched header in the flow log.
     Log,
     /// The expected value is added to the header's existing values.
     Add,
@@ -64,7 +65,7 @@ pub enum Mismatch {
     Replace,
 }
 
-/// Conditions on a request to Kafka. `None` matches everything.
+/// Conditions that a Kafka request must meet. A field that is `None` matches every request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct KafkaRule {
@@ -127,7 +128,7 @@ impl HttpRule {
         .build()
     }
 
-    /// Checks a single expression.
+    /// Validates a single regular expression from an HTTP rule.
     ///
     /// # Errors
     /// If the expression is invalid on its own, even if it would become valid inside the
@@ -144,8 +145,8 @@ impl HttpRule {
 impl KafkaRule {
     /// Whether the rule allows a request for `topic`.
     ///
-    /// If `topic` is `None`, the result applies to the rest of the request. For an API that
-    /// [may act on topics](KafkaApi::acts_on_topics), only a rule without a topic allows that part.
+    /// Pass `None` to check the parts of a request that name no topic. If the Kafka API
+    /// [may act on topics](KafkaApi::acts_on_topics), only a rule without a topic allows them.
     pub fn allows(
         &self,
         api: KafkaApi,
@@ -179,8 +180,8 @@ impl KafkaRule {
 }
 
 impl KafkaRole {
-    /// Whether the role includes an API. Unlike Cilium's roles, these roles include the APIs for
-    /// idempotent writes, transactions, leader epochs and the newer kinds of groups.
+    /// Whether the producer or consumer role may call a Kafka API. Unlike in Cilium, the roles also
+    /// cover idempotent writes, transactions, Kafka's leader epochs and its newer group protocols.
     const fn has(self, KafkaApi(key): KafkaApi) -> bool {
         match self {
             Self::Produce => matches!(key, 0 | 3 | 10 | 22 | 24..=26),

@@ -1,4 +1,4 @@
-//! Load balancing of a service.
+//! The load balancing settings of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -20,11 +20,11 @@ pub struct LoadBalancing {
     /// (`sessionAffinity: ClientIP` and its timeout). 0 turns session affinity off.
     #[serde(default)]
     pub session_affinity_seconds: u32,
-    /// Share of each cluster, regardless of how many backends it has (`landbridge.io/weights`). For global
-    /// services only.
+    /// Each cluster's relative weight for new connections to a global service, regardless of how
+    /// many backends the cluster has (`landbridge.io/weights`).
     ///
-    /// Clusters that are not listed get no connections while a listed one has healthy backends. If the map is
-    /// empty, all backends have the same share.
+    /// Unlisted clusters receive no connections while a listed cluster has healthy backends. If the
+    /// map is empty, all backends are weighted equally.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<ClusterName, u32>,
     /// The failover settings. Failover between clusters applies only to global services.
@@ -41,11 +41,11 @@ pub struct LoadBalancing {
 }
 
 impl LoadBalancing {
-    /// Largest weight of a cluster.
+    /// The maximum load balancing weight that a cluster can be given.
     pub const MAX_WEIGHT: u32 = 1000;
 }
 
-/// How the proxy of a node distributes the HTTP requests of its pods.
+/// L7 load balancing settings, which control how a node's proxy distributes pods' HTTP requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RequestBalancing {
@@ -59,7 +59,8 @@ pub struct RequestBalancing {
     /// The response header timeout for a single attempt that can still be retried, or 0 for no
     /// timeout (`landbridge.io/try-timeout`).
     pub try_timeout_millis: u32,
-    /// An idempotent request is repeated after a response with one of these statuses (`landbridge.io/retry-codes`).
+    /// The HTTP status codes that cause an idempotent request to be retried
+    /// (`landbridge.io/retry-codes`).
     pub retry_codes: BTreeSet<u16>,
     /// The maximum number of in-flight requests from one pod (`landbridge.io/max-requests`).
     pub max_requests: u32,
@@ -105,7 +106,8 @@ pub enum BalanceAlgorithm {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ForwardingMode {
-    /// The backend sees the node as its client, and replies through it.
+    /// Source NAT: the backend sees the forwarding node as the client, so replies return through
+    /// that node.
     #[default]
     Snat,
     /// Direct server return: the backend sees the client address, and the backend's node replies

@@ -1,4 +1,4 @@
-//! Pods of this cluster.
+//! The store records that describe the pods of the local cluster.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,15 +11,17 @@ use crate::{Area, KeyPrefix, LandbridgeKey, NamedPort, NamespacedName, ObjectNam
 
 const FOLDER: &str = "pods";
 
-/// Node and identity of a pod of this cluster.
+/// The store record of a pod in the local cluster, including its node and security identity.
 ///
-/// It is published before the pod has an address: the agent waits for it when it creates the pod's interface.
+/// The record is published before the pod has an IP address, because the agent waits for the record
+/// when it creates the pod's interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalPod {
     /// The node that the pod is scheduled to.
     pub node: ObjectName,
-    /// Number of the pod's security identity. Its labels are in the [`Identity`](crate::Identity) record.
+    /// The pod's numeric security identity. The identity's labels are in the
+    /// [`Identity`](crate::Identity) record.
     pub identity: u32,
     /// The pod's UID, which distinguishes the pod from an earlier pod with the same name.
     #[serde(default)]
@@ -31,7 +33,8 @@ pub struct LocalPod {
     /// Ports that policies can refer to by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub named_ports: Vec<NamedPort>,
-    /// The labels that policies refer to, but identities leave out. See [`Policy::pod_labels`](crate::Policy::pod_labels).
+    /// The pod labels that policies select on but that are not part of the security identity. See
+    /// [`Policy::pod_labels`](crate::Policy::pod_labels).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
 }
@@ -39,9 +42,9 @@ pub struct LocalPod {
 /// The bandwidth limits of a pod in bits per second. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimits {
-    /// The limit for traffic to the pod.
+    /// The bandwidth limit for traffic to the pod, in bits per second.
     pub ingress: u64,
-    /// The limit for traffic from the pod.
+    /// The bandwidth limit for traffic from the pod, in bits per second.
     pub egress: u64,
 }
 
@@ -51,7 +54,7 @@ impl RateLimits {
     }
 }
 
-/// A port of the node that leads to a container (`hostPort` in Kubernetes).
+/// A port on the node that is forwarded to a container port (`hostPort` in Kubernetes).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostPort {

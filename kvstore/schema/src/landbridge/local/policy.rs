@@ -26,12 +26,13 @@ const HOST_LABEL_KEY: &str = "host";
 
 /// A network policy.
 ///
-/// `None` for a direction does not restrict it. A list of rules, even an empty one, denies everything in that
-/// direction that no rule of this or another policy for the pod allows.
+/// If `ingress` or `egress` is `None`, the policy does not restrict that direction. A list of rules,
+/// even an empty list, denies all traffic in that direction unless a policy for the pod allows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Policy {
-    /// The pods that the policy applies to, or the [nodes](Selector::of_nodes).
+    /// Selects the pods that the policy applies to. A host policy selects
+    /// [nodes](Selector::of_nodes) instead.
     pub subject: Selector,
     #[serde(default, with = "stored")]
     pub ingress: Option<Vec<PolicyRule>>,
@@ -56,7 +57,8 @@ pub struct Policy {
     /// The apiserver ports, which stay open between nodes. Only host policies set this field.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exempt_ports: BTreeSet<u16>,
-    /// The declared policy exceeds a budget of its namespace, and this record, which allows nothing, takes its place.
+    /// Whether the user's policy was rejected for exceeding a quota of its namespace. If so, this
+    /// record is a placeholder that allows no traffic.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_refused: bool,
 }
@@ -85,7 +87,7 @@ pub struct PolicyRule {
     pub port_names: Vec<PortName>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub icmp_types: Vec<IcmpType>,
-    /// The backends of services of this cluster.
+    /// The services in the local cluster whose backends the policy rule matches.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceName>,
     /// Matches the external addresses that DNS has returned to the pod for these names (`toFQDNs`).
@@ -105,7 +107,8 @@ pub struct PolicyRule {
     /// inside a rule that allows nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_authenticated: bool,
-    /// Further peers, which depend on other objects. The apiserver replaces them before it publishes the rule.
+    /// Additional peers that are selected through other objects, such as services or CIDR groups.
+    /// The apiserver resolves these references before it publishes the policy rule.
     #[serde(skip)]
     pub references: Vec<PeerReference>,
 }
@@ -186,20 +189,22 @@ mod stored {
     }
 }
 
-/// Peers that a rule selects through other objects of its cluster.
+/// Sources or destinations that a policy rule selects indirectly, through other Kubernetes objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerReference {
-    /// The backends of the services with these labels, in one namespace or in all.
+    /// Selects the backends of all services with matching labels, optionally in a single namespace.
     Services(Selector, Option<ObjectName>),
-    /// The addresses of a `CiliumCIDRGroup`, with exceptions.
+    /// Selects the addresses of the named `CiliumCIDRGroup`, except for the listed CIDRs.
     CidrGroup(ObjectName, Vec<IpPrefix>),
-    /// The addresses of every `CiliumCIDRGroup` with these labels, with exceptions.
+    /// Selects the addresses of every `CiliumCIDRGroup` with matching labels, except for the listed
+    /// CIDRs.
     CidrGroups(Selector, Vec<IpPrefix>),
-    /// The nodes with these labels.
+    /// Selects the nodes whose labels match the selector.
     Nodes(Selector),
 }
 
-/// The names that a pod may ask DNS servers for (`rules.dns`). The node's proxy checks the queries, and learns from the answers.
+/// The domain names that a pod may look up (`rules.dns`). The node's proxy checks DNS queries
+/// against these names, and learns the names' IP addresses from the DNS responses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsRule {
     /// The ports of the DNS servers. Each entry is a single port, not a range.
@@ -208,7 +213,8 @@ pub struct DnsRule {
 }
 
 impl PolicyRule {
-    /// Returns `peers`, or an empty list if the rule selects only services.
+    /// Returns the peers that the policy rule lists directly, where `None` matches all peers. The
+    /// list is empty if the rule selects only services.
     pub fn own_peers(&self) -> Option<&[PolicyPeer]> {
         let only_services = self.peers.is_none() && !self.services.is_empty();
         if only_services {
@@ -218,7 +224,8 @@ impl PolicyRule {
         }
     }
 
-    /// Returns `ports`, or an empty list if the rule has only named ports or ICMP types.
+    /// Returns the numeric ports of the policy rule, where `None` matches all ports. The list is
+    /// empty if the rule has only named ports or ICMP types.
     pub fn own_ports(&self) -> Option<&[PolicyPort]> {
         let has_names_or_icmp = !self.port_names.is_empty() || !self.icmp_types.is_empty();
         if self.ports.is_none() && has_names_or_icmp {
@@ -233,10 +240,10 @@ impl PolicyRule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PolicyPeer {
-    /// Pods with matching labels.
+    /// Matches the pods whose labels satisfy the selector.
     Pods(Selector),
     Entity(Entity),
-    /// Addresses outside of the mesh, except those in `except`.
+    /// Matches the addresses outside the mesh that are in the CIDR `range` but not in `except`.
     Addresses {
         range: IpPrefix,
         #[serde(default)]
@@ -260,7 +267,7 @@ pub enum Entity {
     Cluster,
     /// Matches the pods and nodes of all clusters in the mesh.
     ClusterMesh,
-    /// The node that the pod runs on.
+    /// Matches the node that the pod runs on.
     Host,
     /// Matches all nodes except the node that the pod runs on.
     RemoteNode,
@@ -280,14 +287,14 @@ pub struct PolicyPort {
     pub end_port: Option<NonZeroU16>,
 }
 
-/// The name of a container port, as a destination.
+/// A destination port that a policy identifies by its container port name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortName {
     pub protocol: Protocol,
     pub name: String,
 }
 
-/// A type of ICMP messages.
+/// An ICMP message type that a policy rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct IcmpType {
@@ -313,7 +320,7 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Returns the subject of a host policy, for the nodes whose labels these conditions select.
+    /// Builds the selector that makes a host policy apply to the nodes that match `labels`.
     ///
     /// The selector requires the label `reserved:host`. No pod has this label, so older agents
     /// ignore the policy.
@@ -328,7 +335,7 @@ impl Selector {
             values: Vec::new(),
         };
 
-        // The labels of nodes have no source.
+        // Node labels have no source prefix such as `k8s:`, so remove it from the selector's keys.
         let labels = labels
             .expressions
             .into_iter()
@@ -344,7 +351,7 @@ impl Selector {
         }
     }
 
-    /// Returns the conditions on the labels of nodes, if this is the subject of a host policy.
+    /// Returns the conditions on node labels if this selector chooses the nodes of a host policy.
     pub fn on_nodes(&self) -> Option<&[LabelExpression]> {
         let (LabelExpression { key, .. }, labels) = self.expressions.split_first()?;
         let is_host_label =
@@ -352,7 +359,7 @@ impl Selector {
         is_host_label.then_some(labels)
     }
 
-    /// Whether this is the subject of a host policy for a node with these labels.
+    /// Whether this selector makes a host policy apply to a node with the given labels.
     pub fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
         let no_identity_labels = Labels::default();
         self.on_nodes().is_some_and(|expressions| {
@@ -362,7 +369,7 @@ impl Selector {
         })
     }
 
-    /// Whether all conditions hold for the labels.
+    /// Whether `labels` satisfy every expression of the label selector.
     pub fn selects(&self, labels: &Labels) -> bool {
         self.expressions
             .iter()
@@ -370,7 +377,7 @@ impl Selector {
     }
 }
 
-/// A condition on one label.
+/// A single requirement in a label selector, consisting of a key, an operator and values.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LabelExpression {
@@ -382,7 +389,7 @@ pub struct LabelExpression {
 }
 
 impl LabelExpression {
-    /// Whether the condition holds for the labels.
+    /// Whether `labels` satisfy this label selector expression.
     pub fn holds(&self, labels: &Labels) -> bool {
         self.holds_for_pod(labels, &BTreeMap::new())
     }
@@ -469,7 +476,7 @@ impl Policy {
 }
 
 impl PolicyPeer {
-    /// A single address outside of the mesh.
+    /// Returns a policy peer that matches a single IP address outside the mesh.
     pub fn address(address: IpAddr) -> Self {
         Self::Addresses {
             range: IpPrefix::host(address),

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::landbridge::{LandbridgeRecord, key};
 use crate::{Area, IpPrefix, LandbridgeKey, ObjectName};
 
-/// The CIDRs of one `Prefilter` object.
+/// The source CIDRs that one `Prefilter` object tells the nodes to block.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefilterRecord {
     pub cidrs: Vec<IpPrefix>,
@@ -14,8 +14,8 @@ pub struct PrefilterRecord {
 impl LandbridgeRecord for PrefilterRecord {}
 
 impl PrefilterRecord {
-    /// The maximum number of CIDRs. Even the longest CIDRs then fit into a record and into a
-    /// Kubernetes object.
+    /// The maximum number of CIDRs in a prefilter. The list then fits into a store record and a
+    /// Kubernetes object, even if every CIDR has the longest possible notation.
     pub const MAX_CIDRS: usize = 20_000;
 
     pub fn key(name: &ObjectName) -> LandbridgeKey {

@@ -1,4 +1,5 @@
-//! Routes of all kinds in one form. Matches and filters have the fields of Gateway API 1.6, with its defaults.
+//! A common representation for all kinds of Gateway API routes. Matches and filters use the fields
+//! and defaults of Gateway API 1.6.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,7 +14,7 @@ use crate::{LandbridgeRecord, NamespacedName, ObjectName};
 /// cache.
 const MAX_PATTERN_BYTES: usize = 64 << 10;
 
-/// A route that at least one parent has accepted.
+/// A Gateway API route that at least one parent (a Gateway listener or a Service) has accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Route {
@@ -34,7 +35,8 @@ pub enum RouteParent {
         listener: String,
         hostnames: Vec<String>,
     },
-    /// A Service. If `clients` is set, the route applies only to client pods in that namespace.
+    /// Attaches the route to a Service. If `clients` is set, the route applies only to client pods
+    /// in that namespace.
     Service {
         service: NamespacedName,
         ports: BTreeSet<u16>,
@@ -57,7 +59,7 @@ pub struct RouteRule {
     pub timeout_millis: Option<u32>,
 }
 
-/// Conditions that a request must all meet.
+/// The conditions that a request must all meet to match a route rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RouteMatch {
@@ -103,8 +105,8 @@ pub enum MatchKind {
 pub struct RouteBackend {
     /// The relative weight of the backend, which is always greater than 0.
     pub weight: u32,
-    /// The service port, or `None` if the reference is invalid. The share of traffic for an invalid
-    /// backend fails.
+    /// The service port to forward to, or `None` if the backend reference is invalid. Traffic that
+    /// is assigned to an invalid backend fails.
     pub port: Option<BackendPort>,
     #[serde(skip_serializing_if = "is_default")]
     pub filters: Option<Box<Filters>>,
@@ -116,7 +118,7 @@ pub struct RouteBackend {
     pub tls: Option<Box<BackendTls>>,
 }
 
-/// A port of a service.
+/// The service and port to which a route forwards traffic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackendPort {
@@ -194,7 +196,7 @@ pub enum PathChange {
     ReplacePrefixMatch { replace_prefix_match: String },
 }
 
-/// A backend that gets copies of requests. Its responses are ignored.
+/// A backend to which requests are mirrored. The backend's responses are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
     pub backend: RouteBackend,

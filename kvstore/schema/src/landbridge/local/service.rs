@@ -1,4 +1,4 @@
-//! Services of this cluster.
+//! The store records that describe the services of the local cluster.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,16 +22,16 @@ const FOLDER: &str = "services";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalService {
-    /// Cluster IPs; none for a headless service.
+    /// The cluster IPs of the service. The list is empty for a headless service.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
     #[serde(default)]
     pub ports: Vec<LocalPort>,
-    /// Use backends in other clusters, too (`service.cilium.io/global`).
+    /// Whether the service also uses backends in other clusters (`service.cilium.io/global`).
     #[serde(default)]
     pub global: bool,
-    /// Offer the local backends to other clusters (`service.cilium.io/shared`). Only if the service is
-    /// global.
+    /// Whether other clusters may use the local backends (`service.cilium.io/shared`). This applies
+    /// only to global services.
     #[serde(default)]
     pub shared: bool,
     /// The clusters whose backends the service prefers (`service.cilium.io/affinity`).
@@ -39,21 +39,21 @@ pub struct LocalService {
     pub affinity: Affinity,
     #[serde(default, skip_serializing_if = "is_default")]
     pub balance: LoadBalancing,
-    /// Backends for clients that use a cluster IP (`internalTrafficPolicy`).
+    /// Determines which backends serve connections to a cluster IP (`internalTrafficPolicy`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub traffic: TrafficPolicy,
     #[serde(default, skip_serializing_if = "is_default")]
     pub external: ExternalAccess,
-    /// Backends in this cluster, by address.
+    /// The service's backends in the local cluster, keyed by IP address.
     #[serde(default)]
     pub backends: BTreeMap<IpAddr, LocalBackend>,
-    /// Other backends at addresses of `backends`: pods in the host network of one node have the same address
-    /// and different ports.
+    /// Additional backends whose IP address is already a key in `backends`. This happens when
+    /// host-network pods on the same node listen on different ports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub more_backends: BTreeMap<IpAddr, Vec<LocalBackend>>,
 }
 
-/// A port of a service.
+/// A port that a service exposes to its clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalPort {
@@ -62,10 +62,10 @@ pub struct LocalPort {
     #[serde(default)]
     pub name: String,
     pub protocol: Protocol,
-    /// Port at the cluster IPs and external addresses.
+    /// The port number on the service's cluster IPs and external IPs.
     pub port: NonZeroU16,
-    /// Port at the addresses of every node, in the [range](super::NodePortRange) of the cluster. `None` without a node
-    /// port.
+    /// The node port, if the service has one. It is exposed on every node and lies within the
+    /// cluster's [node port range](super::NodePortRange).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_port: Option<NonZeroU16>,
 }
@@ -83,7 +83,7 @@ pub enum Affinity {
     Remote,
 }
 
-/// A backend in this cluster.
+/// A service backend that runs in the local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalBackend {
@@ -112,7 +112,7 @@ pub struct TopologyHints {
     pub zones: Vec<String>,
 }
 
-/// A port of a backend.
+/// The protocol and port number on which a service backend listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalBackendPort {
@@ -164,7 +164,7 @@ impl LocalService {
     }
 }
 
-/// Number of backends that have these addresses. A backend with an IPv4 and an IPv6 address counts once.
+/// Counts backends by their IP addresses. A dual-stack backend counts once.
 pub fn count_backends<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> usize {
     let mut ipv4_count: usize = 0;
     let mut ipv6_count: usize = 0;

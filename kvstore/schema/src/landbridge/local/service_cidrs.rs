@@ -11,7 +11,8 @@ use crate::{Area, IpPrefix, LandbridgeKey};
 #[serde(rename_all = "camelCase")]
 pub struct ServiceCidrs {
     pub cidrs: Vec<IpPrefix>,
-    /// The pool of load balancer addresses, which a router may send to the nodes as a whole.
+    /// The CIDRs from which load balancer IPs are allocated. A router may forward these entire
+    /// CIDRs to the nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub load_balancer_pool: Vec<IpPrefix>,
 }
