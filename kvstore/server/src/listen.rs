@@ -25,7 +25,7 @@ pub enum ListenAddress {
 #[error("cannot listen on {url:?}: {reason}")]
 pub struct InvalidListenUrl {
     pub url: String,
-    /// What to change about the URL.
+    /// A hint that tells the user how to correct the URL.
     pub reason: &'static str,
 }
 
@@ -68,27 +68,7 @@ impl FromStr for ListenUrl {
                 address: ListenAddress::Unix(PathBuf::from(rest)),
             }),
             "http" | "https" => {
-                let (host, port) = rest
-                    .strip_suffix('/')
-                    .unwrap_or(rest)
-                    .rsplit_once(':')
-                    .ok_or_else(|| invalid("name a port"))?;
-                let port = port
-                    .parse()
-                    .map_err(|_| invalid("end it with a port, a number from 0 to 65535"))?;
-
-                let host = host
-                    .strip_prefix('[')
-                    .and_then(|host| host.strip_suffix(']'))
-                    .unwrap_or(host);
-                let host = match host {
-                    "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
-                    host => host
-                        .parse()
-                        .map_err(|_| invalid("name an IP address of this machine"))?,
-                };
-
-                let address = ListenAddress::Tcp(SocketAddr::new(host, port));
+                let address = ListenAddress::Tcp(parse_host_and_port(rest).map_err(invalid)?);
                 Ok(Self {
                     tls: scheme == "https",
                     address,
@@ -99,6 +79,31 @@ impl FromStr for ListenUrl {
             )),
         }
     }
+}
+
+/// Parses the `host:port` part of a listen URL. The error tells the user how to correct the URL.
+fn parse_host_and_port(text: &str) -> Result<SocketAddr, &'static str> {
+    let (host, port) = text
+        .strip_suffix('/')
+        .unwrap_or(text)
+        .rsplit_once(':')
+        .ok_or("name a port")?;
+    let port = port
+        .parse()
+        .map_err(|_| "end it with a port, a number from 0 to 65535")?;
+
+    // Strip the brackets around an IPv6 address.
+    let host = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
+    let ip = match host {
+        "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        host => host
+            .parse()
+            .map_err(|_| "name an IP address of this machine")?,
+    };
+    Ok(SocketAddr::new(ip, port))
 }
 
 impl fmt::Display for ListenUrl {

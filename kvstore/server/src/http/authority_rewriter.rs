@@ -16,11 +16,11 @@
 //! - Bytes are overwritten in place. Neither the number of bytes nor any length field changes.
 //! - Invalid frames are passed on unchanged. hyper rejects them.
 
-/// Length of a frame header (RFC 9113, 4.1).
+/// The length in bytes of an HTTP/2 frame header (RFC 9113, 4.1).
 const FRAME_HEADER: usize = 9;
 /// The type code of an HTTP/2 HEADERS frame.
 const HEADERS: u8 = 1;
-/// Flags of a HEADERS frame.
+/// The flag of an HTTP/2 HEADERS frame whose payload starts with a one-byte padding length.
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 /// Length of the priority fields in a HEADERS frame with the `PRIORITY` flag.
@@ -90,7 +90,7 @@ pub(super) struct AuthorityRewriter {
     /// The number of bytes of the current HTTP/2 frame that are still to be passed on without
     /// inspection.
     bytes_to_skip: usize,
-    /// Whether the rest of the connection can be passed on without inspection.
+    /// Whether `:authority` rewriting has ended, so that the rest of the connection passes unchanged.
     done: bool,
 }
 
@@ -140,6 +140,8 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
         block: payload,
         offset: 0,
     };
+
+    // Skip the optional padding length and priority fields that precede the header block.
     if flags & PADDED > 0 {
         fields.offset += 1;
     }
@@ -160,9 +162,11 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
             continue;
         }
 
-        // This is a literal header field (RFC 7541, 6.2). Index 0 means that the name is a literal
-        // too.
-        let name_index = fields.number(if first_byte & 0x40 > 0 { 6 } else { 4 })?;
+        // What remains is a literal header field (RFC 7541, 6.2). If its name index is 0, the
+        // header name follows as a string, which is skipped.
+        let has_incremental_indexing = first_byte & 0x40 > 0;
+        let index_bits = if has_incremental_indexing { 6 } else { 4 };
+        let name_index = fields.number(index_bits)?;
         if name_index == 0 {
             fields.text()?;
         }
@@ -172,7 +176,8 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
         }
     }
 
-    // The authority is in the dynamic table, from an earlier request, or there is none.
+    // The request has no `:authority`, or reuses an earlier value from the HPACK dynamic table.
+    // Keep inspecting later requests.
     Some(true)
 }
 
@@ -212,7 +217,7 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    /// Reads an integer that begins in the last `bits` of a byte (RFC 7541, 5.1).
+    /// Reads an HPACK integer that begins in the low `bits` bits of the next byte (RFC 7541, 5.1).
     fn number(&mut self, bits: u32) -> Option<usize> {
         let prefix_mask = (1_usize << bits) - 1;
         let mut number = usize::from(*self.block.get(self.offset)?) & prefix_mask;
@@ -233,7 +238,7 @@ impl Fields<'_> {
         Some(number)
     }
 
-    /// Reads a string literal without decoding it.
+    /// Reads an HPACK string literal without decoding its Huffman code.
     fn text(&mut self) -> Option<StringLiteral<'_>> {
         let is_huffman = self.block.get(self.offset)? & 0x80 > 0;
         let length = self.number(7)?;

@@ -23,9 +23,9 @@ pub(crate) struct RequestBody {
     body: Incoming,
     call: Call,
     framing: MessageFraming,
-    /// Size of the headers in bytes.
+    /// The size of the request headers in bytes.
     metadata: usize,
-    /// Size of everything received so far, plus what was decompressed from it.
+    /// The number of request bytes received so far, plus the size of the decompressed messages.
     total: usize,
     decompressor: Option<Decompressor>,
 }
@@ -49,6 +49,26 @@ impl RequestBody {
         }
     }
 
+    /// Counts a chunk of the request body in the metrics and against the server's buffer limit.
+    /// Fails if the buffer limit is exceeded.
+    fn record_data(&mut self, data: &[u8]) -> Result<(), Status> {
+        self.call.received(data.len());
+        self.total += data.len();
+        let incomplete_bytes = self.framing.advance(data);
+        if incomplete_bytes == 0 {
+            self.call.set_received();
+        }
+
+        // The messages of a streaming request are handled one at a time, so only the headers and the
+        // message that is still arriving count against the buffer limit.
+        let buffered_bytes = if self.call.is_client_streaming() {
+            self.metadata + incomplete_bytes
+        } else {
+            self.total
+        };
+        self.call.set_buffered(buffered_bytes)
+    }
+
     /// Returns the next decompressed message.
     fn next_decompressed(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(decompressor) = &mut self.decompressor else {
@@ -69,6 +89,7 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = StdError;
 
+    /// Returns the next frame of the request body, decompressed if the client compressed it.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -80,21 +101,7 @@ impl Body for RequestBody {
 
             let frame = ready!(Pin::new(&mut self.body).poll_frame(context)).transpose()?;
             if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
-                self.call.received(data.len());
-                self.total += data.len();
-                let incomplete_bytes = self.framing.advance(data);
-                if incomplete_bytes == 0 {
-                    self.call.set_received();
-                }
-
-                // Streamed messages are answered one by one, so only the latest message is in
-                // memory.
-                let buffered = if self.call.is_client_streaming() {
-                    self.metadata + incomplete_bytes
-                } else {
-                    self.total
-                };
-                self.call.set_buffered(buffered)?;
+                self.record_data(data)?;
             }
 
             // Compressed data goes through the decompressor. All other frames pass through
@@ -104,12 +111,14 @@ impl Body for RequestBody {
                     decompressor.push(data);
                     continue;
                 }
+                // The body ended in the middle of a message. Pass the incomplete message on, so that
+                // the gRPC service rejects it.
                 (None, Some(decompressor)) if !decompressor.is_empty() => {
                     Some(Frame::data(decompressor.take_partial()))
                 }
-                (frame, _) => {
-                    frame.map(|frame| frame.map_or_else(|trailers| trailers, Frame::data))
-                }
+                (Some(Ok(data)), None) => Some(Frame::data(data)),
+                (Some(Err(trailers)), _) => Some(trailers),
+                (None, _) => None,
             };
             return Poll::Ready(frame.map(Ok));
         }
@@ -144,7 +153,8 @@ struct MessageFraming {
 }
 
 impl MessageFraming {
-    /// Processes `data`. Returns how many bytes of an incomplete message have arrived.
+    /// Scans the next chunk of the request body. Returns how many bytes of an incomplete gRPC message
+    /// have arrived, or 0 if the chunk ends at a message boundary.
     fn advance(&mut self, mut data: &[u8]) -> usize {
         while !data.is_empty() {
             if self.missing == 0 {
@@ -174,10 +184,10 @@ impl MessageFraming {
 
 /// The body of a response.
 ///
-/// When the body of a gRPC call ends, the call is counted with the status in its trailers, or as
-/// cancelled if the client did not wait for them. Unread bytes count against the buffer limit. A
-/// response that is built on demand pauses while its connection has too many unread on-demand
-/// bytes.
+/// When the body of a gRPC call ends, the metrics record the status from its trailers, or
+/// `Cancelled` if the client did not wait for the trailers. Bytes that the client has not read count
+/// against the buffer limit. A response that is generated while the client reads it, such as a watch
+/// stream, pauses while the connection has too many unread bytes of such responses.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
     body: tonic::body::Body,
@@ -264,10 +274,13 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
+    /// Returns the next frame of the response body. Data is compressed if the request was compressed,
+    /// and split into chunks of at most [`CHUNK_BYTES`].
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        // Finish sending the data that was already taken from the inner body before taking more.
         if !self.rest.is_empty() {
             self.buffers.note_progress();
             return Poll::Ready(Some(Ok(self.next_chunk())));
@@ -279,6 +292,8 @@ impl Body for ResponseBody {
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
 
+        // Apply backpressure: do not generate more of a streamed response while the client has too
+        // much unread data.
         ready!(self.poll_room(context));
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         self.record_frame(frame.as_ref());

@@ -110,7 +110,7 @@ impl LatencyHistogram {
     }
 }
 
-/// A call in progress. Clones refer to the same call.
+/// A handle to a gRPC call in progress. Clones refer to the same call.
 #[derive(Clone, Debug)]
 pub(crate) struct Call(Arc<CallState>);
 
@@ -124,8 +124,8 @@ struct CallState {
     /// When the request was fully received.
     received: OnceLock<Instant>,
     buffers: ConnectionBuffers,
-    /// Counts the request against the buffer limit. It is created only once the request is large
-    /// enough.
+    /// Counts the request's memory against the server's buffer limit. It is `None` until the request
+    /// reaches `MIN_COUNTED_REQUEST` bytes.
     request_buffer: Mutex<Option<RequestBuffer>>,
 }
 
@@ -164,7 +164,7 @@ impl CallCounters {
         self.methods.iter().any(|method| method.service == name)
     }
 
-    /// Counts the start of a call.
+    /// Records the start of a gRPC call in the metrics, and returns the handle that tracks the call.
     pub(super) fn begin(counters: &Arc<Self>, path: &str, buffers: &ConnectionBuffers) -> Call {
         let method = counters.by_path.get(path).copied();
         if let Some(method) = method.and_then(|method| counters.methods.get(method)) {
@@ -253,44 +253,45 @@ impl Call {
 
     /// Records that the gRPC call ended with `code`. Only the first status of a call is counted.
     pub(super) fn end(&self, code: Code) {
-        let CallState {
-            counters,
-            method,
-            has_ended,
-            started,
-            received,
-            ..
-        } = &*self.0;
+        let Some(method) = self.method() else {
+            return;
+        };
+        let had_ended = self.0.has_ended.swap(true, Relaxed);
+        if had_ended {
+            return;
+        }
+        let Some(handled_calls) = method.handled.get(code as usize) else {
+            return;
+        };
 
-        if let Some(method) = method.and_then(|method| counters.methods.get(method))
-            && !has_ended.swap(true, Relaxed)
-            && let Some(handled) = method.handled.get(code as usize)
+        handled_calls.fetch_add(1, Relaxed);
+        if let Some(latency) = &method.latency {
+            latency.observe(self.0.started.elapsed());
+        }
+        self.log_if_slow(method, code);
+    }
+
+    /// Logs a warning if a unary call took too long after its request was fully received.
+    fn log_if_slow(&self, method: &MethodCounters, code: Code) {
+        let expected = self.0.counters.settings.slow_request;
+        if let Some(took) = self.0.received.get().map(Instant::elapsed)
+            && took >= expected
+            && method.kind == "unary"
         {
-            handled.fetch_add(1, Relaxed);
-            if let Some(latency) = &method.latency {
-                latency.observe(started.elapsed());
-            }
-
-            let expected = counters.settings.slow_request;
-            if let Some(took) = received.get().map(Instant::elapsed)
-                && took >= expected
-                && method.kind == "unary"
-            {
-                let MethodCounters { service, name, .. } = method;
-                // The log message matches etcd's, because operators search for it.
-                warn!(
-                    method = format!("/{service}/{name}"),
-                    ?code,
-                    ?took,
-                    ?expected,
-                    "request stats"
-                );
-            }
+            let MethodCounters { service, name, .. } = method;
+            // The log message matches etcd's, because operators search for it.
+            warn!(
+                method = format!("/{service}/{name}"),
+                ?code,
+                ?took,
+                ?expected,
+                "request stats"
+            );
         }
     }
 }
 
-/// Returns the status code in headers or trailers.
+/// Returns the gRPC status code from the `grpc-status` header or trailer, if present.
 pub(super) fn code(headers: &HeaderMap) -> Option<Code> {
     headers
         .get("grpc-status")
@@ -361,6 +362,8 @@ impl ResponseFuture {
 impl Future for ResponseFuture {
     type Output = Result<Response<ResponseBody>, Infallible>;
 
+    /// Waits for the response headers, or answers with `DeadlineExceeded` if the call's deadline
+    /// passes first. The response body then takes over the tracking of the gRPC call.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let mut response = match self.response.as_mut().poll(context) {
             Poll::Ready(Ok(response)) => response,
@@ -378,6 +381,8 @@ impl Future for ResponseFuture {
         if let Some(call) = &call {
             call.release_buffer();
             response = as_etcd(response);
+
+            // A gRPC status in the headers means that no messages follow, so the call ends here.
             if let Some(code) = code(response.headers()) {
                 call.end(code);
             } else if self.compress {

@@ -40,7 +40,7 @@ use values::Values;
 /// How long a client may take to send the body of a request with a single response.
 const BODY_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Handles requests in JSON.
+/// Serves etcd's JSON API by translating each HTTP request to a gRPC call.
 #[derive(Debug)]
 pub(super) struct Gateway {
     api: Api,
@@ -93,6 +93,8 @@ impl Gateway {
         }
     }
 
+    /// Calls the gRPC `method` with the JSON in the request body, and converts the response to JSON.
+    /// An empty body of a non-streaming request stands for a message with default values.
     async fn call(
         &self,
         method: &MethodDescriptor,

@@ -23,11 +23,11 @@ use tonic::Status;
 
 use message_buffer::MessageBuffer;
 
-/// The header that names the compression.
+/// The gRPC header that names the compression algorithm of a call's messages.
 pub(super) const ENCODING: &str = "grpc-encoding";
 pub(super) const GZIP: &str = "gzip";
 
-/// Length of a message's prefix: the compression flag, and the length in four bytes.
+/// The length of a gRPC message prefix: a one-byte compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
 /// Messages below this size in bytes are not compressed, because compression would save too little.
 const MIN_COMPRESSED: usize = 256;
@@ -62,7 +62,8 @@ pub(super) struct Decompressor {
 }
 
 impl Decompressor {
-    /// Accepts messages of up to `max_message` bytes, before and after decompression.
+    /// Creates a decompressor that limits gRPC messages to `max_message` bytes, both before and after
+    /// decompression.
     pub(super) fn new(max_message: usize) -> Self {
         Self {
             buffer: MessageBuffer::default(),
@@ -76,7 +77,7 @@ impl Decompressor {
         self.buffer.push(data);
     }
 
-    /// Returns the next message, decompressed and with its prefix.
+    /// Returns the next complete gRPC message of the request, decompressed and with its length prefix.
     ///
     /// # Errors
     /// Returns etcd's gRPC errors if the message is too large or cannot be decompressed.
@@ -104,6 +105,8 @@ impl Decompressor {
     }
 }
 
+/// Decompresses the payload of a gRPC message, and returns it with a new length prefix. Fails if
+/// the payload is not valid gzip, or expands to more than `max_message` bytes.
 fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
     let too_large = |len: usize| {
         Status::resource_exhausted(format!(
@@ -121,6 +124,8 @@ fn decompress(compressed: &[u8], max_message: usize) -> Result<Bytes, Status> {
         return Err(too_large(claimed_len));
     }
 
+    // Leave room for the length prefix, and read one byte past the limit to detect an oversized
+    // message.
     let mut message = Vec::with_capacity(PREFIX_LEN + claimed_len);
     message.resize(PREFIX_LEN, 0);
     let limit = (max_message as u64).saturating_add(1);
@@ -153,9 +158,34 @@ pub(super) struct Compressor {
 #[derive(Debug)]
 struct PartlyCompressed {
     message: Bytes,
-    /// How many bytes of `message` have been processed so far.
+    /// The number of bytes of the gRPC message that compression has consumed, including the prefix.
     consumed_bytes: usize,
     encoder: GzEncoder<Vec<u8>>,
+}
+
+impl PartlyCompressed {
+    /// Compresses the next chunk of the gRPC message. Returns whether that was the last chunk.
+    fn compress_chunk(&mut self) -> std::io::Result<bool> {
+        let end = self.message.len().min(self.consumed_bytes + CHUNK_BYTES);
+        self.encoder
+            .write_all(&self.message[self.consumed_bytes..end])?;
+        self.consumed_bytes = end;
+        Ok(end == self.message.len())
+    }
+
+    /// Returns the compressed gRPC message, or the original message if compression saved no space.
+    fn finish(self) -> std::io::Result<Bytes> {
+        let mut compressed = self.encoder.finish()?;
+        match u32::try_from(compressed.len() - PREFIX_LEN) {
+            Ok(len) if compressed.len() < self.message.len() => {
+                // Fill in the message prefix: the compression flag, then the payload length.
+                compressed[0] = 1;
+                compressed[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
+                Ok(Bytes::from(compressed))
+            }
+            _ => Ok(self.message),
+        }
+    }
 }
 
 impl Compressor {
@@ -169,7 +199,8 @@ impl Compressor {
         self.buffer.is_empty() && self.in_progress.is_none()
     }
 
-    /// Returns the next message, compressed if that makes it smaller.
+    /// Returns the next gRPC message of the response, compressed if that makes it smaller. Returns
+    /// `None` if no complete message is buffered.
     ///
     /// # Errors
     /// Passes on encoder errors, which do not occur when the encoder writes to memory.
@@ -177,12 +208,8 @@ impl Compressor {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
-        let Some(PartlyCompressed {
-            message,
-            consumed_bytes,
-            encoder,
-        }) = &mut self.in_progress
-        else {
+        let Some(in_progress) = &mut self.in_progress else {
+            // No message is being compressed, so start on the next buffered message.
             let Some(message) = self.buffer.next(usize::MAX)? else {
                 return Poll::Ready(Ok(None));
             };
@@ -200,30 +227,18 @@ impl Compressor {
         };
 
         // Compress one chunk per poll, so that other tasks can run in between.
-        let end = message.len().min(*consumed_bytes + CHUNK_BYTES);
-        encoder.write_all(&message[*consumed_bytes..end])?;
-        *consumed_bytes = end;
-        if end < message.len() {
+        let is_complete = in_progress.compress_chunk()?;
+        if !is_complete {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
 
-        let Some(PartlyCompressed {
-            message, encoder, ..
-        }) = self.in_progress.take()
-        else {
-            return Poll::Ready(Ok(None));
-        };
-        let mut compressed = encoder.finish()?;
-        let shorter_message = match u32::try_from(compressed.len() - PREFIX_LEN) {
-            Ok(len) if compressed.len() < message.len() => {
-                compressed[0] = 1;
-                compressed[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
-                Bytes::from(compressed)
-            }
-            _ => message,
-        };
-        Poll::Ready(Ok(Some(shorter_message)))
+        let message = self
+            .in_progress
+            .take()
+            .map(PartlyCompressed::finish)
+            .transpose()?;
+        Poll::Ready(Ok(message))
     }
 }
 

@@ -100,7 +100,8 @@ async fn unhealthy_reason(
         .map(|status| format!("RANGE ERROR:{}", status.message()))
 }
 
-/// Serves `/livez`, `/readyz`, or one of their individual checks.
+/// Serves `/livez`, `/readyz`, or one of their individual checks. The response lists the result of
+/// each check if a check fails, or if the query has the `verbose` parameter.
 pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) -> Response<Body> {
     let runs_all_checks = matches!(path, "/livez" | "/readyz");
     let excluded = if runs_all_checks {
@@ -116,25 +117,9 @@ pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) ->
             continue;
         }
 
-        let outcome = match *name {
-            "data_corruption" if service.active_alarms().contains(&"CORRUPT") => {
-                Err("alarm activated: CORRUPT".to_owned())
-            }
-            // The failure message for a learner matches etcd's.
-            "non_learner" if service.is_learner() => Err("not supported for learner".to_owned()),
-            "disk_space" if service.is_disk_full() => Err("the disk is full".to_owned()),
-            "serializable_read" => service
-                .can_read(true)
-                .await
-                .map_err(|status| status.message().to_owned()),
-            "linearizable_read" => service
-                .can_read(false)
-                .await
-                .map_err(|status| status.message().to_owned()),
-            _ => Ok(()),
-        };
+        let outcome = run_check(service, name).await;
 
-        // Writing to a string does not fail.
+        // The result is ignored because writing to a `String` cannot fail.
         let _ = match outcome {
             Ok(()) => writeln!(report, "[+]{name} ok"),
             Err(reason) => {
@@ -151,6 +136,26 @@ pub(super) async fn check(service: &Service, path: &str, query: Option<&str>) ->
         report.clear();
     }
     plain(StatusCode::OK, report + "ok\n")
+}
+
+/// Runs the health check called `name`. The error is the reason why the check failed.
+async fn run_check(service: &Service, name: &str) -> Result<(), String> {
+    match name {
+        "data_corruption" if service.active_alarms().contains(&"CORRUPT") => {
+            Err("alarm activated: CORRUPT".to_owned())
+        }
+        // The failure message for a Raft learner matches etcd's.
+        "non_learner" if service.is_learner() => Err("not supported for learner".to_owned()),
+        "disk_space" if service.is_disk_full() => Err("the disk is full".to_owned()),
+        "serializable_read" | "linearizable_read" => {
+            let is_serializable = name == "serializable_read";
+            service
+                .can_read(is_serializable)
+                .await
+                .map_err(|status| status.message().to_owned())
+        }
+        _ => Ok(()),
+    }
 }
 
 fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {

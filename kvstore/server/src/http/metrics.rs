@@ -17,14 +17,14 @@ use crate::engine::counters::{Durations, SYNC_BUCKETS};
 use crate::etcd_version::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::Service;
 
-/// Metrics in text format.
+/// A buffer that collects metrics in the Prometheus text format.
 #[derive(Debug, Default)]
 struct Text(String);
 
 impl Text {
     /// Writes the `HELP` and `TYPE` lines of a Prometheus metric.
     fn family(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a string does not fail.
+        // The result is ignored because writing to a `String` cannot fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
@@ -98,12 +98,14 @@ impl CallCounters {
         store(&mut text, service);
         operations(&mut text, service);
         watches(&mut text, service);
+        self.health_and_traffic(&mut text);
         self.calls(&mut text);
         process(&mut text);
         text.0
     }
 
-    fn calls(&self, text: &mut Text) {
+    /// Writes the counters of health check results and of gRPC bytes received and sent.
+    fn health_and_traffic(&self, text: &mut Text) {
         let help = "The total number of successful health checks";
         text.counter(
             "etcd_server_health_success",
@@ -125,7 +127,10 @@ impl CallCounters {
         let name = "etcd_network_client_grpc_sent_bytes_total";
         let help = "The total number of bytes sent to grpc clients.";
         text.counter(name, help, self.sent_bytes.load(Relaxed));
+    }
 
+    /// Writes the per-method gRPC metrics: calls started, calls completed by status code, and latency.
+    fn calls(&self, text: &mut Text) {
         let name = "grpc_server_started_total";
         text.family(
             name,
@@ -158,7 +163,7 @@ impl CallCounters {
         self.latencies(text);
     }
 
-    /// Writes the latencies of calls, if they are measured.
+    /// Writes a latency histogram for each gRPC method, if latency measurement is enabled.
     fn latencies(&self, text: &mut Text) {
         let name = "grpc_server_handling_seconds";
         let measured = self
@@ -166,6 +171,7 @@ impl CallCounters {
             .iter()
             .filter_map(|method| Some((method, method.latency.as_ref()?)));
         for (number, (method, latency)) in measured.enumerate() {
+            // The `HELP` and `TYPE` lines are written once, and only if there is a histogram.
             if number == 0 {
                 let help = "Histogram of response latency (seconds) of gRPC that had been application-level \
                             handled by the server.";
@@ -207,6 +213,7 @@ fn method_labels(method: &MethodCounters) -> String {
     )
 }
 
+/// Writes the metrics about this member: its Raft role and progress, ID, version and data size.
 fn member(text: &mut Text, service: &Service) {
     let status = service.engine_status();
     let has_leader = u8::from(service.has_leader());
@@ -280,6 +287,7 @@ fn member(text: &mut Text, service: &Service) {
     text.gauge("landbridge_kvstore_disk_bytes", help, status.disk_bytes);
 }
 
+/// Writes the metrics about pending, failed and applied Raft proposals.
 fn proposals(text: &mut Text, service: &Service) {
     let counters = service.counters();
     let help = "The current number of pending proposals to commit.";
@@ -311,6 +319,7 @@ fn proposals(text: &mut Text, service: &Service) {
     );
 }
 
+/// Writes the storage metrics: write-ahead log, apply and snapshot latencies, disk space and quota.
 fn disk(text: &mut Text, service: &Service) {
     let counters = service.counters();
     let help = "The latency distributions of fsync called by WAL.";
@@ -320,8 +329,8 @@ fn disk(text: &mut Text, service: &Service) {
         &counters.log_syncs,
     );
 
-    // etcd measures the commit to its database file, and this store measures the apply to memory.
-    // In both cases, the next request has to wait for that step.
+    // etcd's backend commit metric times the commit to its database file. This store reports the
+    // time to apply a batch in memory instead, because the next request waits for that step too.
     let help = "The latency distributions of commit called by backend.";
     text.durations(
         "etcd_disk_backend_commit_duration_seconds",
@@ -459,6 +468,7 @@ struct StoreStats {
     leases: usize,
 }
 
+/// Writes the store's current and compacted revisions, and its numbers of keys and leases.
 fn store(text: &mut Text, service: &Service) {
     let count_all_keys = RangeRequest {
         count_only: true,
@@ -498,6 +508,7 @@ fn store(text: &mut Text, service: &Service) {
     text.gauge("landbridge_kvstore_leases", "Leases in the store.", leases);
 }
 
+/// Writes the metrics about watch streams, watches and watch events.
 fn watches(text: &mut Text, service: &Service) {
     let watches = service.watch_hub().counters();
     text.gauge(
@@ -536,6 +547,7 @@ fn watches(text: &mut Text, service: &Service) {
     );
 }
 
+/// Writes the process metrics: CPU time, memory, start time and file descriptors.
 fn process(text: &mut Text) {
     let process = ProcessStats::read();
     let help = "Total user and system CPU time spent in seconds.";
@@ -575,7 +587,7 @@ fn process(text: &mut Text) {
     text.gauge("os_fd_limit", "The file descriptor limit.", limit);
 }
 
-/// The name of a gRPC code in Go.
+/// Returns the name of a gRPC status code as gRPC for Go spells it, for the `grpc_code` label.
 fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

@@ -21,14 +21,14 @@ const CHUNK: usize = 4 << 10;
 pub(super) struct DetectedConnection<T> {
     connection: T,
     first_bytes: [u8; HTTP2.len()],
-    /// How many of `first_bytes` were read from the connection.
+    /// The number of bytes that were read from the connection to detect the HTTP version.
     received: usize,
-    /// How many of `first_bytes` were replayed to the reader.
+    /// The number of bytes read for HTTP version detection that have been replayed to the HTTP server.
     replayed: usize,
     rewriter: AuthorityRewriter,
     /// Received bytes that are held back while the `:authority` rewriter inspects the connection.
     buffer: BytesMut,
-    /// How many bytes at the start of `buffer` are ready for the reader.
+    /// The number of buffered bytes that the `:authority` rewriter has released to the HTTP server.
     ready: usize,
 }
 
@@ -73,7 +73,7 @@ impl<T: AsyncRead + Unpin> DetectedConnection<T> {
             ready!(polled)?;
 
             if bytes_read == 0 {
-                // The connection ended in the middle of a frame.
+                // The connection has ended. Pass on any incomplete HTTP/2 frame unchanged.
                 self.ready = buffered;
                 break;
             }

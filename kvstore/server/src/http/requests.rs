@@ -46,10 +46,14 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Request
 }
 
 impl Requests {
-    /// Runs a connection and its requests until the connection ends.
+    /// Runs an HTTP/2 connection and all its requests in the current task until the connection ends.
+    ///
+    /// The connection and the set of requests each have a waker that sets a flag. The task polls
+    /// whichever side is flagged, so the two sides can wake each other without the Tokio scheduler.
     pub(super) async fn drive<C: Future>(&self, connection: C) -> C::Output {
         let mut connection = std::pin::pin!(connection);
         let mut in_progress = FuturesUnordered::new();
+
         let task = Arc::<Task>::default();
         let requests_woken = WakeFlag::new(&task);
         let connection_woken = WakeFlag::new(&task);
@@ -69,6 +73,9 @@ impl Requests {
                     if let Poll::Ready(end) = connection.as_mut().poll(&mut context) {
                         return Poll::Ready(end);
                     }
+
+                    // hyper queues a future for each new request while the connection is polled.
+                    // Start those futures in the next round.
                     let new_requests =
                         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
                     if !new_requests.is_empty() {
@@ -82,6 +89,8 @@ impl Requests {
                 }
             }
 
+            // A wake-up during this poll has only set a flag. If a flag is still set, ask the
+            // scheduler to poll this task again.
             task.end_poll();
             if requests_woken.is_set() || connection_woken.is_set() {
                 context.waker().wake_by_ref();
@@ -92,7 +101,7 @@ impl Requests {
     }
 }
 
-/// The task that drives a connection.
+/// The wake-up state of the Tokio task that runs an HTTP/2 connection and its requests.
 #[derive(Debug, Default)]
 struct Task {
     /// Whether the task is being polled, in which case it checks the wake flags without being
@@ -138,7 +147,7 @@ impl WakeFlag {
         self.is_set.load(Ordering::SeqCst)
     }
 
-    /// Clears the flag. Returns whether it was set.
+    /// Clears the wake flag, and returns whether the future was woken since the last call.
     fn take(&self) -> bool {
         self.is_set.swap(false, Ordering::SeqCst)
     }

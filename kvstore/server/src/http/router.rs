@@ -29,7 +29,7 @@ const MAX_HEADERS: usize = 16 << 10;
 /// The size that HTTP/2 adds to each header field when it counts a header list (RFC 9113, 6.5.2).
 const HEADER_FIELD_OVERHEAD: usize = 32;
 
-/// Routes requests. Clones share all state.
+/// Routes client requests to gRPC, the JSON API or an HTTP endpoint. Clones share all state.
 #[derive(Clone, Debug)]
 pub(crate) struct Router {
     service: Service,
@@ -86,6 +86,8 @@ impl Router {
         self.service.settings()
     }
 
+    /// Handles a client request as either a gRPC call or a plain HTTP request. A plain HTTP request is
+    /// rejected if its headers are too large, or if it has no TLS and names a host that is not allowed.
     pub(super) fn handle(
         &self,
         credentials: &Credentials,
@@ -95,21 +97,14 @@ impl Router {
     ) -> ResponseFuture {
         request.extensions_mut().insert(buffers.clone());
 
-        let is_grpc = request.version() == Version::HTTP_2
-            && request
-                .headers()
-                .get(header::CONTENT_TYPE)
-                .is_some_and(|content_type| {
-                    content_type.as_bytes().starts_with(b"application/grpc")
-                });
-        if is_grpc && !self.metrics_only {
+        if is_grpc(&request) && !self.metrics_only {
             return self.handle_grpc(credentials, buffers, request);
         }
 
         if request.version() == Version::HTTP_2 && header_list_size(request.headers()) > MAX_HEADERS
         {
             let text =
-                format!("the headers of a request may have {MAX_HEADERS} bytes: send fewer\n");
+                format!("request headers exceed the limit of {MAX_HEADERS} bytes: send fewer\n");
             let refusal = plain(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text);
             return ResponseFuture::http(async { refusal }, buffers);
         }
@@ -187,19 +182,22 @@ impl Router {
         response
     }
 
+    /// Routes a plain HTTP request by its path, to the JSON API or to the version, metrics, debug or
+    /// health endpoint.
     async fn route_http(
         &self,
         credentials: &Credentials,
         request: Request<Incoming>,
     ) -> Response<Body> {
+        // Answer a CORS preflight request with an empty body. The caller adds the CORS headers.
         if request.method() == Method::OPTIONS {
             return Response::new(Body::empty());
         }
 
         let path = request.uri().path();
-        let is_status_page =
-            path != "/version" && path != "/debug/vars" && !path.starts_with("/v3");
-        if self.metrics_only && !is_status_page {
+        let is_client_port_only =
+            path == "/version" || path == "/debug/vars" || path.starts_with("/v3");
+        if self.metrics_only && is_client_port_only {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         }
 
@@ -246,6 +244,15 @@ impl Router {
     }
 }
 
+/// Whether a request is a gRPC call, which requires HTTP/2 and a gRPC content type.
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    request.version() == Version::HTTP_2
+        && request
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
+}
+
 /// Returns the size of headers as HTTP/2 counts it (RFC 9113, 6.5.2).
 fn header_list_size(headers: &HeaderMap) -> usize {
     headers
@@ -254,7 +261,7 @@ fn header_list_size(headers: &HeaderMap) -> usize {
         .sum()
 }
 
-/// Returns a response like Go's `http.Error`.
+/// Builds a plain-text HTTP response with the same headers as Go's `http.Error`.
 pub(super) fn plain(status: StatusCode, text: impl Into<String>) -> Response<Body> {
     let mut response = typed(status, "text/plain; charset=utf-8", text);
     response.headers_mut().insert(
@@ -264,7 +271,7 @@ pub(super) fn plain(status: StatusCode, text: impl Into<String>) -> Response<Bod
     response
 }
 
-/// Returns a response with this content type.
+/// Builds an HTTP response with the given status, content type and body text.
 pub(super) fn typed(
     status: StatusCode,
     content_type: &'static str,

@@ -30,7 +30,7 @@ use crate::grpc::ServiceSettings;
 /// because closing hundreds of watches at once is legitimate.
 const MAX_PENDING_RESETS: usize = 4096;
 
-/// Serves connections until `stop`, and then waits for the open ones to end.
+/// Serves client connections until `stop` is cancelled, then waits for open connections to end.
 pub(crate) async fn serve(
     mut connections: mpsc::Receiver<io::Result<Connection>>,
     router: Router,
@@ -63,6 +63,7 @@ pub(crate) async fn serve(
 /// is hardly more than the client may send as body data.
 const MAX_HEADER_LIST_SIZE: u32 = 1 << 20;
 
+/// Detects whether a client speaks HTTP/1 or HTTP/2, and serves its connection until it closes.
 async fn serve_connection(connection: Connection, router: Arc<Router>, stop: CancellationToken) {
     let credentials = connection.connect_info();
     let has_tls = connection.has_tls();
@@ -79,6 +80,8 @@ async fn serve_connection(connection: Connection, router: Arc<Router>, stop: Can
     };
 
     let io = TokioIo::new(connection);
+
+    // The server's buffer limit closes the connection by cancelling this token.
     let close = CancellationToken::new();
     let buffers = router.add_connection(close.clone());
     let service = ConnectionService {
@@ -96,6 +99,8 @@ async fn serve_connection(connection: Connection, router: Arc<Router>, stop: Can
     }
 }
 
+/// Runs hyper's HTTP/1 or HTTP/2 server on a connection, and shuts the connection down gracefully
+/// when `stop` is cancelled.
 async fn drive(
     io: TokioIo<DetectedConnection<Connection>>,
     is_http2: bool,
@@ -112,7 +117,7 @@ async fn drive(
             .max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
             .max_concurrent_streams(settings.max_streams)
             .max_header_list_size(MAX_HEADER_LIST_SIZE)
-            // gRPC clients do not use the `Date` header.
+            // Omit the `Date` header, which gRPC clients do not use.
             .auto_date_header(false)
             .serve_connection(io, service);
         requests

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Request, header};
 
-/// An allowlist of names. As in etcd, `*` allows all names.
+/// An allowlist of CORS origins or host names. As in etcd, `*` allows all names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum NameList {
     #[default]
@@ -18,7 +18,7 @@ pub enum NameList {
     Only(BTreeSet<String>),
 }
 
-/// Limits for web pages that use the HTTP API. By default, there are none.
+/// Restrictions on browser access to the HTTP API. By default, all origins and hosts are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebPages {
     /// Origins whose pages may read responses, such as `https://example.org`; etcd's `--cors`.

@@ -1,4 +1,4 @@
-//! Counters of watches, for the metrics.
+//! Counts watch streams, watches and watch events for the `/metrics` endpoint.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -22,7 +22,7 @@ pub(super) enum Gauge {
     SlowWatcher,
 }
 
-/// Decrements a gauge when it is dropped.
+/// A guard that keeps a watch stream or a watch counted in a metrics gauge until it is dropped.
 #[derive(Debug)]
 pub(super) struct Counted {
     counters: Arc<WatchCounters>,

@@ -20,12 +20,12 @@ const EVENT_BYTES: usize = 64;
 pub(super) struct Delivery {
     pub(super) watch_id: i64,
     fragment: bool,
-    /// The watch has received everything up to this revision when all events are sent.
+    /// The store revision up to which the watch is up to date once all of `events` have been sent.
     revision: i64,
     events: Peekable<IntoIter<(Event, Option<KeyValue>)>>,
 }
 
-/// The events of one response.
+/// The key change events that are sent together in one watch response.
 #[derive(Debug, PartialEq)]
 pub(super) struct Part {
     pub(super) events: Vec<mvccpb::Event>,
@@ -46,7 +46,10 @@ impl Delivery {
         }
     }
 
-    /// Returns the events for the next response, limited to about `limit` bytes where possible.
+    /// Returns the events for the next watch response, or `None` if all events have been sent.
+    ///
+    /// The response is limited to about `limit` bytes. It can be larger, because it always holds at
+    /// least one event, and a revision is split only if the watch accepts fragments.
     pub(super) fn next_part(&mut self, limit: usize) -> Option<Part> {
         let mut events = Vec::new();
         let mut last_revision = 0;
@@ -55,9 +58,12 @@ impl Delivery {
         while let Some((event, previous)) = self.events.peek() {
             let same_revision = event.revision() == last_revision;
             let size = size(event, previous.as_ref());
-            if !events.is_empty() && bytes + size > limit && (self.fragment || !same_revision) {
+            let may_split_here = !events.is_empty() && (self.fragment || !same_revision);
+            if may_split_here && bytes + size > limit {
                 break;
             }
+
+            // This deliberate bug lets tests verify that they detect a wrongly split revision.
             if planted(PlantedBug::RevisionSplit) && same_revision {
                 return Some(Part {
                     events,
@@ -75,15 +81,19 @@ impl Delivery {
             return None;
         }
 
-        let (revision, fragment) = match self.events.peek() {
-            None => (self.revision, false),
-            Some((next, _)) => (last_revision, next.revision() == last_revision),
+        let part = match self.events.peek() {
+            None => Part {
+                events,
+                revision: self.revision,
+                fragment: false,
+            },
+            Some((next_event, _)) => Part {
+                events,
+                revision: last_revision,
+                fragment: next_event.revision() == last_revision,
+            },
         };
-        Some(Part {
-            events,
-            revision,
-            fragment,
-        })
+        Some(part)
     }
 }
 

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use landbridge_kvstore_store::{KeyRange, WatchFilter, WatchIndex, WatcherId};
+use landbridge_kvstore_store::{Event, KeyRange, WatchFilter, WatchIndex, WatcherId};
 use tokio::sync::watch;
 
 use super::counters::{Counted, Gauge, WatchCounters};
@@ -45,7 +45,8 @@ struct Registry {
     index: WatchIndex<RegisteredWatch>,
     streams: BTreeMap<u64, Arc<Inbox>>,
     next_stream: u64,
-    /// Pairs of an awaited revision and the ID of the waiting stream, ordered by revision.
+    /// The watch streams that asked to be woken once a store revision has been dispatched, as
+    /// `(revision, stream ID)` in order of revision.
     awaited: BTreeSet<(i64, u64)>,
 }
 
@@ -56,9 +57,40 @@ struct RegisteredWatch {
     filter: WatchFilter,
 }
 
+impl Registry {
+    /// Adds `event` to the event buffer of every watch that matches it. The buffers whose streams
+    /// need a wake-up are appended to `inboxes_to_wake`.
+    fn dispatch(&self, event: &Event, inboxes_to_wake: &mut Vec<Arc<Inbox>>) {
+        self.index.matching(event.key(), |watch: &RegisteredWatch| {
+            if watch.filter.accepts(event) && watch.inbox.push(watch.id, event) {
+                inboxes_to_wake.push(Arc::clone(&watch.inbox));
+            }
+        });
+    }
+
+    /// Finds the watch streams that wait for `dispatched_revision` or an earlier revision, ends their
+    /// wait, and appends their event buffers to `inboxes_to_wake`.
+    fn release_waiting_streams(
+        &mut self,
+        dispatched_revision: i64,
+        inboxes_to_wake: &mut Vec<Arc<Inbox>>,
+    ) {
+        while let Some((revision, stream)) = self.awaited.first().copied()
+            && revision <= dispatched_revision
+        {
+            self.awaited.pop_first();
+            if let Some(inbox) = self.streams.get(&stream)
+                && inbox.request_wake()
+            {
+                inboxes_to_wake.push(Arc::clone(inbox));
+            }
+        }
+    }
+}
+
 impl Hub {
-    /// Creates a hub that dispatches all future store changes from `feed` to watch streams. `seed`
-    /// should be random.
+    /// Creates a dispatcher that delivers all future store changes to watch streams. `seed` is the
+    /// random seed for the index that finds the watches of a key.
     pub(crate) fn new(feed: Arc<ChangeFeed>, seed: u64) -> Arc<Self> {
         let position = AtomicI64::new(feed.subscribe());
         let registry = Registry {
@@ -106,31 +138,23 @@ impl Hub {
         // Hold the registry lock until the last dispatched revision is recorded, so that only one
         // task dispatches changes at a time.
         let mut registry = self.registry();
-        let Registry {
-            index,
-            streams,
-            awaited,
-            ..
-        } = &mut *registry;
 
         let mut inboxes_to_wake = Vec::new();
-        let position = match self.feed.take(REVISIONS_PER_TURN) {
+        let dispatched_revision = match self.feed.take(REVISIONS_PER_TURN) {
             NextChanges::Changes(revisions) => {
                 let Some(last_event) = revisions.last().and_then(|changes| changes.last()) else {
                     return false;
                 };
                 for event in revisions.iter().flat_map(|changes| changes.iter()) {
-                    index.matching(event.key(), |watch: &RegisteredWatch| {
-                        if watch.filter.accepts(event) && watch.inbox.push(watch.id, event) {
-                            inboxes_to_wake.push(Arc::clone(&watch.inbox));
-                        }
-                    });
+                    registry.dispatch(event, &mut inboxes_to_wake);
                 }
                 last_event.revision()
             }
             NextChanges::Lost(newest_revision) => {
+                // Some changes were lost before they could be dispatched, so make every watch
+                // catch up from the store's history.
                 let first_lost_revision = self.position() + 1;
-                for inbox in streams.values() {
+                for inbox in registry.streams.values() {
                     if inbox.invalidate(first_lost_revision) {
                         inboxes_to_wake.push(Arc::clone(inbox));
                     }
@@ -138,20 +162,11 @@ impl Hub {
                 newest_revision
             }
         };
-        self.position.store(position, Ordering::Release);
+        self.position.store(dispatched_revision, Ordering::Release);
+        registry.release_waiting_streams(dispatched_revision, &mut inboxes_to_wake);
 
-        while let Some((revision, stream)) = awaited.first().copied()
-            && revision <= position
-        {
-            awaited.pop_first();
-            if let Some(inbox) = streams.get(&stream)
-                && inbox.request_wake()
-            {
-                inboxes_to_wake.push(Arc::clone(inbox));
-            }
-        }
-
-        // Wake the streams under the lock, so that events of later revisions get their own wake-up.
+        // Wake the watch streams while the registry is still locked, so that events of later
+        // revisions trigger a separate wake-up.
         for inbox in inboxes_to_wake {
             inbox.wake();
         }

@@ -47,7 +47,7 @@ struct State {
 /// history because their events were dropped.
 #[derive(Debug, Default)]
 pub(super) struct InboxContents {
-    /// The events, each with the ID of its watch.
+    /// The buffered key change events, each paired with the ID of the watch that receives it.
     pub(super) events: VecDeque<(i64, Event)>,
     /// Maps a watch ID to the first revision that the watch must read from the history. The watch
     /// has received all earlier events.
@@ -87,8 +87,9 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Drops all events and makes all watches read the history. `revision` is the first lost
-    /// revision, and is later than all buffered events. Returns true if no wake-up was pending yet.
+    /// Drops the stream's buffered events and makes all its watches catch up from the store's history.
+    /// `revision` is the first revision whose changes were lost, and is later than all buffered
+    /// events. Returns true if the caller must wake the stream.
     pub(super) fn invalidate(&self, revision: i64) -> bool {
         let mut state = self.state();
         self.drop_events(&mut state);
@@ -96,7 +97,8 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Requests a wake-up without an event. Returns true if no wake-up was pending yet.
+    /// Records that the watch stream needs a wake-up even though it has no new event. Returns true if
+    /// the caller must wake the stream, and false if a wake-up was already pending.
     pub(super) fn request_wake(&self) -> bool {
         !std::mem::replace(&mut self.state().wake_pending, true)
     }
@@ -122,19 +124,17 @@ impl Inbox {
         self.woken.notified().await;
     }
 
-    /// Takes the buffered events up to and including the revision `position`.
-    pub(super) fn take(&self, position: i64) -> InboxContents {
+    /// Takes the buffered watch events up to and including `revision`, together with the list of
+    /// watches whose events were dropped. Events of later revisions stay in the buffer.
+    pub(super) fn take(&self, revision: i64) -> InboxContents {
         let mut state = self.state();
-        let count_taken = if state
-            .events
-            .back()
-            .is_none_or(|(_, event)| event.revision() <= position)
-        {
+
+        // Skip the binary search if even the newest buffered event can be taken.
+        let is_ready = |(_, event): &(i64, Event)| event.revision() <= revision;
+        let count_taken = if state.events.back().is_none_or(is_ready) {
             state.events.len()
         } else {
-            state
-                .events
-                .partition_point(|(_, event)| event.revision() <= position)
+            state.events.partition_point(is_ready)
         };
         if count_taken == 0 && state.unsynced.is_empty() && state.all_unsynced.is_none() {
             return InboxContents::default();

@@ -1,5 +1,8 @@
 //! Tracks the watches of one stream and their progress, and decides which response to send next.
 //!
+//! The hub is the task that dispatches store changes to watch streams. A synced watch has caught up
+//! with the store and gets its events from the hub. An unsynced watch reads the store's history.
+//!
 //! ```text
 //! create ─► unsynced ── step ─► events ─► unsynced or synced
 //!   │         ▲           └───► compacted ─► ended
@@ -10,8 +13,8 @@
 //! Invariants:
 //! - A bounded number of undelivered events that the hub has dispatched are buffered. A watch reads
 //!   all other undelivered events from the store's history.
-//! - A synced watch without pending events has received everything up to the hub's position at the
-//!   last read of the inbox. Such a watch costs nothing until the hub dispatches an event to it.
+//! - A synced watch without pending events has received everything that had been dispatched when
+//!   the stream last read its event buffer. Such a watch costs nothing until its next event.
 //! - A progress notification covers only events that were already sent, because no watch advances
 //!   while events are being sent.
 
@@ -46,7 +49,7 @@ impl ReadStore for Engine {
     }
 }
 
-/// All watches of a stream.
+/// All watches that a client has created on one gRPC watch stream.
 #[derive(Debug)]
 pub(super) struct Watches {
     by_id: BTreeMap<i64, Watch>,
@@ -74,7 +77,7 @@ struct Watch {
     fragment: bool,
     progress_notify: ProgressNotify,
     sync_state: SyncState,
-    /// Whether the watch is queued in [`Watches::due`].
+    /// Whether the watch is in the stream's queue of watches that may have something to send.
     due: bool,
     _registration: Registration,
 }
@@ -108,7 +111,7 @@ enum SyncState {
 /// The next item to send on a watch stream.
 #[derive(Debug)]
 pub(super) enum Output {
-    /// Events for one watch.
+    /// A batch of key change events to send to one watch.
     Events(Delivery),
     /// A response without events, and the revision to put in its header.
     Message(i64, pb::WatchResponse),
@@ -125,6 +128,36 @@ impl Watch {
         // As in newer etcd versions, a watch gets no progress notification before its start
         // revision.
         (pending.is_empty() && received >= self.start).then_some(received)
+    }
+
+    /// Returns the watch's next events. A watch that has caught up returns its buffered events, which
+    /// are complete up to `dispatched_revision`. Any other watch reads the store's history.
+    fn next_events(&mut self, store: &impl ReadStore, dispatched_revision: i64) -> WatchStep {
+        let watcher = &mut self.watcher;
+        match &mut self.sync_state {
+            SyncState::Synced(pending) => {
+                let events = std::mem::take(pending);
+                // Read the store only if the client asked for the previous values of changed keys.
+                WatchStep::Events(if watcher.wants_previous() {
+                    store.read(|store| watcher.batch(events, dispatched_revision, Some(store)))
+                } else {
+                    watcher.batch(events, dispatched_revision, None)
+                })
+            }
+            SyncState::Unsynced { .. } => {
+                let (step, store_revision) =
+                    store.read(|store| (watcher.step(store), store.revision()));
+                if watcher.next_revision() > store_revision {
+                    self.sync_state = SyncState::Synced(Vec::new());
+                }
+                step
+            }
+        }
+    }
+
+    /// Whether the watch has caught up with the store, and no longer reads the store's history.
+    fn is_synced(&self) -> bool {
+        matches!(self.sync_state, SyncState::Synced(_))
     }
 }
 
@@ -161,7 +194,8 @@ impl Watches {
             .any(|watch| watch.progress_notify != ProgressNotify::Disabled)
     }
 
-    /// Creates a watch. The response contains the error if that fails.
+    /// Creates a watch and returns the response for the client. If the watch cannot be created, the
+    /// response reports it as canceled and gives the reason.
     pub(super) fn create(
         &mut self,
         store: &impl ReadStore,
@@ -194,7 +228,7 @@ impl Watches {
         request: pb::WatchCreateRequest,
         permissions: Result<Arc<Permissions>, AccessError>,
     ) -> Result<CreatedWatch, String> {
-        use pb::watch_create_request::FilterType;
+        let filter = event_filter(&request);
 
         // An empty key stands for the smallest possible key.
         let key = if request.key.is_empty() {
@@ -214,18 +248,7 @@ impl Watches {
             return Err("mvcc: required revision has been compacted".to_owned());
         }
 
-        let id = match request.watch_id {
-            0 => self.free_id(),
-            id if self.by_id.contains_key(&id) => {
-                return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
-            }
-            id => id,
-        };
-        let has_filter = |filter: FilterType| request.filters.contains(&filter.into());
-        let filter = WatchFilter {
-            no_put: has_filter(FilterType::Noput),
-            no_delete: has_filter(FilterType::Nodelete),
-        };
+        let id = self.assign_id(request.watch_id)?;
 
         // Register the watch before reading the store, so that every later change is dispatched to
         // the watch.
@@ -241,6 +264,8 @@ impl Watches {
             (store.revision(), watcher)
         });
 
+        // A watch that starts at an existing revision must first catch up from the store's history,
+        // so it is queued for processing right away.
         let is_unsynced = watcher.next_revision() <= revision;
         let sync_state = if is_unsynced {
             self.unsynced()
@@ -267,6 +292,18 @@ impl Watches {
             self.due.push_back(id);
         }
         Ok(CreatedWatch { id, revision })
+    }
+
+    /// Returns the ID for a new watch: the ID that the client requested, or an unused ID if the client
+    /// sent 0. Fails if the requested ID is already in use on this stream.
+    fn assign_id(&mut self, requested_id: i64) -> Result<i64, String> {
+        match requested_id {
+            0 => Ok(self.free_id()),
+            id if self.by_id.contains_key(&id) => {
+                Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned())
+            }
+            id => Ok(id),
+        }
     }
 
     fn unsynced(&self) -> SyncState {
@@ -302,7 +339,8 @@ impl Watches {
         Some(Output::Message(store.read(Store::revision), response))
     }
 
-    /// Ends the watches that the user is no longer allowed to have.
+    /// Cancels the watches on key ranges that the user may no longer read, and returns the
+    /// cancellation responses for the client.
     pub(super) fn cancel_forbidden(
         &mut self,
         store: &impl ReadStore,
@@ -343,6 +381,8 @@ impl Watches {
 
         let (position, inbox) = self.hub_stream.take();
         self.position = position;
+
+        // Watches whose events were dropped from the buffer must catch up from the store's history.
         if let Some(first_revision) = inbox.all_unsynced {
             let ids: Vec<i64> = self.by_id.keys().copied().collect();
             for id in ids {
@@ -358,32 +398,37 @@ impl Watches {
         }
 
         for (id, event) in inbox.events {
-            let Some(watch) = self.by_id.get_mut(&id) else {
-                continue;
-            };
-
-            // Skip events that the watch has already seen. A watch that is still catching up skips
-            // all events, because it reads them from the store's history.
-            if event.revision() < watch.watcher.next_revision() {
-                continue;
-            }
-            let SyncState::Synced(pending) = &mut watch.sync_state else {
-                continue;
-            };
-            if planted(PlantedBug::EventDropped) && event.revision() % 3 == 0 {
-                continue;
-            }
-
-            if pending.is_empty() {
-                self.with_pending += 1;
-                watch.due = true;
-                self.due.push_back(id);
-            }
-            if planted(PlantedBug::EventRepeated) && event.revision() % 3 == 0 {
-                pending.push(event.clone());
-            }
-            pending.push(event);
+            self.queue_event(id, event);
         }
+    }
+
+    /// Adds `event` to the unsent events of the watch `id`, and schedules that watch for sending.
+    fn queue_event(&mut self, id: i64, event: Event) {
+        let Some(watch) = self.by_id.get_mut(&id) else {
+            return;
+        };
+
+        // Skip events that the watch has already seen. A watch that is still catching up skips all
+        // events, because it reads them from the store's history.
+        if event.revision() < watch.watcher.next_revision() {
+            return;
+        }
+        let SyncState::Synced(pending) = &mut watch.sync_state else {
+            return;
+        };
+        if planted(PlantedBug::EventDropped) && event.revision() % 3 == 0 {
+            return;
+        }
+
+        if pending.is_empty() {
+            self.with_pending += 1;
+            watch.due = true;
+            self.due.push_back(id);
+        }
+        if planted(PlantedBug::EventRepeated) && event.revision() % 3 == 0 {
+            pending.push(event.clone());
+        }
+        pending.push(event);
     }
 
     /// Makes a watch that was up to date catch up from the store's history, starting at
@@ -441,8 +486,11 @@ impl Watches {
         outputs
     }
 
-    /// Checks the watches that may have something to send, until one produces a response or
-    /// [`WATCHES_PER_TURN`] watches were checked.
+    /// Returns the next response to send on the watch stream, if one is ready.
+    ///
+    /// Checks the watches that may have something to send, until a watch produces a response or
+    /// [`WATCHES_PER_TURN`] watches were checked. If no watch produces a response, tries to answer the
+    /// client's pending progress request.
     pub(super) fn step(&mut self, store: &impl ReadStore) -> Option<Output> {
         self.take_inbox();
 
@@ -450,42 +498,29 @@ impl Watches {
             let Some(id) = self.due.pop_front() else {
                 break;
             };
+            // Skip a watch that was canceled after it was queued.
             let Some(watch) = self.by_id.get_mut(&id).filter(|watch| watch.due) else {
                 continue;
             };
             watch.due = false;
 
-            let step = match &mut watch.sync_state {
-                SyncState::Synced(pending) => {
-                    let events = std::mem::take(pending);
-                    let position = self.position;
-                    self.with_pending -= 1;
-                    let watcher = &mut watch.watcher;
-                    WatchStep::Events(if watcher.wants_previous() {
-                        store.read(|store| watcher.batch(events, position, Some(store)))
-                    } else {
-                        watcher.batch(events, position, None)
-                    })
-                }
-                SyncState::Unsynced { .. } => {
-                    let (step, store_revision) =
-                        store.read(|store| (watch.watcher.step(store), store.revision()));
-                    if watch.watcher.next_revision() > store_revision {
-                        watch.sync_state = SyncState::Synced(Vec::new());
-                    } else {
-                        // The watch has not caught up yet. Queue it again, so that the other
-                        // waiting watches go first.
-                        watch.due = true;
-                        self.due.push_back(id);
-                    }
-                    step
-                }
-            };
+            // A watch that has caught up is queued only while it has unsent events. All of them are
+            // taken now, so the watch no longer counts as having events pending.
+            if watch.is_synced() {
+                self.with_pending -= 1;
+            }
+            let step = watch.next_events(store, self.position);
+
+            // Queue a watch that has not caught up yet again, behind the other waiting watches.
+            if !watch.is_synced() {
+                watch.due = true;
+                self.due.push_back(id);
+            }
 
             match step {
                 WatchStep::UpToDate(_) | WatchStep::Waiting => {}
-                // The watch has read as much history as it may before the stream yields to other
-                // tasks.
+                // The watch has reached its limit for reading history in one step. Return, so that
+                // the stream can yield to other tasks.
                 WatchStep::Behind => return None,
                 WatchStep::Events(batch) => {
                     if watch.progress_notify == ProgressNotify::Idle {
@@ -496,14 +531,7 @@ impl Watches {
                 }
                 WatchStep::Compacted(oldest_revision) => {
                     self.remove(id);
-                    let response = pb::WatchResponse {
-                        watch_id: id,
-                        canceled: true,
-                        compact_revision: oldest_revision,
-                        ..pb::WatchResponse::default()
-                    };
-                    // As in etcd, the header of a compaction response carries no revision.
-                    return Some(Output::Message(0, response));
+                    return Some(compacted_response(id, oldest_revision));
                 }
             }
         }
@@ -567,6 +595,29 @@ impl Watches {
         self.hub_stream
             .wake_at(requested_revision.max(latest_start));
     }
+}
+
+/// Returns the filter for the event types (puts or deletes) that a watch request excludes.
+fn event_filter(request: &pb::WatchCreateRequest) -> WatchFilter {
+    use pb::watch_create_request::FilterType;
+
+    let has_filter = |filter: FilterType| request.filters.contains(&filter.into());
+    WatchFilter {
+        no_put: has_filter(FilterType::Noput),
+        no_delete: has_filter(FilterType::Nodelete),
+    }
+}
+
+/// Builds the response that cancels a watch because the revisions it needs have been compacted.
+fn compacted_response(watch_id: i64, oldest_revision: i64) -> Output {
+    let response = pb::WatchResponse {
+        watch_id,
+        canceled: true,
+        compact_revision: oldest_revision,
+        ..pb::WatchResponse::default()
+    };
+    // As in etcd, the header of a compaction response carries no revision.
+    Output::Message(0, response)
 }
 
 /// Formats an access error as a cancel reason. Like etcd, it uses the Go gRPC client's error

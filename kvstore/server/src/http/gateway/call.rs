@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use crate::access::Credentials;
 use crate::buffer_limit::ConnectionBuffers;
 
-/// Length of a message's prefix: the compression flag, and the length in four bytes.
+/// The length of a gRPC message prefix: a one-byte compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
 
 /// Converts JSON to a framed gRPC message. As in etcd, unknown fields are ignored, and unknown enum
@@ -28,7 +28,7 @@ pub(super) fn message(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Byt
         DynamicMessage::deserialize_with_options(descriptor.clone(), &mut fields, &options)
             .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
 
-    // Allowing unknown fields also allows unknown enum names, so check enum names in a second pass.
+    // Allowing unknown fields also allows unknown enum names, so parse the JSON again to reject them.
     EnumNames(&Kind::Message(descriptor.clone()))
         .deserialize(&mut serde_json::Deserializer::from_slice(json))
         .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
@@ -134,7 +134,7 @@ pub(super) fn json(descriptor: &MessageDescriptor, message: Bytes) -> Result<Str
     String::from_utf8(json).map_err(|error| internal(error.to_string()))
 }
 
-/// Builds the request of a call as it would arrive from the network, with the relevant `headers`.
+/// Builds the gRPC request for a call to the JSON API, as if it had arrived from the network.
 ///
 /// The request carries no client certificate, so only the auth token identifies the user.
 pub(super) fn request(
@@ -158,6 +158,8 @@ pub(super) fn request(
         request.extensions_mut().insert(buffers.clone());
     }
 
+    // Forward the auth token, the timeout, and `grpc-metadata-*` headers without their prefix.
+    // Metadata names that start with `grpc-` are reserved by gRPC and are dropped.
     let grpc_headers = request.headers_mut();
     for (name, value) in headers {
         if name == header::AUTHORIZATION || name == "grpc-timeout" {
@@ -178,7 +180,7 @@ pub(super) fn request(
     request
 }
 
-/// The responses of a call, as JSON.
+/// Reads the response messages of a gRPC call and converts each message to JSON.
 #[derive(Debug)]
 pub(super) struct JsonResponses {
     body: Body,

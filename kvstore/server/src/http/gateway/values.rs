@@ -1,4 +1,4 @@
-//! Splits a body into JSON values as it arrives.
+//! Splits an HTTP request body into JSON values while the body is still arriving.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -11,19 +11,19 @@ use tonic::Status;
 #[derive(Debug, Default)]
 pub(super) struct Splitter {
     bytes: BytesMut,
-    /// The number of buffered bytes that have already been scanned.
+    /// The number of buffered bytes that have already been searched for the end of the JSON object.
     scanned: usize,
     depth: usize,
     string: StringState,
 }
 
-/// Whether the splitter is inside a string.
+/// Whether the JSON scanner is inside a string literal, where braces must not be counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum StringState {
     #[default]
     Outside,
     Inside,
-    /// Inside a string, directly after a backslash.
+    /// The scanner is inside a JSON string, directly after a backslash.
     Escaped,
 }
 
@@ -37,11 +37,14 @@ impl Splitter {
         self.bytes.len()
     }
 
-    /// Returns the next complete value.
+    /// Removes the next complete JSON object from the buffer, or returns `None` if more bytes are
+    /// needed. The object ends where its braces balance, not counting braces inside strings. Each call
+    /// resumes scanning where the previous call stopped.
     ///
     /// # Errors
     /// Fails if the next JSON value is not an object.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        // Discard the whitespace between JSON objects.
         if self.scanned == 0 {
             let whitespace_len = self
                 .bytes
@@ -60,6 +63,7 @@ impl Splitter {
                     self.string = StringState::Inside;
                 }
                 (StringState::Outside, b'{') => self.depth += 1,
+                // A top-level value must start with an opening brace, so reject any other byte.
                 (StringState::Outside, _) if self.depth == 0 => {
                     let token = char::from(byte);
                     let text = format!("proto: syntax error: unexpected token {token}");

@@ -1,4 +1,4 @@
-//! Reassembles complete messages from the chunks of a body.
+//! Reassembles complete gRPC messages from the chunks of an HTTP body.
 
 use bytes::{Bytes, BytesMut};
 use tonic::Status;
@@ -6,12 +6,12 @@ use tonic::Status;
 use super::PREFIX_LEN;
 use crate::grpc::message_larger_than;
 
-/// Reassembles complete messages from the chunks of a body.
+/// Reassembles complete gRPC messages from the chunks of an HTTP body.
 #[derive(Debug, Default)]
 pub(super) struct MessageBuffer {
     /// The start of a message whose end has not arrived.
     partial: BytesMut,
-    /// The unprocessed data that follows the partial message.
+    /// The part of the latest HTTP body chunk that has not been split into gRPC messages yet.
     rest: Bytes,
 }
 
@@ -26,27 +26,13 @@ impl MessageBuffer {
         self.rest = data;
     }
 
-    /// Returns the next complete message with its prefix.
+    /// Returns the next complete gRPC message with its length prefix, or `None` if more data is needed.
     ///
     /// # Errors
     /// Fails if the message is longer than `max_message` bytes.
     pub(super) fn next(&mut self, max_message: usize) -> Result<Option<Bytes>, Status> {
         loop {
-            let message_start = if self.partial.is_empty() {
-                &self.rest[..]
-            } else {
-                &self.partial[..]
-            };
-            let len = match message_start.first_chunk::<PREFIX_LEN>() {
-                None => PREFIX_LEN,
-                Some(&[_flag, len_bytes @ ..]) => {
-                    let len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
-                    if len > max_message {
-                        return Err(message_larger_than(len, max_message));
-                    }
-                    PREFIX_LEN + len
-                }
-            };
+            let len = self.needed_len(max_message)?;
 
             // A message that lies within one chunk is returned without a copy.
             if self.partial.is_empty() && self.rest.len() >= len {
@@ -63,10 +49,30 @@ impl MessageBuffer {
 
             // If only the prefix was completed, loop again to read the payload, unless the message
             // is empty.
-            if len > PREFIX_LEN || self.partial[1..].iter().all(|byte| *byte == 0) {
+            let has_read_payload = len > PREFIX_LEN;
+            if has_read_payload || self.partial[1..].iter().all(|byte| *byte == 0) {
                 return Ok(Some(self.partial.split().freeze()));
             }
         }
+    }
+
+    /// Returns the total length of the next gRPC message, or just the length of a message prefix if
+    /// the prefix is still incomplete. Fails if the payload is longer than `max_message` bytes.
+    fn needed_len(&self, max_message: usize) -> Result<usize, Status> {
+        let message_start = if self.partial.is_empty() {
+            &self.rest[..]
+        } else {
+            &self.partial[..]
+        };
+        let Some(&[_flag, len_bytes @ ..]) = message_start.first_chunk::<PREFIX_LEN>() else {
+            return Ok(PREFIX_LEN);
+        };
+
+        let payload_len = usize::try_from(u32::from_be_bytes(len_bytes)).unwrap_or(usize::MAX);
+        if payload_len > max_message {
+            return Err(message_larger_than(payload_len, max_message));
+        }
+        Ok(PREFIX_LEN + payload_len)
     }
 
     /// Returns the incomplete gRPC message at the end of the body with its compression flag
