@@ -1,4 +1,4 @@
-//! The limit of open files, and how many connections fit into it.
+//! Raises the process's file descriptor limit, and derives the connection limit from it.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -1,24 +1,24 @@
-//! Bugs that tests switch on, to prove that the checks of the store detect them.
+//! Deliberate bugs that tests switch on, to prove that the store's correctness checks detect them.
 //!
-//! They exist only in tests and with the feature `planted-bugs`, which no program is built with.
+//! The bugs exist only in test builds and with the `planted-bugs` feature, never in production.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum PlantedBug {
-    /// Entries are acknowledged before they are synced.
+    /// A deliberate bug in which log entries are acknowledged before they are synced to disk.
     ReplyBeforeFsync = 1,
-    /// A leader answers reads without confirming that it still leads.
+    /// A deliberate bug in which a Raft leader answers reads without confirming its leadership.
     StaleReadOnDeposedLeader,
-    /// A watch misses an event.
+    /// A deliberate bug in which a watch misses an event.
     EventDropped,
-    /// A watch gets an event twice.
+    /// A deliberate bug in which a watch receives an event twice.
     EventRepeated,
-    /// A watch gets the events of one revision in two responses.
+    /// A deliberate bug in which the events of one revision are split across watch responses.
     RevisionSplit,
     LeaseExpiredEarly,
     /// An incomplete write stays in the write-ahead log, and later writes are appended after it.
     TornTailKept,
-    /// Directories are not synced after a rename.
+    /// A deliberate bug in which a directory is not synced after a file in it is renamed.
     RenameNotSynced,
     /// The first member that applies a put stores a wrong value. This bug triggers only once.
     OtherValueAtOneMember,
@@ -29,15 +29,15 @@ pub enum PlantedBug {
 #[cfg(any(test, feature = "planted-bugs"))]
 pub use switch::{plant, planted, planted_once};
 
-/// Whether a planted bug is switched on. Always false in production builds.
+/// Returns whether a test has switched on this deliberate bug. Always false in production builds.
 #[cfg(not(any(test, feature = "planted-bugs")))]
 #[inline]
 pub const fn planted(_: PlantedBug) -> bool {
     false
 }
 
-/// Returns whether a planted bug is switched on, and switches it off. Always false in production
-/// builds.
+/// Returns whether a test has switched on this deliberate bug, and switches the bug off. Always
+/// false in production builds.
 #[cfg(not(any(test, feature = "planted-bugs")))]
 #[inline]
 pub const fn planted_once(_: PlantedBug) -> bool {
@@ -66,7 +66,7 @@ mod switch {
             .is_ok()
     }
 
-    /// Switches one bug on, or all off, for the whole process.
+    /// Switches on one deliberate bug for the whole process. `None` switches all bugs off.
     pub fn plant(bug: Option<PlantedBug>) {
         PLANTED.store(bug.map_or(0, |bug| bug as u8), Ordering::Relaxed);
     }

@@ -1,4 +1,5 @@
-//! Files, clock and blocking threads of an engine. Tests replace them.
+//! Abstracts the file system, clock and blocking threads that the storage engine uses, so that
+//! tests can replace them.
 //!
 //! ```text
 //!                                                 in programs             in tests
@@ -21,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::wal::Preallocation;
 use crate::wal::disk::{Disk, RealDisk};
 
-/// The files and the clock of an engine. Cheap to clone.
+/// The file system and the clock that the storage engine uses. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Platform {
     pub disk: Arc<dyn Disk>,

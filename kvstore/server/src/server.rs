@@ -46,7 +46,7 @@ const CLIENTS: AcceptOptions = AcceptOptions {
     handshake_timeout: Duration::from_secs(10),
 };
 
-/// Settings of a server.
+/// The configuration of a store server: storage engine, listen URLs, TLS and access control.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
     pub engine: EngineOptions,
@@ -67,7 +67,7 @@ pub struct ServerOptions {
 pub enum StartError {
     #[error("cannot listen on {url}")]
     Listen { url: ListenUrl, source: io::Error },
-    #[error("there is no URL to listen on for clients: give one")]
+    #[error("no client listen URL is configured: specify at least one")]
     NoListenUrl,
     #[error("{url} needs a certificate and its key: give both, or listen without TLS")]
     NoCertificate { url: ListenUrl },
@@ -79,7 +79,8 @@ pub enum StartError {
     Engine(#[from] OpenError),
 }
 
-/// A running store. Dropping it stops it at once; [`Server::shutdown`] lets requests finish.
+/// A running store server. Dropping the value stops the server immediately, whereas
+/// [`Server::shutdown`] lets requests in progress finish.
 #[derive(Debug)]
 pub struct Server {
     engine: Engine,
@@ -92,7 +93,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Opens the store and serves it.
+    /// Opens the store and starts serving clients, with the default limits and intervals.
     ///
     /// # Errors
     /// [`StartError`] if the data directory, an address or a TLS file cannot be used.
@@ -111,7 +112,8 @@ impl Server {
         Self::start_on(options, settings, Platform::default()).await
     }
 
-    /// Like [`Server::start_with`], with another file system and clock, for tests.
+    /// Binds the listen URLs, opens the store, and starts serving clients. The store uses the file
+    /// system and clock of `platform`, which tests can replace.
     ///
     /// # Errors
     /// Returns the same errors as [`Server::start`].
@@ -142,6 +144,8 @@ impl Server {
         let election_timeout = engine.election_timeout;
         let engine = Engine::open_on(engine, platform).await?;
 
+        // Shutdown has two phases: `stop` ends accept loops, streams and background tasks, and
+        // `close` then closes the remaining connections.
         let stop = CancellationToken::new();
         let close = CancellationToken::new();
         let (leader_lost, leader_losses) = watch::channel(());
@@ -164,6 +168,8 @@ impl Server {
         let clients = acceptor.spawn(&mut tasks, listeners, "all");
         let metrics = acceptor.spawn(&mut tasks, metrics_listeners, "metrics");
 
+        // Start the background tasks: leader loss detection, automatic compaction and watch
+        // dispatch.
         let observed_engine = engine.clone();
         let leader_watcher = watch_leader(
             move || observed_engine.has_leader(),
@@ -177,15 +183,7 @@ impl Server {
             compact_regularly(&compacted_engine, settings.compaction).await;
         });
         run_until_stop(&mut tasks, &stop, service.clone().run_watches());
-
-        // Let shutdown wait for the tasks that outlive their requests.
-        let tracker = service.tracker().clone();
-        let stop_signal = stop.clone();
-        tasks.spawn(async move {
-            stop_signal.cancelled().await;
-            tracker.close();
-            tracker.wait().await;
-        });
+        wait_for_detached_tasks(&mut tasks, &stop, &service);
 
         let watch_counters = Arc::clone(service.watch_hub().counters());
         let router = Router::new(service, web_pages);
@@ -247,12 +245,14 @@ impl Server {
             ..
         } = self;
 
+        // Dropping this guard signals all tasks to stop. Give requests in progress time to finish.
         drop(stop);
         let drained = timeout(DRAIN_TIMEOUT, async {
             while tasks.join_next().await.is_some() {}
         })
         .await;
 
+        // Dropping this guard closes the connections that are still open.
         drop(close);
         if drained.is_err() {
             info!("closing connections of clients that are still connected");
@@ -286,7 +286,8 @@ struct ListenerGroup {
 }
 
 impl Acceptor<'_> {
-    /// Spawns an accept loop for each listener. `served` names the group in the log.
+    /// Spawns an accept loop for each listener. `served` is logged with each URL, and says whether
+    /// the listeners serve all APIs or only metrics.
     fn spawn(
         &self,
         tasks: &mut JoinSet<()>,
@@ -328,6 +329,17 @@ fn warn_about_plaintext(listeners: &[BoundListener]) {
             warn!(%url, "serving other machines without TLS: anybody may read and write");
         }
     }
+}
+
+/// Makes server shutdown wait for the tasks of `service` that outlive their requests.
+fn wait_for_detached_tasks(tasks: &mut JoinSet<()>, stop: &CancellationToken, service: &Service) {
+    let tracker = service.tracker().clone();
+    let stop = stop.clone();
+    tasks.spawn(async move {
+        stop.cancelled().await;
+        tracker.close();
+        tracker.wait().await;
+    });
 }
 
 fn run_until_stop(
@@ -378,6 +390,8 @@ fn bind_all(
     ports.into_iter().map(|port| bind(port, tls)).collect()
 }
 
+/// Opens the listening socket for `port`, and selects plaintext, TLS or both. The returned URLs
+/// contain the bound address, so port 0 is replaced by the port that the kernel chose.
 fn bind(port: Port<'_>, tls: Option<&Arc<TlsSource>>) -> Result<BoundListener, StartError> {
     let Port { url, is_shared } = port;
     let protocol = match (url.tls || is_shared, tls) {

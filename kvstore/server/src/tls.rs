@@ -1,4 +1,4 @@
-//! TLS for clients and other members: verifies their certificates.
+//! Builds the server's TLS configuration, and verifies the certificates of clients and peers.
 //!
 //! ```text
 //! CA, certificate, key on disk ── read for each handshake ─► configuration ─► handshake ─► user
@@ -156,6 +156,26 @@ impl TlsSource {
     /// Returns the current TLS configuration. Every call reads a few small files, but the
     /// configuration is rebuilt only if they have changed.
     pub(crate) fn config(&self) -> Result<Arc<ServerConfig>, TlsError> {
+        let contents = self.read_files()?;
+
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = &*latest
+            && cached.contents == contents
+        {
+            return Ok(Arc::clone(&cached.config));
+        }
+
+        let config = Arc::new(self.build(&contents)?);
+        *latest = Some(CachedConfig {
+            contents,
+            config: Arc::clone(&config),
+        });
+        Ok(config)
+    }
+
+    /// Reads the server's certificate and key, and the CA and revocation list if they are
+    /// configured.
+    fn read_files(&self) -> Result<FileContents, TlsError> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|source| TlsError::Read {
                 path: path.to_owned(),
@@ -177,28 +197,16 @@ impl TlsSource {
                 ..
             } => (Some(ca), revocation_list.as_ref()),
         };
-        let contents = FileContents {
+        Ok(FileContents {
             ca: ca.map(read).transpose()?,
             revocation_list: revocation_list.map(read).transpose()?,
             certificate: read(certificate)?,
             key: read(key)?,
-        };
-
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(cached) = &*latest
-            && cached.contents == contents
-        {
-            return Ok(Arc::clone(&cached.config));
-        }
-
-        let config = Arc::new(self.build(&contents)?);
-        *latest = Some(CachedConfig {
-            contents,
-            config: Arc::clone(&config),
-        });
-        Ok(config)
+        })
     }
 
+    /// Builds a rustls server configuration from the TLS settings and the certificate files'
+    /// contents.
     fn build(&self, contents: &FileContents) -> Result<ServerConfig, TlsError> {
         let ServerTls {
             certificate,
@@ -230,8 +238,9 @@ impl TlsSource {
             .map_err(key_pair_error)?;
 
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // A resumed session presents no certificate, and could outlive the certificate that it
-        // began with.
+
+        // Disable TLS session resumption. A resumed session presents no client certificate, and
+        // could outlive the certificate that it began with.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -251,6 +260,8 @@ pub(crate) fn provider(cipher_suites: &[CipherSuite]) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
+/// Builds the verifier for client certificates. If certificates are required, a certificate must
+/// chain to the CA file or be listed in it, must not be revoked, and must have an allowed name.
 fn verifier(
     clients: &ClientCertificates,
     contents: &FileContents,

@@ -51,19 +51,20 @@ pub enum ClientCertificates {
     },
 }
 
-/// Restricts certificates by name.
+/// Restricts which CA-signed certificates are accepted, by common name or by host name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AllowedNames {
     /// Accepts any certificate that the CA has signed.
     #[default]
     Any,
-    /// Certificates with one of these common names.
+    /// Accepts only certificates that have one of these common names.
     CommonNames(Vec<String>),
-    /// Certificates that are valid for one of these hosts or IP addresses.
+    /// Accepts only certificates that are valid for one of these host names or IP addresses.
     Hosts(Vec<String>),
 }
 
-/// TLS between members. The files are read again for each handshake.
+/// The TLS settings for connections between cluster members. The certificate files are read again
+/// for each handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerTls {
     /// The TLS settings for incoming peer connections. The allowed names, versions and cipher
@@ -76,8 +77,8 @@ pub struct PeerTls {
     /// The PEM file with the CA that verifies outgoing peer connections. `None` accepts any
     /// certificate.
     pub ca: Option<PathBuf>,
-    /// IP address to connect from, so that it matches the certificate. `None` leaves the choice to the
-    /// kernel.
+    /// The source IP address for outgoing peer connections, so that the address matches this
+    /// member's certificate. `None` lets the kernel choose.
     pub local_address: Option<IpAddr>,
 }
 
@@ -102,7 +103,7 @@ pub enum InvalidTlsSetting {
         oldest: TlsVersion,
         newest: TlsVersion,
     },
-    #[error("unexpected TLS cipher suite {name:?}: known are {}", known.join(","))]
+    #[error("unexpected TLS cipher suite {name:?}: supported suites are {}", known.join(","))]
     CipherSuite {
         name: String,
         known: Vec<&'static str>,
@@ -171,7 +172,7 @@ impl Default for TlsVersions {
 }
 
 impl TlsVersions {
-    /// Allows the versions from `oldest` to `newest`.
+    /// Creates the range of allowed TLS versions from `oldest` to `newest`, inclusive.
     ///
     /// # Errors
     /// [`InvalidTlsSetting::Versions`] if `oldest` is newer than `newest`.

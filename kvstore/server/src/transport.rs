@@ -19,7 +19,8 @@ use crate::listen::ListenAddress;
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The number of unanswered TCP keepalive probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 9;
-/// Length of the listen backlog. The kernel's own limit (`somaxconn`) is not larger.
+/// The maximum number of TCP connections that wait to be accepted. The kernel caps this backlog at
+/// `somaxconn`.
 const BACKLOG: u32 = 4096;
 
 /// A socket that accepts connections.
@@ -64,7 +65,7 @@ impl Listener {
         }
     }
 
-    /// Returns the address, with the port that the kernel chose.
+    /// Returns the address that the listener is bound to, including a port that the kernel chose.
     pub(crate) fn address(&self) -> io::Result<ListenAddress> {
         Ok(match self {
             Self::Tcp(listener) => ListenAddress::Tcp(listener.local_addr()?),
@@ -100,7 +101,8 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
         SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
         SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
     };
-    // Allows a restart while connections of the previous process are in TIME_WAIT.
+    // Set `SO_REUSEADDR`, so that a restarted server can bind while connections of the previous
+    // process are in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -121,7 +123,7 @@ fn remove_stale(path: &Path) -> io::Result<()> {
             }
         }
         Ok(_) => {
-            let text = "the file exists and is no socket: choose another path";
+            let text = "the file exists and is not a socket: choose another path";
             Err(io::Error::new(io::ErrorKind::AlreadyExists, text))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

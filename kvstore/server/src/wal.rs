@@ -42,8 +42,8 @@ use disk::{Access, Disk, Lock, RealDisk, create_dirs};
 use segment::{LogFiles, Segment};
 use spares::{Ready, SpareFiles, Spares};
 
-/// Maximum length of the first segment. It is small so that a new log opens quickly. The next
-/// segment is prepared in the background.
+/// The maximum size in bytes of the first write-ahead log segment. It is small so that a new log
+/// opens quickly. The next segment is prepared in the background.
 const FIRST_BYTES: u64 = 1 << 20;
 /// The factor by which each log segment file is larger than the previous one, until segments reach
 /// their full length.
@@ -78,7 +78,7 @@ pub struct Recovered {
     pub payload: Vec<u8>,
 }
 
-/// Contents of a log when it was opened.
+/// The data that was recovered from the write-ahead log when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
     /// The caller's state that is stored at the start of the oldest segment file, or `None` if the
@@ -90,7 +90,8 @@ pub struct Recovery {
     pub torn_bytes: u64,
 }
 
-/// Summary of a log when it was opened; the frames go to the callback of [`Wal::open_on`].
+/// A summary of write-ahead log recovery. The recovered records are not included, because they are
+/// passed to the callback of [`Wal::open_on`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opened {
     /// The caller's state that is stored at the start of the oldest segment file, or `None` if the
@@ -106,13 +107,14 @@ pub struct Opened {
 /// Whether log segment files are created in advance or on demand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preallocation {
-    /// A background thread creates segments before they are needed.
+    /// A background thread creates write-ahead log segments before they are needed.
     Background,
-    /// The append that needs a new segment creates it.
+    /// A write-ahead log segment is created only when an append does not fit in the current
+    /// segment.
     OnDemand,
 }
 
-/// A log that is open for appending.
+/// A write-ahead log that is open for appending.
 #[derive(Debug)]
 pub struct Wal {
     disk: Arc<dyn Disk>,
@@ -129,8 +131,8 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the log in `dir` and returns all frames. Creates a log that begins with `prologue` if there is
-    /// none.
+    /// Opens the write-ahead log in `dir` and returns all its records (frames). If no log exists,
+    /// creates a log that begins with `prologue`, the caller's initial state.
     ///
     /// Use [`Self::open_on`] to avoid keeping all frames in memory.
     ///
@@ -172,9 +174,10 @@ impl Wal {
         ))
     }
 
-    /// Opens the log in `dir` of a disk, or creates one that begins with `prologue`.
+    /// Opens and recovers the write-ahead log in `dir` on `disk`. If no log exists, creates a log
+    /// that begins with `prologue`, the caller's initial state.
     ///
-    /// Calls `visit` with every frame, in order, even if an error follows.
+    /// Calls `visit` with every recovered record (frame) in order, even if recovery fails later.
     ///
     /// # Errors
     /// - [`WalError::Damaged`] if an acknowledged frame cannot be read.
@@ -216,6 +219,7 @@ impl Wal {
             spare_files,
         )?;
 
+        // Continue appending to the newest segment, or create the first segment of a new log.
         let active = if let Some(newest_segment) = segments.pop_back() {
             newest_segment
         } else {
@@ -247,9 +251,10 @@ impl Wal {
         segment::list(disk, dir).is_ok_and(|files| !files.sequences.is_empty())
     }
 
-    /// Appends a frame and returns its location. The frame is durable when this returns.
+    /// Appends `payload` to the write-ahead log as one record (frame), syncs it to disk, and
+    /// returns its location.
     ///
-    /// If the frame needs a new segment, `prologue` provides the beginning of that segment.
+    /// If the frame needs a new segment file, `prologue` provides the state to write at its start.
     ///
     /// # Errors
     /// [`WalError::Failed`] after an earlier write or sync failed. [`WalError::NoRoom`] if no
@@ -266,27 +271,11 @@ impl Wal {
 
         let frame_len = frame::encoded_len(payload.len());
         if !self.active.has_room_for(frame_len) {
-            let prologue = prologue();
-            let segment_len = next_len(&self.active, self.options)
-                .max(segment::len_for(prologue.len(), frame_len));
-            let ready = self.spares.take(segment_len)?;
-
-            let sequence = self.active.sequence() + 1;
-            // From here on, a file with the new segment's name may exist, so a failed append cannot
-            // be retried.
-            let next_segment = Segment::create(
-                &*self.disk,
-                &self.dir,
-                sequence,
-                self.next_number,
-                &prologue,
-                ready,
-            );
-            let next_segment = next_segment.inspect_err(|_| self.failed = true)?;
-            self.sealed
-                .push_back(std::mem::replace(&mut self.active, next_segment));
+            self.start_segment(&prologue(), frame_len)?;
         }
 
+        // After a failed write or sync the state of the disk is unknown, so refuse all later
+        // appends.
         let number = self.next_number;
         let location = self
             .active
@@ -299,7 +288,32 @@ impl Wal {
         Ok(location)
     }
 
-    /// Duration of the last append's sync.
+    /// Seals the active log segment, and starts a new segment that begins with `prologue` and has
+    /// room for a record of `frame_len` bytes.
+    fn start_segment(&mut self, prologue: &[u8], frame_len: u64) -> Result<(), WalError> {
+        let segment_len =
+            next_len(&self.active, self.options).max(segment::len_for(prologue.len(), frame_len));
+        let zeroed_file = self.spares.take(segment_len)?;
+
+        // From here on, a file with the new segment's name may exist. A failed append therefore
+        // cannot be retried, and an error marks the whole log as failed.
+        let sequence = self.active.sequence() + 1;
+        let next_segment = Segment::create(
+            &*self.disk,
+            &self.dir,
+            sequence,
+            self.next_number,
+            prologue,
+            zeroed_file,
+        );
+        let next_segment = next_segment.inspect_err(|_| self.failed = true)?;
+
+        self.sealed
+            .push_back(std::mem::replace(&mut self.active, next_segment));
+        Ok(())
+    }
+
+    /// Returns how long the disk sync of the last append took.
     pub fn sync_duration(&self) -> Duration {
         self.active.sync_duration
     }
@@ -316,7 +330,8 @@ impl Wal {
     /// [`WalError::Io`] if a file operation fails. The next call releases the remaining segments.
     pub fn release_before(&mut self, number: u64) -> Result<(), WalError> {
         while let Some(oldest) = self.sealed.front() {
-            // The frames of a segment end where the next segment begins.
+            // Stop at the first log segment that still holds a needed record. A segment's records
+            // end just before the first record of the next segment.
             let next_segment = self.sealed.get(1).unwrap_or(&self.active);
             if next_segment.first_number() > number {
                 break;
@@ -324,8 +339,9 @@ impl Wal {
 
             // Release the oldest segment first and sync after each segment, so that a crash leaves
             // no gap. A file is reused only after the removal of its old name is durable.
-            if self.spares.len() < self.options.spares && oldest.len() == self.options.segment_bytes
-            {
+            let keep_for_reuse = self.spares.len() < self.options.spares
+                && oldest.len() == self.options.segment_bytes;
+            if keep_for_reuse {
                 let spare = segment::discard(&*self.disk, &self.dir, oldest.sequence())?;
                 self.sealed.pop_front();
                 sync_dir(&*self.disk, &self.dir)?;
@@ -349,15 +365,15 @@ impl Wal {
 
 /// The segments that were found when a log was opened.
 struct RecoveredSegments {
-    /// The segments, oldest first. Empty if the log is new.
+    /// The recovered log segments, oldest first. The list is empty if the log is new.
     segments: VecDeque<Segment>,
-    /// The number of the next frame to append.
+    /// The sequence number for the next record that is appended to the write-ahead log.
     next_number: u64,
     summary: Opened,
 }
 
-/// Opens the segments in order and calls `visit` with each frame. Fails if the sequence numbers or
-/// the frame numbers have a gap.
+/// Opens the write-ahead log segments in order, and calls `visit` with each record (frame). Fails
+/// if the segment sequence numbers or the frame numbers have a gap.
 fn recover_segments(
     disk: &dyn Disk,
     dir: &Path,
@@ -378,6 +394,9 @@ fn recover_segments(
 
         let is_last = position + 1 == sequences.len();
         let (segment, contents) = Segment::recover(disk, dir, sequence, is_last, visit)?;
+
+        // The oldest segment provides the initial state and the first frame number. Every later
+        // segment must continue the frame numbering without a gap.
         if position == 0 {
             summary.prologue = Some(contents.prologue);
             next_number = segment.first_number();
@@ -401,8 +420,8 @@ fn recover_segments(
     })
 }
 
-/// Length of the segment after `active`. Segments grow, so that a small store has a small log and opens
-/// quickly.
+/// Returns the size in bytes for the log segment after `active`. Segments start small and grow, so
+/// that a small store has a small log and opens quickly.
 fn next_len(active: &Segment, options: WalOptions) -> u64 {
     active
         .len()
@@ -417,8 +436,10 @@ fn request_next_segment(spares: &Spares, active: &Segment, options: WalOptions) 
     }
 }
 
-/// Returns the reusable spare files of an earlier run. Removes files of the wrong length, and files
-/// beyond the configured number of spares.
+/// Returns the unused segment files that an earlier run left for reuse. Removes files of the wrong
+/// length, and files beyond the configured number of spares.
+///
+/// At most one zero-filled file is returned as ready for use. All other files are zeroed again.
 fn collect_spare_files(
     disk: &dyn Disk,
     options: WalOptions,
@@ -431,7 +452,7 @@ fn collect_spare_files(
         let file = disk
             .open(path, Access::Change)
             .map_err(WalError::io("open", path))?;
-        let len = file.len().map_err(WalError::io("look at", path))?;
+        let len = file.len().map_err(WalError::io("stat", path))?;
         let is_zeros = files.ready.contains(path);
         let spare_count = raw.len() + usize::from(ready.is_some());
 

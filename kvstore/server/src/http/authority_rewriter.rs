@@ -90,7 +90,8 @@ pub(super) struct AuthorityRewriter {
     /// The number of bytes of the current HTTP/2 frame that are still to be passed on without
     /// inspection.
     bytes_to_skip: usize,
-    /// Whether `:authority` rewriting has ended, so that the rest of the connection passes unchanged.
+    /// Whether `:authority` rewriting has ended, so that the rest of the connection passes
+    /// unchanged.
     done: bool,
 }
 

@@ -59,8 +59,8 @@ impl RequestBody {
             self.call.set_received();
         }
 
-        // The messages of a streaming request are handled one at a time, so only the headers and the
-        // message that is still arriving count against the buffer limit.
+        // The messages of a streaming request are handled one at a time, so only the headers and
+        // the message that is still arriving count against the buffer limit.
         let buffered_bytes = if self.call.is_client_streaming() {
             self.metadata + incomplete_bytes
         } else {
@@ -111,8 +111,8 @@ impl Body for RequestBody {
                     decompressor.push(data);
                     continue;
                 }
-                // The body ended in the middle of a message. Pass the incomplete message on, so that
-                // the gRPC service rejects it.
+                // The body ended in the middle of a message. Pass the incomplete message on, so
+                // that the gRPC service rejects it.
                 (None, Some(decompressor)) if !decompressor.is_empty() => {
                     Some(Frame::data(decompressor.take_partial()))
                 }
@@ -153,8 +153,8 @@ struct MessageFraming {
 }
 
 impl MessageFraming {
-    /// Scans the next chunk of the request body. Returns how many bytes of an incomplete gRPC message
-    /// have arrived, or 0 if the chunk ends at a message boundary.
+    /// Scans the next chunk of the request body. Returns how many bytes of an incomplete gRPC
+    /// message have arrived, or 0 if the chunk ends at a message boundary.
     fn advance(&mut self, mut data: &[u8]) -> usize {
         while !data.is_empty() {
             if self.missing == 0 {
@@ -185,9 +185,9 @@ impl MessageFraming {
 /// The body of a response.
 ///
 /// When the body of a gRPC call ends, the metrics record the status from its trailers, or
-/// `Cancelled` if the client did not wait for the trailers. Bytes that the client has not read count
-/// against the buffer limit. A response that is generated while the client reads it, such as a watch
-/// stream, pauses while the connection has too many unread bytes of such responses.
+/// `Cancelled` if the client did not wait for the trailers. Bytes that the client has not read
+/// count against the buffer limit. A response that is generated while the client reads it, such as
+/// a watch stream, pauses while the connection has too many unread bytes of such responses.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
     body: tonic::body::Body,
@@ -274,8 +274,8 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
-    /// Returns the next frame of the response body. Data is compressed if the request was compressed,
-    /// and split into chunks of at most [`CHUNK_BYTES`].
+    /// Returns the next frame of the response body. Data is compressed if the request was
+    /// compressed, and split into chunks of at most [`CHUNK_BYTES`].
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -124,8 +124,8 @@ struct CallState {
     /// When the request was fully received.
     received: OnceLock<Instant>,
     buffers: ConnectionBuffers,
-    /// Counts the request's memory against the server's buffer limit. It is `None` until the request
-    /// reaches `MIN_COUNTED_REQUEST` bytes.
+    /// Counts the request's memory against the server's buffer limit. It is `None` until the
+    /// request reaches `MIN_COUNTED_REQUEST` bytes.
     request_buffer: Mutex<Option<RequestBuffer>>,
 }
 
@@ -164,7 +164,8 @@ impl CallCounters {
         self.methods.iter().any(|method| method.service == name)
     }
 
-    /// Records the start of a gRPC call in the metrics, and returns the handle that tracks the call.
+    /// Records the start of a gRPC call in the metrics, and returns the handle that tracks the
+    /// call.
     pub(super) fn begin(counters: &Arc<Self>, path: &str, buffers: &ConnectionBuffers) -> Call {
         let method = counters.by_path.get(path).copied();
         if let Some(method) = method.and_then(|method| counters.methods.get(method)) {

@@ -93,8 +93,8 @@ impl Gateway {
         }
     }
 
-    /// Calls the gRPC `method` with the JSON in the request body, and converts the response to JSON.
-    /// An empty body of a non-streaming request stands for a message with default values.
+    /// Calls the gRPC `method` with the JSON in the request body, and converts the response to
+    /// JSON. An empty body of a non-streaming request stands for a message with default values.
     async fn call(
         &self,
         method: &MethodDescriptor,

@@ -62,8 +62,8 @@ pub(super) struct Decompressor {
 }
 
 impl Decompressor {
-    /// Creates a decompressor that limits gRPC messages to `max_message` bytes, both before and after
-    /// decompression.
+    /// Creates a decompressor that limits gRPC messages to `max_message` bytes, both before and
+    /// after decompression.
     pub(super) fn new(max_message: usize) -> Self {
         Self {
             buffer: MessageBuffer::default(),
@@ -77,7 +77,8 @@ impl Decompressor {
         self.buffer.push(data);
     }
 
-    /// Returns the next complete gRPC message of the request, decompressed and with its length prefix.
+    /// Returns the next complete gRPC message of the request, decompressed and with its length
+    /// prefix.
     ///
     /// # Errors
     /// Returns etcd's gRPC errors if the message is too large or cannot be decompressed.

@@ -129,7 +129,8 @@ impl CallCounters {
         text.counter(name, help, self.sent_bytes.load(Relaxed));
     }
 
-    /// Writes the per-method gRPC metrics: calls started, calls completed by status code, and latency.
+    /// Writes the per-method gRPC metrics: calls started, calls completed by status code, and
+    /// latency.
     fn calls(&self, text: &mut Text) {
         let name = "grpc_server_started_total";
         text.family(

@@ -23,7 +23,8 @@ pub(super) struct DetectedConnection<T> {
     first_bytes: [u8; HTTP2.len()],
     /// The number of bytes that were read from the connection to detect the HTTP version.
     received: usize,
-    /// The number of bytes read for HTTP version detection that have been replayed to the HTTP server.
+    /// The number of bytes read for HTTP version detection that have been replayed to the HTTP
+    /// server.
     replayed: usize,
     rewriter: AuthorityRewriter,
     /// Received bytes that are held back while the `:authority` rewriter inspects the connection.

@@ -48,8 +48,8 @@ impl ProcessStats {
 
     /// Parses `/proc/<pid>/stat` (proc(5)). `start_seconds` counts from the boot of the machine here.
     fn parse(stat: &str, ticks_per_second: u64, page_bytes: u64) -> Self {
-        // The program name is in parentheses and may itself contain spaces and parentheses, so parse
-        // only what follows the last closing parenthesis.
+        // The program name is in parentheses and may itself contain spaces and parentheses, so
+        // parse only what follows the last closing parenthesis.
         let fields: Vec<u64> = match stat.rsplit_once(')') {
             Some((_, rest)) => rest
                 .split_whitespace()
@@ -58,7 +58,8 @@ impl ProcessStats {
             None => Vec::new(),
         };
 
-        // The parsed fields start with the process state, so shift proc(5)'s field numbers to match.
+        // The parsed fields start with the process state, so shift proc(5)'s field numbers to
+        // match.
         let field = |number: usize| fields.get(number - stat_field::STATE).copied().unwrap_or(0);
         let seconds = |ticks: u64| {
             Duration::from_millis(ticks.saturating_mul(1000) / ticks_per_second.max(1))

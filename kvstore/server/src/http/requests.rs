@@ -46,7 +46,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Request
 }
 
 impl Requests {
-    /// Runs an HTTP/2 connection and all its requests in the current task until the connection ends.
+    /// Runs an HTTP/2 connection and all its requests in the current task until the connection
+    /// ends.
     ///
     /// The connection and the set of requests each have a waker that sets a flag. The task polls
     /// whichever side is flagged, so the two sides can wake each other without the Tokio scheduler.

@@ -86,8 +86,9 @@ impl Router {
         self.service.settings()
     }
 
-    /// Handles a client request as either a gRPC call or a plain HTTP request. A plain HTTP request is
-    /// rejected if its headers are too large, or if it has no TLS and names a host that is not allowed.
+    /// Handles a client request as either a gRPC call or a plain HTTP request. A plain HTTP request
+    /// is rejected if its headers are too large, or if it has no TLS and names a host that is not
+    /// allowed.
     pub(super) fn handle(
         &self,
         credentials: &Credentials,
@@ -182,8 +183,8 @@ impl Router {
         response
     }
 
-    /// Routes a plain HTTP request by its path, to the JSON API or to the version, metrics, debug or
-    /// health endpoint.
+    /// Routes a plain HTTP request by its path, to the JSON API or to the version, metrics, debug
+    /// or health endpoint.
     async fn route_http(
         &self,
         credentials: &Credentials,

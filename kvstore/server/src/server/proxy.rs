@@ -1,4 +1,5 @@
-//! A server without a store: it checks each request against the access rules, and forwards it to an etcd.
+//! An authorizing etcd proxy, which checks each request against the access rules and forwards it to
+//! an external etcd cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::transport::Listener;
 /// Maximum number of concurrent calls per connection. Each call may hold a response in memory.
 const MAX_STREAMS: u32 = 256;
 
-/// Settings of a [`Proxy`].
+/// The configuration of the proxy that enforces access rules in front of an external etcd cluster.
 pub struct ProxyOptions {
     pub listen: SocketAddr,
     pub tls: ServerTls,
@@ -34,7 +35,8 @@ pub struct ProxyOptions {
     pub etcd: EtcdOptions,
 }
 
-/// A running proxy. It serves the services KV, Watch and Lease, and the list of members. Dropping it stops it.
+/// A running etcd proxy, which serves the KV, Watch and Lease services and the member list.
+/// Dropping the value stops the proxy.
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
@@ -44,7 +46,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts to listen. Does not wait for etcd.
+    /// Starts accepting TLS connections and forwarding their requests to etcd. Returns without
+    /// waiting for etcd to become reachable.
     ///
     /// # Errors
     /// [`StartError`] if the address or a TLS file cannot be used.
@@ -71,18 +74,18 @@ impl Proxy {
 
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        let (ready, accepted) = mpsc::channel(READY_CONNECTIONS);
+        let (connection_sender, accepted_connections) = mpsc::channel(READY_CONNECTIONS);
         // Clients get half of the file descriptors, because each user also needs a connection to
         // etcd.
-        let connections = FairSemaphore::new(open_files::max_connections() / 2);
+        let connection_permits = FairSemaphore::new(open_files::max_connections() / 2);
         let close = stop.clone();
-        let admit = move |stream| Connection::admit(stream, &connections, close.clone());
+        let admit = move |stream| Connection::admit(stream, &connection_permits, close.clone());
         tasks.spawn(accept_loop(
             listener,
             protocol,
             CLIENTS,
             admit,
-            ready,
+            connection_sender,
             stop.clone(),
         ));
 
@@ -94,10 +97,10 @@ impl Proxy {
             .add_service(pb::watch_server::WatchServer::new(service.clone()))
             .add_service(pb::lease_server::LeaseServer::new(service.clone()))
             .add_service(pb::cluster_server::ClusterServer::new(service))
-            .serve_with_incoming(ReceiverStream::new(accepted));
+            .serve_with_incoming(ReceiverStream::new(accepted_connections));
         tasks.spawn(async {
             if let Err(error) = grpc_server.await {
-                warn!(%error, "the proxy of etcd has stopped");
+                warn!(%error, "the etcd proxy has stopped");
             }
         });
 

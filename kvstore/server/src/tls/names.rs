@@ -41,7 +41,7 @@ impl AllowedNames {
     }
 }
 
-/// Accepts a certificate if another verifier does, and if it has an allowed name.
+/// Accepts a client certificate only if the wrapped verifier accepts it and its name is allowed.
 #[derive(Debug)]
 pub(super) struct NameVerifier {
     pub(super) inner: Arc<dyn ClientCertVerifier>,
@@ -96,10 +96,12 @@ impl ClientCertVerifier for NameVerifier {
 pub(crate) async fn check_address(leaf: &CertificateDer<'_>, address: IpAddr) -> io::Result<()> {
     let address = address.to_canonical();
     let AlternativeNames { addresses, hosts } = alternative_names(leaf);
-    if addresses.is_empty() && hosts.is_empty() || addresses.contains(&address) {
+    let has_no_names = addresses.is_empty() && hosts.is_empty();
+    if has_no_names || addresses.contains(&address) {
         return Ok(());
     }
 
+    // Resolve the certificate's host names, and accept the client if any resolves to its address.
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
         let Ok(mut host_addresses) = tokio::net::lookup_host((host.as_str(), 0)).await else {
             continue;
@@ -125,7 +127,7 @@ pub(crate) async fn check_address(leaf: &CertificateDer<'_>, address: IpAddr) ->
     Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
 }
 
-/// Whether a host of a certificate, which may begin with a wildcard, matches a name.
+/// Whether a DNS name from a certificate, which may begin with a `*.` wildcard, matches `name`.
 fn host_matches(host: &str, name: &str) -> bool {
     host.strip_prefix('*').map_or(host == name, |domain| {
         domain.starts_with('.') && name.ends_with(domain)

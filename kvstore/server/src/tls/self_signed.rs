@@ -12,7 +12,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
-/// Accepts the certificates that `inner` accepts, and those in `trusted`.
+/// A client certificate verifier that also accepts certificates that are themselves in the CA file.
 #[derive(Debug)]
 pub(super) struct SelfSignedVerifier {
     pub(super) trusted: Vec<CertificateDer<'static>>,
@@ -63,7 +63,7 @@ impl ClientCertVerifier for SelfSignedVerifier {
     }
 }
 
-/// Checks validity period and purpose of a certificate.
+/// Checks that a certificate is within its validity period and allows client authentication.
 fn check(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;

@@ -1,4 +1,4 @@
-//! Access to files, for the log and for snapshots.
+//! A file system abstraction for the write-ahead log and snapshots, which tests can replace.
 //!
 //! ```text
 //! Wal, snapshots, backups ─► Disk ─► RealDisk: the operating system's files
@@ -32,7 +32,7 @@ pub enum Access {
     Create,
 }
 
-/// File system operations.
+/// The file system operations that the write-ahead log and snapshots need.
 #[expect(
     clippy::missing_errors_doc,
     reason = "all methods return the errors of the operating system"
@@ -78,7 +78,8 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Reads from an offset and returns the number of bytes. 0 at the end of the file.
+    /// Reads from the file at `offset`. Returns the number of bytes read, or 0 at the end of the
+    /// file.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all bytes at an offset. After an error the content of that range is unknown.
@@ -131,7 +132,7 @@ pub(crate) fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Fills `bytes` from an offset.
+/// Reads exactly `bytes.len()` bytes from the file, starting at `offset`.
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::UnexpectedEof`] if the file ends too early, or any other I/O error.
@@ -273,7 +274,7 @@ impl DiskFile for RealFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         match fallocate(&self.0, FallocateFlags::empty(), 0, len) {
-            // Not every file system supports `fallocate`.
+            // Skip preallocation on file systems that do not support `fallocate`.
             Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(error.into()),
         }

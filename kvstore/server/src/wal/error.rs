@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why the log cannot be opened or appended to.
+/// The reason why the write-ahead log cannot be opened or appended to.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     /// Log data that was acknowledged as durable cannot be read.
@@ -29,7 +29,8 @@ pub enum WalError {
     },
     #[error("{path} is in use by another process: stop that process first")]
     InUse { path: PathBuf },
-    /// No new segment can be created. Nothing is lost.
+    /// No new log segment file can be created, for example because the disk is full. No data is
+    /// lost.
     #[error(
         "no space for the next segment of the log in {path}: free disk space, and writes continue"
     )]

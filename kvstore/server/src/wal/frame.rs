@@ -5,27 +5,27 @@
 //! │ len u32 │ crc32c u32 │ number u64 │ payload, len bytes │ zeros up to a multiple of 8 │     little-endian
 //! ```
 //!
-//! The checksum covers the segment's salt, the length, the number and the payload. The salt is random, so
-//! that neither bytes that a client chose, in the payload of a torn frame, nor frames of the file's previous
-//! use pass as frames of this segment.
+//! The checksum covers the length, the frame number, the payload, and a random per-segment salt.
+//! The salt keeps recovery from accepting false frames: client data inside a partly written frame,
+//! or stale frames in a reused file.
 
-/// Length of a frame's header in bytes.
+/// The length in bytes of the header of a write-ahead log record.
 pub(super) const HEADER_LEN: usize = 16;
 /// The size of a disk sector in bytes. A disk writes each sector completely or not at all.
 const SECTOR: usize = 512;
-/// Frames begin at multiples of this many bytes, so that recovery can find a frame after a broken
-/// frame.
+/// Write-ahead log records begin at multiples of this many bytes, so that recovery can find an
+/// intact record after a broken record.
 const ALIGNMENT: usize = 8;
 
-/// Length in bytes of a frame with this payload.
+/// Returns the size on disk of a log record with `payload_len` bytes, including header and padding.
 pub(super) fn encoded_len(payload_len: usize) -> u64 {
     (HEADER_LEN + payload_len).next_multiple_of(ALIGNMENT) as u64
 }
 
-/// Appends a frame to `out`.
+/// Encodes `payload` as a checksummed write-ahead log record, and appends the record to `out`.
 ///
 /// # Panics
-/// If the payload has 4 GiB or more; the store's limits are far below.
+/// Panics if the payload is 4 GiB or larger, which the store's size limits rule out.
 pub(super) fn encode(salt: u64, number: u64, payload: &[u8], out: &mut Vec<u8>) {
     let len = u32::try_from(payload.len())
         .expect("a batch is far below 4 GiB")
@@ -53,7 +53,7 @@ struct Frame<'a> {
     payload: &'a [u8],
 }
 
-/// Decodes the frame at the start of `bytes`, if it is complete.
+/// Decodes the log record at the start of `bytes`, if it is complete and its checksum is valid.
 fn decode(salt: u64, bytes: &[u8]) -> Option<Frame<'_>> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_LEN>()?;
     let [l0, l1, l2, l3, c0, c1, c2, c3, number @ ..] = *header;
@@ -64,7 +64,8 @@ fn decode(salt: u64, bytes: &[u8]) -> Option<Frame<'_>> {
     is_valid.then_some(Frame { number, payload })
 }
 
-/// The payload of the frame at the start of `bytes`, if the frame is complete and has this number.
+/// Returns the payload of the log record at the start of `bytes`, if the record is intact and has
+/// the sequence number `number`.
 pub(super) fn first(salt: u64, number: u64, bytes: &[u8]) -> Option<&[u8]> {
     decode(salt, bytes)
         .filter(|frame| frame.number == number)
@@ -74,9 +75,9 @@ pub(super) fn first(salt: u64, number: u64, bytes: &[u8]) -> Option<&[u8]> {
 /// The result of scanning a log segment for frames.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Scan<'a> {
-    /// The payloads of all complete frames from the start.
+    /// The payloads of the consecutive intact records at the start of the log segment.
     pub(super) payloads: Vec<&'a [u8]>,
-    /// The offset at which the complete frames end.
+    /// The offset within the scanned bytes at which the last intact log record ends.
     pub(super) end: usize,
     pub(super) rest: Rest,
 }
@@ -94,8 +95,8 @@ pub(super) enum Rest {
     Damaged,
 }
 
-/// Reads the frames of a segment, numbered from `first_number`. `bytes` begins at `offset` in the
-/// file.
+/// Reads the consecutive intact records (frames) of a log segment, numbered from `first_number`,
+/// and classifies the bytes after them. `bytes` begins at `offset` in the segment file.
 pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) -> Scan<'_> {
     let mut payloads = Vec::new();
     let mut end = 0;
@@ -112,6 +113,9 @@ pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) ->
     }
     let end = end.min(bytes.len());
 
+    // Segments are filled with zeros in advance, so non-zero bytes after the last intact frame
+    // belong to a broken frame. A crash explains that frame only if no intact frame comes after it,
+    // and one of its disk sectors was never written.
     let written_end = bytes[end..]
         .iter()
         .rposition(|byte| *byte != 0)

@@ -17,7 +17,7 @@ pub(super) struct SegmentFile {
     pub(super) salt: u64,
 }
 
-/// Location of a frame on disk. Cheap to clone.
+/// The location of a write-ahead log record on disk. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct FrameLocation(Arc<Inner>);
 

@@ -1,11 +1,11 @@
-//! A segment: one file of the log.
+//! Creates, recovers and appends to segments, which are the files of the write-ahead log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::WalError;
-use super::disk::{Access, Disk, read_all};
+use super::disk::{Access, Disk, DiskFile, read_all};
 use super::frame::{self, Rest};
 use super::location::{FrameLocation, SegmentFile};
 use super::spares::{Ready, fill_with_zeros};
@@ -31,11 +31,11 @@ pub(super) struct Segment {
     /// The buffer for encoding frames. It is reused so that an append does not have to allocate
     /// one.
     buffer: Vec<u8>,
-    /// Duration of the last sync.
+    /// How long the disk sync of the last append to this log segment took.
     pub(super) sync_duration: Duration,
 }
 
-/// Contents of a segment when it was opened.
+/// A summary of the data that was recovered from a write-ahead log segment.
 pub(super) struct SegmentContents {
     pub(super) prologue: Vec<u8>,
     /// The number of frames that were recovered from the log segment.
@@ -43,7 +43,7 @@ pub(super) struct SegmentContents {
     pub(super) torn_bytes: u64,
 }
 
-/// The files in the directory of a log.
+/// The segment files and spare files in a write-ahead log directory.
 #[derive(Default)]
 pub(super) struct LogFiles {
     /// Sequence numbers of all segments, in order.
@@ -66,7 +66,7 @@ pub(super) fn len_for(prologue_len: usize, frame_len: u64) -> u64 {
     HEADER_LEN as u64 + frame::encoded_len(prologue_len) + frame_len
 }
 
-/// Lists the files of a log.
+/// Lists the segment files and spare files in a write-ahead log directory.
 pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<LogFiles, WalError> {
     let mut files = LogFiles::default();
     for path in disk.list(dir).map_err(WalError::io("read", dir))? {
@@ -91,7 +91,7 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<LogFiles, WalError> {
     Ok(files)
 }
 
-/// Renames a segment to a spare file and returns its path.
+/// Renames an obsolete log segment so that its file can be reused, and returns the new path.
 pub(super) fn discard(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<PathBuf, WalError> {
     let segment_path = path(dir, sequence);
     let spare = dir.join(format!("spare-{sequence:016x}.wal"));
@@ -101,8 +101,10 @@ pub(super) fn discard(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<Path
 }
 
 impl Segment {
-    /// Turns a zero-filled file into a segment. The file is renamed to the segment's name only
-    /// after the header and the prologue are durable.
+    /// Turns a zero-filled file into a log segment that starts with `prologue`, the caller's state.
+    ///
+    /// The file is renamed to the segment's name only after the header and the prologue are
+    /// durable, so a crash never leaves a segment without them.
     pub(super) fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -113,7 +115,7 @@ impl Segment {
     ) -> Result<Self, WalError> {
         let path = path(dir, sequence);
         let Ready {
-            path: draft_path,
+            path: temporary_path,
             file,
             len,
         } = ready;
@@ -134,24 +136,26 @@ impl Segment {
             .source
             .file
             .write_all_at(&segment.header(), 0)
-            .map_err(WalError::io("write", &draft_path))?;
+            .map_err(WalError::io("write", &temporary_path))?;
         segment
             .write(PROLOGUE_NUMBER, prologue)
-            .map_err(WalError::io("write", &draft_path))?;
+            .map_err(WalError::io("write", &temporary_path))?;
         segment
             .source
             .file
             .sync_all()
-            .map_err(WalError::io("sync", &draft_path))?;
+            .map_err(WalError::io("sync", &temporary_path))?;
 
-        disk.rename(&draft_path, &segment.source.path)
-            .map_err(WalError::io("rename", &draft_path))?;
+        disk.rename(&temporary_path, &segment.source.path)
+            .map_err(WalError::io("rename", &temporary_path))?;
         super::sync_dir(disk, dir)?;
         Ok(segment)
     }
 
-    /// Opens a segment and calls `visit` with each frame. Only the last segment may end in an incomplete
-    /// frame.
+    /// Opens an existing log segment, and calls `visit` with each of its records (frames).
+    ///
+    /// Only the last segment of the log may end in a frame that a crash left incomplete. That frame
+    /// is overwritten with zeros. Any other broken frame is reported as [`WalError::Damaged`].
     pub(super) fn recover(
         disk: &dyn Disk,
         dir: &Path,
@@ -169,31 +173,21 @@ impl Segment {
             .map_err(WalError::io("open", &path))?;
         let bytes = read_all(&*file).map_err(WalError::io("read", &path))?;
 
+        // A segment consists of a header, a prologue with the caller's state, and the frames.
         let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Err(damaged(0));
         };
         let Header {
             salt, first_number, ..
-        } = match Header::decode(header) {
-            Some(Header { format, .. }) if format != FORMAT => {
-                return Err(WalError::UnknownFormat {
-                    path: path.clone(),
-                    format,
-                    known: FORMAT,
-                });
-            }
-            Some(header) if header.sequence == sequence => header,
-            _ => return Err(damaged(0)),
-        };
-
+        } = Header::decode_and_check(header, &path, sequence)?;
         let prologue = frame::first(salt, PROLOGUE_NUMBER, body)
             .ok_or_else(|| damaged(HEADER_LEN as u64))?
             .to_vec();
 
-        let start = HEADER_LEN as u64 + frame::encoded_len(prologue.len());
-        let frame_bytes = usize::try_from(start)
+        let frames_start = HEADER_LEN as u64 + frame::encoded_len(prologue.len());
+        let frame_bytes = usize::try_from(frames_start)
             .ok()
-            .and_then(|start| bytes.get(start..))
+            .and_then(|frames_start| bytes.get(frames_start..))
             .unwrap_or_default();
         let scan = frame::scan(
             salt,
@@ -201,7 +195,8 @@ impl Segment {
             bytes.len() - frame_bytes.len(),
             frame_bytes,
         );
-        let end = start + scan.end as u64;
+        let end = frames_start + scan.end as u64;
+
         let torn_bytes = match scan.rest {
             Rest::Empty => 0,
             Rest::Torn(_) if is_last && planted(PlantedBug::TornTailKept) => 0,
@@ -214,22 +209,7 @@ impl Segment {
             fill_with_zeros(&*file, end, end + torn_bytes).map_err(WalError::io("write", &path))?;
         }
         if is_last {
-            // The process may have died between the write of the last frame and its sync, or after a failed
-            // sync. Then the page cache has the frame, but the disk may not. Write it again, because what is
-            // recovered must be durable.
-            let last_frame_len = scan
-                .payloads
-                .last()
-                .map_or(0, |payload| frame::encoded_len(payload.len()));
-            let frame_range = usize::try_from(end - last_frame_len)
-                .ok()
-                .zip(usize::try_from(end).ok());
-            let frame = frame_range
-                .and_then(|(from, to)| bytes.get(from..to))
-                .unwrap_or_default();
-            file.write_all_at(frame, end - last_frame_len)
-                .map_err(WalError::io("write", &path))?;
-            file.sync_all().map_err(WalError::io("sync", &path))?;
+            persist_last_frame(&*file, &path, &bytes, &scan.payloads, end)?;
         }
 
         let frames = scan.payloads.len() as u64;
@@ -238,14 +218,7 @@ impl Segment {
             file,
             salt,
         });
-        let mut offset = start;
-        for (number, payload) in (first_number..).zip(scan.payloads) {
-            visit(
-                &FrameLocation::new(&source, number, offset, payload.len()),
-                payload,
-            );
-            offset += frame::encoded_len(payload.len());
-        }
+        visit_frames(&source, first_number, frames_start, &scan.payloads, visit);
 
         let segment = Self {
             source,
@@ -278,7 +251,7 @@ impl Segment {
         self.first_number
     }
 
-    /// Length of the file in bytes.
+    /// Returns the size of the segment file in bytes, including unused space.
     pub(super) fn len(&self) -> u64 {
         self.len
     }
@@ -292,7 +265,7 @@ impl Segment {
         self.end + frame_len <= self.len
     }
 
-    /// Writes a frame and syncs it.
+    /// Appends one record to the log segment and syncs it to disk.
     pub(super) fn append(
         &mut self,
         number: u64,
@@ -338,7 +311,50 @@ impl Segment {
     }
 }
 
-/// Header at the beginning of a segment.
+/// Rewrites and syncs the last recovered log record, which ends at offset `end` of `file_bytes`.
+///
+/// The process may have died between the record's write and its sync, or after a failed sync. The
+/// record is then in the page cache but possibly not on disk, and recovered data must be durable.
+fn persist_last_frame(
+    file: &dyn DiskFile,
+    path: &Path,
+    file_bytes: &[u8],
+    payloads: &[&[u8]],
+    end: u64,
+) -> Result<(), WalError> {
+    let frame_len = payloads
+        .last()
+        .map_or(0, |payload| frame::encoded_len(payload.len()));
+    let start = end - frame_len;
+    let frame_range = usize::try_from(start).ok().zip(usize::try_from(end).ok());
+    let frame = frame_range
+        .and_then(|(from, to)| file_bytes.get(from..to))
+        .unwrap_or_default();
+
+    file.write_all_at(frame, start)
+        .map_err(WalError::io("write", path))?;
+    file.sync_all().map_err(WalError::io("sync", path))
+}
+
+/// Calls `visit` with the location and payload of each recovered log record. The first record has
+/// the sequence number `first_number`, and begins at `offset` in the segment file.
+fn visit_frames(
+    source: &Arc<SegmentFile>,
+    first_number: u64,
+    mut offset: u64,
+    payloads: &[&[u8]],
+    visit: &mut dyn FnMut(&FrameLocation, &[u8]),
+) {
+    for (number, &payload) in (first_number..).zip(payloads) {
+        visit(
+            &FrameLocation::new(source, number, offset, payload.len()),
+            payload,
+        );
+        offset += frame::encoded_len(payload.len());
+    }
+}
+
+/// The header at the start of a write-ahead log segment file.
 struct Header {
     format: u32,
     salt: u64,
@@ -357,6 +373,27 @@ impl Header {
         let crc = crc32c::crc32c(&bytes[..40]);
         bytes[40..44].copy_from_slice(&crc.to_le_bytes());
         bytes
+    }
+
+    /// Decodes the header of the log segment at `path`, and checks that it has a supported format
+    /// version and the expected sequence number.
+    fn decode_and_check(
+        bytes: &[u8; HEADER_LEN],
+        path: &Path,
+        sequence: u64,
+    ) -> Result<Self, WalError> {
+        match Self::decode(bytes) {
+            Some(Self { format, .. }) if format != FORMAT => Err(WalError::UnknownFormat {
+                path: path.to_owned(),
+                format,
+                known: FORMAT,
+            }),
+            Some(header) if header.sequence == sequence => Ok(header),
+            _ => Err(WalError::Damaged {
+                path: path.to_owned(),
+                offset: 0,
+            }),
+        }
     }
 
     fn decode(bytes: &[u8; HEADER_LEN]) -> Option<Self> {

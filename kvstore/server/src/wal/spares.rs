@@ -1,4 +1,4 @@
-//! Preallocation of segments, so that no append waits until a file is filled with zeros.
+//! Preallocates write-ahead log segments, so that appends need not wait for a file to be zeroed.
 //!
 //! ```text
 //! released segment ─► raw ─┐
@@ -24,15 +24,15 @@ use std::time::{Duration, Instant};
 use super::disk::{Access, Disk, DiskFile, is_full};
 use super::{Preallocation, WalError};
 
-/// How many bytes of zeros the background thread writes between two syncs.
+/// The number of zero bytes written between two syncs while a log segment is preallocated.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Longest pause of the background thread after a sync.
+/// The longest time that log segment preallocation pauses after a sync to make way for log writes.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The time between two attempts to preallocate a log segment while the disk is full.
 const RETRY: Duration = Duration::from_millis(200);
 static ZEROS: [u8; 1 << 18] = [0; 1 << 18];
 
-/// A file of zeros, ready to become a segment.
+/// A zero-filled file that is ready to become a write-ahead log segment.
 #[derive(Debug)]
 pub(super) struct Ready {
     pub(super) path: PathBuf,
@@ -43,7 +43,7 @@ pub(super) struct Ready {
 /// The reusable files that an earlier run left in the log directory.
 pub(super) struct SpareFiles {
     pub(super) ready: Option<Ready>,
-    /// Files that must be overwritten with zeros before they are used.
+    /// Spare files that must be overwritten with zeros before they become log segments.
     pub(super) raw: Vec<PathBuf>,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Spares {
 struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Full length of a segment.
+    /// The size in bytes of a full-size write-ahead log segment.
     len: u64,
     disk_space: DiskSpace,
     stop: AtomicBool,
@@ -109,7 +109,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Files that must be overwritten with zeros before they are used.
+    /// Spare files that must be overwritten with zeros before they become log segments.
     raw: Vec<PathBuf>,
     /// The length in bytes of the log segment that the background thread was asked to preallocate.
     requested_len: Option<u64>,
@@ -166,7 +166,8 @@ impl Spares {
         }
     }
 
-    /// Returns a file of at least `len` zeros. Waits for the background thread if it is preparing one.
+    /// Returns a zero-filled file of at least `len` bytes for the next log segment. Waits for the
+    /// background thread if that thread is already preparing such a file.
     ///
     /// # Errors
     /// [`WalError::NoRoom`] if the file cannot be created. No data is lost.
@@ -178,13 +179,13 @@ impl Spares {
         }
 
         // Create the file on this thread unless the background thread is preparing a file that is
-        // long enough.
-        if self.helper.is_none()
-            || state.ready.is_some()
-            || state
+        // long enough. The background thread is idle while any file is ready, even a shorter file.
+        let is_being_prepared = self.helper.is_some()
+            && state.ready.is_none()
+            && state
                 .requested_len
-                .is_none_or(|requested_len| requested_len < len)
-        {
+                .is_some_and(|requested_len| requested_len >= len);
+        if !is_being_prepared {
             let path = self.shared.next_path(&mut state, len);
             drop(state);
             return self
@@ -193,6 +194,7 @@ impl Spares {
                 .map_err(|source| self.no_room(source));
         }
 
+        // Wait until the background thread has finished the file or has reported an error.
         loop {
             if let Some(ready) = state.ready.take() {
                 state.requested_len = None;
@@ -217,7 +219,7 @@ impl Spares {
         }
     }
 
-    /// Creates a new file of `len` zeros.
+    /// Creates a new zero-filled file of `len` bytes for a log segment, on the calling thread.
     pub(super) fn make_new(&self, len: u64) -> Result<Ready, WalError> {
         let path = new_spare_path(&self.shared.dir);
         self.shared
@@ -243,13 +245,14 @@ impl Drop for Spares {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         {
-            // Taking the lock ensures that the thread either sees `stop` or is already waiting for
-            // the wake-up.
+            // Notify under the lock, so that the preallocation thread either sees the stop flag or
+            // is already waiting for the notification.
             let _state = self.shared.state();
             self.shared.changed.notify_all();
         }
         if let Some(helper) = self.helper.take() {
-            // The thread returns nothing, and a panic in it has already been reported.
+            // Ignore the join result. A panic in the preallocation thread has already been
+            // reported.
             drop(helper.join());
         }
     }
@@ -277,8 +280,8 @@ impl Shared {
         new_spare_path(&self.dir)
     }
 
-    /// Runs the background thread, which prepares a file whenever one is requested and none is
-    /// ready.
+    /// Runs the preallocation thread, which prepares a zero-filled file whenever a log segment is
+    /// requested and no file is ready. A failed attempt is retried after [`RETRY`].
     fn run(&self) {
         let mut state = self.state();
         while !self.stop.load(Ordering::Relaxed) {
@@ -295,6 +298,7 @@ impl Shared {
                 continue;
             };
 
+            // Release the lock while the file is being filled, so that log appends are not blocked.
             let path = self.next_path(&mut state, len);
             drop(state);
 
@@ -321,23 +325,32 @@ impl Shared {
         let result = self.fill(path, len, preallocation);
         self.disk_space
             .set_full(result.as_ref().is_err_and(is_full));
-        // Free the space of an incomplete file.
+        // If preallocation failed, delete the incomplete file to free its disk space.
         result.inspect_err(|_| drop(self.disk.remove(path)))
     }
 
-    fn fill(&self, path: &Path, len: u64, preallocation: Preallocation) -> io::Result<Ready> {
+    /// Opens the spare file at `path`, or creates it, with disk blocks allocated for `len` bytes.
+    fn open_allocated(&self, path: &Path, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         // Reuse an existing file of the right length, because its blocks are already allocated.
         let existing_file = self.disk.open(path, Access::Change).ok();
         let reusable_file =
             existing_file.filter(|file| file.len().is_ok_and(|file_len| file_len == len));
-        let file = if let Some(file) = reusable_file {
-            file
-        } else {
-            let file = self.disk.open(path, Access::Create)?;
-            // Allocate first, so that a full disk is detected before anything is written.
-            file.allocate(len)?;
-            file
-        };
+        if let Some(file) = reusable_file {
+            return Ok(file);
+        }
+
+        let file = self.disk.open(path, Access::Create)?;
+        // Allocate the file's blocks first, so that a full disk is detected before anything is
+        // written.
+        file.allocate(len)?;
+        Ok(file)
+    }
+
+    /// Writes `len` zeros to the spare file at `path`, syncs it, and renames it to `ready-…`.
+    ///
+    /// Background preallocation syncs and pauses after each chunk, and aborts if the log is closed.
+    fn fill(&self, path: &Path, len: u64, preallocation: Preallocation) -> io::Result<Ready> {
+        let file = self.open_allocated(path, len)?;
 
         let mut offset = 0;
         while offset < len {

@@ -68,8 +68,8 @@ impl Registry {
         });
     }
 
-    /// Finds the watch streams that wait for `dispatched_revision` or an earlier revision, ends their
-    /// wait, and appends their event buffers to `inboxes_to_wake`.
+    /// Finds the watch streams that wait for `dispatched_revision` or an earlier revision, ends
+    /// their wait, and appends their event buffers to `inboxes_to_wake`.
     fn release_waiting_streams(
         &mut self,
         dispatched_revision: i64,

@@ -87,9 +87,9 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Drops the stream's buffered events and makes all its watches catch up from the store's history.
-    /// `revision` is the first revision whose changes were lost, and is later than all buffered
-    /// events. Returns true if the caller must wake the stream.
+    /// Drops the stream's buffered events and makes all its watches catch up from the store's
+    /// history. `revision` is the first revision whose changes were lost, and is later than all
+    /// buffered events. Returns true if the caller must wake the stream.
     pub(super) fn invalidate(&self, revision: i64) -> bool {
         let mut state = self.state();
         self.drop_events(&mut state);
@@ -97,8 +97,8 @@ impl Inbox {
         !std::mem::replace(&mut state.wake_pending, true)
     }
 
-    /// Records that the watch stream needs a wake-up even though it has no new event. Returns true if
-    /// the caller must wake the stream, and false if a wake-up was already pending.
+    /// Records that the watch stream needs a wake-up even though it has no new event. Returns true
+    /// if the caller must wake the stream, and false if a wake-up was already pending.
     pub(super) fn request_wake(&self) -> bool {
         !std::mem::replace(&mut self.state().wake_pending, true)
     }

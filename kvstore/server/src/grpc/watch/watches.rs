@@ -130,8 +130,8 @@ impl Watch {
         (pending.is_empty() && received >= self.start).then_some(received)
     }
 
-    /// Returns the watch's next events. A watch that has caught up returns its buffered events, which
-    /// are complete up to `dispatched_revision`. Any other watch reads the store's history.
+    /// Returns the watch's next events. A watch that has caught up returns its buffered events,
+    /// which are complete up to `dispatched_revision`. Any other watch reads the store's history.
     fn next_events(&mut self, store: &impl ReadStore, dispatched_revision: i64) -> WatchStep {
         let watcher = &mut self.watcher;
         match &mut self.sync_state {
@@ -294,8 +294,8 @@ impl Watches {
         Ok(CreatedWatch { id, revision })
     }
 
-    /// Returns the ID for a new watch: the ID that the client requested, or an unused ID if the client
-    /// sent 0. Fails if the requested ID is already in use on this stream.
+    /// Returns the ID for a new watch: the ID that the client requested, or an unused ID if the
+    /// client sent 0. Fails if the requested ID is already in use on this stream.
     fn assign_id(&mut self, requested_id: i64) -> Result<i64, String> {
         match requested_id {
             0 => Ok(self.free_id()),
@@ -489,8 +489,8 @@ impl Watches {
     /// Returns the next response to send on the watch stream, if one is ready.
     ///
     /// Checks the watches that may have something to send, until a watch produces a response or
-    /// [`WATCHES_PER_TURN`] watches were checked. If no watch produces a response, tries to answer the
-    /// client's pending progress request.
+    /// [`WATCHES_PER_TURN`] watches were checked. If no watch produces a response, tries to answer
+    /// the client's pending progress request.
     pub(super) fn step(&mut self, store: &impl ReadStore) -> Option<Output> {
         self.take_inbox();
 

@@ -38,8 +38,8 @@ impl Splitter {
     }
 
     /// Removes the next complete JSON object from the buffer, or returns `None` if more bytes are
-    /// needed. The object ends where its braces balance, not counting braces inside strings. Each call
-    /// resumes scanning where the previous call stopped.
+    /// needed. The object ends where its braces balance, not counting braces inside strings. Each
+    /// call resumes scanning where the previous call stopped.
     ///
     /// # Errors
     /// Fails if the next JSON value is not an object.

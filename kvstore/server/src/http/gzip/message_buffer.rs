@@ -26,7 +26,8 @@ impl MessageBuffer {
         self.rest = data;
     }
 
-    /// Returns the next complete gRPC message with its length prefix, or `None` if more data is needed.
+    /// Returns the next complete gRPC message with its length prefix, or `None` if more data is
+    /// needed.
     ///
     /// # Errors
     /// Fails if the message is longer than `max_message` bytes.
