@@ -33,7 +33,7 @@ pub(crate) struct Flag {
     /// The default value in etcd, or an empty string if the flag has no default.
     pub(crate) default: &'static str,
     pub(crate) effect: Effect,
-    /// The description in the help, without a full stop.
+    /// The flag's description in the `--help` output, without a trailing period.
     pub(crate) doc: &'static str,
 }
 
@@ -43,19 +43,19 @@ pub(crate) enum Kind {
     Text,
     /// A boolean value, `true` or `false`. Passing the flag without a value means `true`.
     Switch,
-    /// A non-negative integer.
+    /// The flag takes a non-negative integer.
     Number,
-    /// An integer that may be negative.
+    /// The flag takes an integer that may be negative.
     Integer,
     /// A duration in Go's format, such as `5m` or `1h30m`.
     Duration,
-    /// One of the listed keywords.
+    /// The flag takes one of the listed keywords.
     Choice(&'static [&'static str]),
-    /// An optional value that is not checked.
+    /// The flag takes an optional value, which is not validated.
     Anything,
 }
 
-/// How the store treats a flag.
+/// Whether the store supports, ignores or refuses one of etcd's command-line flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// The flag has the same effect as in etcd.
@@ -69,7 +69,7 @@ pub(crate) enum Effect {
     RefusedOnFirstStart(&'static str),
 }
 
-/// A group of flags in the help.
+/// A group of command-line flags that `--help` prints under one heading.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) title: &'static str,
@@ -170,7 +170,7 @@ const fn refused(name: &'static str, kind: Kind, default: &'static str, why: &'s
     }
 }
 
-/// All flags in the order of the help.
+/// Returns all command-line flags, in the order in which `--help` groups them.
 pub(crate) fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }

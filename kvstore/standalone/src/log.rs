@@ -1,4 +1,4 @@
-//! Logging in etcd's format, or as text.
+//! Sets up logging, either as JSON lines in etcd's format or as plain text.
 
 mod rotation;
 
@@ -34,12 +34,16 @@ pub(crate) fn init(values: &Values) -> Result<()> {
     // Log only openraft's errors unless the level is `debug`, because openraft logs every protocol
     // step and each failed call to a member that is down.
     let raft_level = if level == "debug" { level } else { "error" };
-    // openraft's `stream_append` also logs calls that fail only because this member is stopping.
+    // Silence openraft's `stream_append` module, which also logs calls that fail only because this
+    // member is stopping.
     let filter = EnvFilter::new(format!(
         "{level},openraft={raft_level},openraft::raft::stream_append=off"
     ));
 
-    let (writer, is_terminal) = outputs(values)?;
+    let Outputs {
+        writer,
+        is_terminal,
+    } = outputs(values)?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer);
@@ -50,8 +54,15 @@ pub(crate) fn init(values: &Values) -> Result<()> {
     Ok(())
 }
 
-/// Returns a writer for all log outputs, and whether the only output is a terminal.
-fn outputs(values: &Values) -> Result<(BoxMakeWriter, bool)> {
+/// The opened destinations of log messages.
+struct Outputs {
+    writer: BoxMakeWriter,
+    /// Whether the only log destination is a terminal, so that messages may use colors.
+    is_terminal: bool,
+}
+
+/// Opens every destination in `--log-outputs`, and combines them into one writer.
+fn outputs(values: &Values) -> Result<Outputs> {
     let names = &values.list("log-outputs")[..];
     ensure!(
         !names.is_empty(),
@@ -82,7 +93,10 @@ fn outputs(values: &Values) -> Result<(BoxMakeWriter, bool)> {
         _ => false,
     };
     let writer = combined_writer.unwrap_or_else(|| BoxMakeWriter::new(io::stderr));
-    Ok((writer, is_terminal))
+    Ok(Outputs {
+        writer,
+        is_terminal,
+    })
 }
 
 /// Opens one entry of `--log-outputs`. `rotation` holds the rotation settings as JSON, if enabled.

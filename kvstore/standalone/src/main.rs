@@ -34,23 +34,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// etcd's exit code for invalid flags.
 const INVALID_FLAGS: u8 = 2;
 
+/// Runs the `snapshot` subcommand, prints the help or the version, or starts the store server.
 fn main() -> ExitCode {
     let mut arguments = env::args().skip(1).peekable();
     if arguments
         .next_if(|word| word == snapshot::COMMAND)
         .is_some()
     {
-        return match snapshot::run(arguments) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(Failure::InvalidArguments(text)) => {
-                eprintln!("{text}");
-                ExitCode::from(INVALID_FLAGS)
-            }
-            Err(Failure::Failed(error)) => {
-                eprintln!("error: {error:#}");
-                ExitCode::FAILURE
-            }
-        };
+        return run_snapshot_command(arguments);
     }
 
     match flags::parse(arguments, env::vars()) {
@@ -69,6 +60,21 @@ fn main() -> ExitCode {
         }
     }
     ExitCode::SUCCESS
+}
+
+/// Runs `landbridge-kvstore snapshot`, prints any error, and returns the exit code.
+fn run_snapshot_command(arguments: impl Iterator<Item = String>) -> ExitCode {
+    match snapshot::run(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(Failure::InvalidArguments(text)) => {
+            eprintln!("{text}");
+            ExitCode::from(INVALID_FLAGS)
+        }
+        Err(Failure::Failed(error)) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 fn serve(values: &Values) -> ExitCode {
@@ -97,6 +103,8 @@ fn serve(values: &Values) -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// Imports existing etcd data from the data directory if needed, and then runs the store server
+/// until a shutdown signal arrives or the store fails.
 #[tokio::main]
 async fn run(settings: Settings) -> Result<()> {
     // Install the signal handlers first, so that a signal can also stop the store during startup.

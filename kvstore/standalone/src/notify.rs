@@ -14,7 +14,7 @@ pub(crate) fn ready() -> io::Result<()> {
     let Some(path) = env::var_os("NOTIFY_SOCKET").filter(|path| !path.is_empty()) else {
         return Ok(());
     };
-    // A name with `@` is an abstract socket, which is not a file.
+    // A leading `@` in `NOTIFY_SOCKET` selects a Linux abstract socket instead of a socket file.
     let address = match path.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&path)?,

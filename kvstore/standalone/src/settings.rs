@@ -47,7 +47,7 @@ struct CertificateFiles {
     key: PathBuf,
 }
 
-/// Everything that the store needs to start.
+/// The validated configuration that the store server is started with.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) options: ServerOptions,
@@ -185,6 +185,8 @@ fn check_raft_timing(heartbeat: Duration, election_timeout: Duration) -> Result<
     Ok(())
 }
 
+/// Builds the storage engine's options from the flags: Raft timing, directories, limits and cluster
+/// membership.
 fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Result<EngineOptions> {
     let heartbeat = Duration::from_millis(values.number("heartbeat-interval"));
     let election_timeout = Duration::from_millis(values.number("election-timeout"));
@@ -217,6 +219,9 @@ fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Res
     if !values.switch("strict-reconfig-check") {
         options.strict_reconfig_check = None;
     }
+
+    // An existing write-ahead log already records the membership, so errors in the initial cluster
+    // flags are fatal only on the first start.
     options.cluster = if options.has_log() {
         cluster::restart_options(values, warnings)
     } else {
@@ -244,7 +249,7 @@ fn local_address(values: &Values) -> Option<IpAddr> {
     addresses.find(|address| !address.is_unspecified() && !address.is_loopback())
 }
 
-/// Whether one of [`FEATURES`] is enabled by `--feature-gates`. Before etcd 3.6, each had its own flag.
+/// Whether `--feature-gates` enables `feature`. Before etcd 3.6, each feature had a separate flag.
 fn has_feature(values: &Values, feature: &str) -> bool {
     values
         .list("feature-gates")
@@ -299,6 +304,8 @@ fn data_dir(values: &Values) -> PathBuf {
         .map_or_else(|| PathBuf::from(format!("{name}.etcd")), PathBuf::from)
 }
 
+/// Builds the settings of the gRPC services from the flags, and validates their limits and
+/// intervals.
 fn service(values: &Values) -> Result<ServiceSettings> {
     let size =
         |name: &str| usize::try_from(values.number(name)).with_context(|| format!("--{name}"));
@@ -337,18 +344,24 @@ fn service(values: &Values) -> Result<ServiceSettings> {
         ..ServiceSettings::default()
     };
 
+    // Keep the server's default stream limit, which is lower than etcd's, unless the flag is set.
     if values.is_given("max-concurrent-streams") {
-        let streams = values.number("max-concurrent-streams");
-        let streams = u32::try_from(streams).ok().filter(|streams| *streams > 0);
-        settings.max_streams = streams.with_context(|| {
-            let given = values.text("max-concurrent-streams");
-            format!(
-                "--max-concurrent-streams is {given}: set it to 1 to {}",
-                u32::MAX
-            )
-        })?;
+        settings.max_streams = max_concurrent_streams(values)?;
     }
     Ok(settings)
+}
+
+/// Returns the value of `--max-concurrent-streams`, which must be positive and fit in a `u32`.
+fn max_concurrent_streams(values: &Values) -> Result<u32> {
+    let streams = values.number("max-concurrent-streams");
+    let streams = u32::try_from(streams).ok().filter(|streams| *streams > 0);
+    streams.with_context(|| {
+        let given = values.text("max-concurrent-streams");
+        format!(
+            "--max-concurrent-streams is {given}: set it to 1 to {}",
+            u32::MAX
+        )
+    })
 }
 
 /// Parses the automatic compaction mode and its retention.
@@ -421,7 +434,8 @@ fn advertised(values: &Values, name: &str) -> Result<Vec<String>> {
         .collect()
 }
 
-/// Checks a URL by etcd's rules.
+/// Validates an advertised URL as etcd does: it must be a Unix socket URL, or an HTTP(S) URL with
+/// `host:port` and no path.
 fn check_url(url: &str) -> Result<()> {
     let scheme = url.split_once("://");
     let (scheme, rest) =

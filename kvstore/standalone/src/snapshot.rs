@@ -68,7 +68,7 @@ Flags of restore:
 Exit codes: 0 for success, 1 if the file is damaged or cannot be restored, 2 for invalid arguments.
 ";
 
-/// Why a command has failed.
+/// The reason why a `snapshot` subcommand failed, which determines the exit code.
 #[derive(Debug)]
 pub(crate) enum Failure {
     InvalidArguments(String),
@@ -86,7 +86,7 @@ impl From<anyhow::Error> for Failure {
 enum ValueKind {
     /// The value is validated like the server flag of the same name.
     AsServer,
-    /// A non-negative integer.
+    /// The flag takes a non-negative integer.
     Number,
     /// The flag's value is the name of an output format.
     Format,
@@ -198,6 +198,8 @@ fn read(file: &str) -> Result<BackupFile> {
     read_backup(Path::new(file)).with_context(|| format!("cannot read snapshot {file}"))
 }
 
+/// Parses the arguments after `snapshot`: a subcommand name, exactly one file, and the flags that
+/// the subcommand accepts.
 fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
     let command = arguments.next().unwrap_or_default();
     let flags = match command.as_str() {
@@ -234,6 +236,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
     Ok(match command.as_str() {
         "verify" => Task::Verify { file },
         "status" => {
+            // All flags of `snapshot status` are aliases for the output format, so use any of them.
             let format = flag_values.into_values().next();
             Task::Status {
                 file,
@@ -259,7 +262,7 @@ fn restore_task(
         .remove("mark-compacted")
         .is_some_and(|text| text == "true");
 
-    // The remaining flags are server flags.
+    // The remaining restore flags also exist as server flags, so validate them the same way.
     let values =
         Values::of(flag_values).map_err(|error| Failure::InvalidArguments(error.to_string()))?;
     Ok(Task::Restore {
@@ -293,6 +296,7 @@ fn split(
             continue;
         };
         if flag.is_empty() {
+            // `--` ends the flags, so treat all remaining arguments as file names.
             files.extend(arguments.by_ref());
             break;
         }

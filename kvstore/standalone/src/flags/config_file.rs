@@ -73,7 +73,8 @@ fn from_text(text: &str, file_error: impl Fn(String) -> UsageError) -> Result<Va
     Ok(values)
 }
 
-/// Stores a setting from the file as the value of the corresponding flag. Skips empty settings.
+/// Stores a setting from the configuration file as the value of the corresponding flag. Empty
+/// settings are skipped, even if their name is unknown. Any other unknown setting is an error.
 fn set(
     values: &mut Values,
     name: &str,

@@ -14,6 +14,7 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
         return None;
     }
 
+    // Each iteration consumes one number and its unit, such as the `2h` in `2h45m`.
     while !rest.is_empty() {
         let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, tail) = rest.split_at(number_len);

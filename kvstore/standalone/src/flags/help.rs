@@ -10,7 +10,7 @@ use super::{Effect, Flag, GROUPS, Kind, all};
 /// Returns the output of `--version`: the compatible etcd version, followed by the Landbridge
 /// version. The format matches etcd's, because scripts parse it.
 pub(crate) fn version() -> String {
-    // etcd reports the architecture by its Go name.
+    // Translate the CPU architecture to its Go name, which is what etcd reports.
     let arch = match ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -51,7 +51,7 @@ pub(crate) fn help() -> String {
             .filter(|flag| !is_unsupported(flag))
             .peekable();
         if flags.peek().is_some() {
-            // Writing to a string cannot fail.
+            // The result is ignored because writing to a `String` cannot fail.
             let _ = writeln!(text, "\n{}:", group.title);
         }
         flags.for_each(|flag| describe(flag, &mut text));
@@ -101,7 +101,7 @@ fn describe(flag: &Flag, text: &mut String) {
     };
     let default = match flag.default {
         "" | "false" => String::new(),
-        // Some flags have a different default than in etcd, and state it in their description.
+        // Omit etcd's default if the flag's description already states this store's default.
         _ if doc.contains("(default") => String::new(),
         default => format!(" (default {default})"),
     };
@@ -113,7 +113,7 @@ fn describe(flag: &Flag, text: &mut String) {
     );
 }
 
-/// The placeholder for the flag's value, with a space before it.
+/// Returns the placeholder that `--help` prints after a flag's name, with a leading space.
 fn value_name(flag: &Flag) -> String {
     match flag.kind {
         Kind::Switch | Kind::Anything => String::new(),

@@ -17,7 +17,7 @@ const VARIABLES_OF_OTHER_PROGRAMS: [&str; 3] =
 pub(crate) enum Invocation {
     Help,
     Version,
-    /// Run the store.
+    /// The command line asks to run the store server with these flag values.
     Serve(Values),
 }
 
@@ -100,6 +100,16 @@ pub(crate) fn parse(
         }
     }
 
+    let values = apply_environment(values, variables)?;
+    Ok(Invocation::Serve(values))
+}
+
+/// Completes the command-line `values` with `ETCD_*` environment variables, or replaces them with
+/// the configuration file if a file is given. Fails if a resulting flag value is not supported.
+fn apply_environment(
+    mut values: Values,
+    variables: impl IntoIterator<Item = (String, String)>,
+) -> Result<Values, UsageError> {
     let variables: Vec<(String, String)> = variables.into_iter().collect();
     if let Some(path) = config_file_path(&values, &variables) {
         values = config_file::read(&path)?;
@@ -112,7 +122,7 @@ pub(crate) fn parse(
     }
 
     values.check_effects()?;
-    Ok(Invocation::Serve(values))
+    Ok(values)
 }
 
 /// Returns the path in `--config-file`, or else the path in `ETCD_CONFIG_FILE`.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::parse::UsageError;
 use super::{Effect, Flag, Kind, all, find, parse_duration};
 
-/// Values of the flags that were set.
+/// The flag values from the command line, the environment or the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Values {
     given: BTreeMap<&'static str, String>,

@@ -54,7 +54,7 @@ pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<Certifi
         .mode(0o700)
         .create(dir)
         .with_context(|| dir.display().to_string())?;
-    // The certificate is written last. So if it exists, the key is complete, too.
+    // Write the certificate last, so that an existing certificate implies a complete key file.
     write(&key, &key_pair.serialize_pem())?;
     write(&certificate, &signed_certificate.pem())?;
     Ok(CertificateFiles { certificate, key })

@@ -1,4 +1,4 @@
-//! TLS settings, for clients and between members.
+//! Builds the TLS settings for client and peer connections from the command-line flags.
 
 use std::path::{Path, PathBuf};
 
@@ -46,18 +46,11 @@ pub(super) fn client_tls(
     let configured_files = certificate_files(values, "cert-file", "key-file")?;
     let tls_url = urls.iter().chain(metrics_urls).find(|url| url.tls);
     if configured_files.is_none() && values.switch("auto-tls") && tls_url.is_some() {
-        // etcd ignores these flags with a self-signed certificate, and accepts every client.
-        if let Some(flag) = first_set_flag(values, &CLIENT_VERIFICATION_FLAGS) {
-            bail!("--{flag} cannot be used with --auto-tls: set --cert-file and --key-file");
-        }
-
-        let years = values.number("self-signed-cert-validity");
-        let files = self_signed::pair(&data_dir.join("fixtures/client"), urls, years)
-            .context("--auto-tls")?;
-        return server(values, files, ClientCertificates::NotRequested).map(Some);
+        return self_signed_client_tls(values, urls, data_dir).map(Some);
     }
 
     let Some(files) = configured_files else {
+        // Without a certificate, reject any URL or flag that needs TLS.
         if let Some(url) = urls.iter().find(|url| url.tls) {
             bail!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
@@ -88,6 +81,24 @@ pub(super) fn client_tls(
 
     let clients = client_verification(values)?;
     server(values, files, clients).map(Some)
+}
+
+/// Returns the TLS settings for `--auto-tls`, which serves clients with a self-signed certificate.
+fn self_signed_client_tls(
+    values: &Values,
+    urls: &[ListenUrl],
+    data_dir: &Path,
+) -> Result<ServerTls> {
+    // With a self-signed certificate, etcd ignores the client verification flags and accepts every
+    // client. Refuse those flags instead of silently dropping a safeguard.
+    if let Some(flag) = first_set_flag(values, &CLIENT_VERIFICATION_FLAGS) {
+        bail!("--{flag} cannot be used with --auto-tls: set --cert-file and --key-file");
+    }
+
+    let years = values.number("self-signed-cert-validity");
+    let files =
+        self_signed::pair(&data_dir.join("fixtures/client"), urls, years).context("--auto-tls")?;
+    server(values, files, ClientCertificates::NotRequested)
 }
 
 /// Returns the certificate requirements for clients.
@@ -147,33 +158,15 @@ pub(super) fn peer_tls(
         return Ok(None);
     };
 
-    let local_address = local_address(values);
     let Some(files) = configured_files else {
         ensure!(
             values.switch("peer-auto-tls"),
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {tls_url} with HTTPS scheme"
         );
-        if let Some(flag) = first_set_flag(values, &PEER_VERIFICATION_FLAGS) {
-            bail!(
-                "--{flag} cannot be used with --peer-auto-tls: set --peer-cert-file and --peer-key-file"
-            );
-        }
-
-        let years = values.number("self-signed-cert-validity");
-        let files = self_signed::pair(&data_dir.join("fixtures/peer"), urls, years)
-            .context("--peer-auto-tls")?;
-        let server = server(values, files.clone(), ClientCertificates::NotRequested)?;
-        let CertificateFiles { certificate, key } = files;
-        return Ok(Some(PeerTls {
-            server,
-            certificate,
-            key,
-            ca: None,
-            local_address,
-        }));
+        return self_signed_peer_tls(values, urls, data_dir).map(Some);
     };
 
-    let (clients, ca) = peer_verification(values, warnings)?;
+    let PeerVerification { clients, ca } = peer_verification(values, warnings)?;
     let server = server(values, files.clone(), clients)?;
 
     // Outgoing connections present the server certificate unless a client certificate is set.
@@ -184,16 +177,44 @@ pub(super) fn peer_tls(
         certificate,
         key,
         ca: Some(ca),
-        local_address,
+        local_address: local_address(values),
     }))
+}
+
+/// Returns the TLS settings for `--peer-auto-tls`. Members then use self-signed certificates and do
+/// not verify each other, so the peer verification flags are refused.
+fn self_signed_peer_tls(values: &Values, urls: &[ListenUrl], data_dir: &Path) -> Result<PeerTls> {
+    if let Some(flag) = first_set_flag(values, &PEER_VERIFICATION_FLAGS) {
+        bail!(
+            "--{flag} cannot be used with --peer-auto-tls: set --peer-cert-file and --peer-key-file"
+        );
+    }
+
+    let years = values.number("self-signed-cert-validity");
+    let files = self_signed::pair(&data_dir.join("fixtures/peer"), urls, years)
+        .context("--peer-auto-tls")?;
+    let server = server(values, files.clone(), ClientCertificates::NotRequested)?;
+    let CertificateFiles { certificate, key } = files;
+    Ok(PeerTls {
+        server,
+        certificate,
+        key,
+        ca: None,
+        local_address: local_address(values),
+    })
+}
+
+/// How a member verifies the certificates of other members.
+struct PeerVerification {
+    /// The certificate requirements for incoming peer connections.
+    clients: ClientCertificates,
+    /// The CA file that verifies other members on outgoing peer connections.
+    ca: PathBuf,
 }
 
 /// Returns the certificate requirements for incoming peer connections, and the CA file that
 /// verifies other members on outgoing connections.
-fn peer_verification(
-    values: &Values,
-    warnings: &mut Vec<String>,
-) -> Result<(ClientCertificates, PathBuf)> {
+fn peer_verification(values: &Values, warnings: &mut Vec<String>) -> Result<PeerVerification> {
     if let Some(ca) = values.some("peer-trusted-ca-file") {
         let common_names = texts(values, "peer-cert-allowed-cn");
         let clients = ClientCertificates::Required {
@@ -203,7 +224,10 @@ fn peer_verification(
             allowed: allowed(common_names, texts(values, "peer-cert-allowed-hostname"))?,
             must_match_address: !values.switch("peer-skip-client-san-verification"),
         };
-        return Ok((clients, ca.into()));
+        return Ok(PeerVerification {
+            clients,
+            ca: ca.into(),
+        });
     }
 
     if let Some(flag) = first_set_flag(values, &PEER_VERIFICATION_FLAGS) {
@@ -214,13 +238,15 @@ fn peer_verification(
         "--peer-trusted-ca-file is not set: every client is accepted as a member, without a certificate"
             .to_owned(),
     );
+
+    // Without a peer CA, outgoing connections are verified against the system's CA certificates.
     let system_ca = SYSTEM_CA_FILES
         .into_iter()
         .find(|path| Path::new(path).exists());
-    Ok((
-        ClientCertificates::NotRequested,
-        system_ca.unwrap_or(SYSTEM_CA_FILES[0]).into(),
-    ))
+    Ok(PeerVerification {
+        clients: ClientCertificates::NotRequested,
+        ca: system_ca.unwrap_or(SYSTEM_CA_FILES[0]).into(),
+    })
 }
 
 /// Builds a server's TLS settings, with the TLS versions and cipher suites that the flags specify.
