@@ -152,7 +152,8 @@ mod tests {
             prop_assert_eq!(parts.iter().flat_map(|part| part.events.clone()).collect::<Vec<_>>(), expected);
             prop_assert_eq!(parts.last().map(|part| (part.revision, part.fragment)), Some((100, false)));
             for pair in parts.windows(2) {
-                let (last, next) = (revision_of(pair[0].events.last().unwrap()), revision_of(&pair[1].events[0]));
+                let last = revision_of(pair[0].events.last().unwrap());
+                let next = revision_of(&pair[1].events[0]);
                 prop_assert_eq!(pair[0].revision, last);
                 prop_assert_eq!(pair[0].fragment, last == next);
                 prop_assert!(fragment || last < next);
