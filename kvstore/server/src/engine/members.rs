@@ -1,4 +1,4 @@
-//! Replicated facts about members besides Raft's membership: names, client URLs and removed members.
+//! Replicated member data that Raft's membership lacks: names, client URLs and removed member IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,14 +32,14 @@ pub struct ClusterMember {
 }
 
 impl Members {
-    /// Sets the attributes of a member, unless it was removed.
+    /// Sets the name and client URLs of a member, unless the member was removed from the cluster.
     pub(super) fn publish(&mut self, member: u64, attributes: Attributes) {
         if !self.removed.contains(&member) {
             self.attributes.insert(member, attributes);
         }
     }
 
-    /// Records the members that a change of the membership removes.
+    /// Marks all members that are in the old membership but not in the new membership as removed.
     pub(super) fn update(&mut self, old_membership: &Membership, new_membership: &Membership) {
         for (id, _) in old_membership.nodes() {
             if new_membership.get_node(id).is_none() {
@@ -49,7 +49,7 @@ impl Members {
         }
     }
 
-    /// All members, sorted by ID.
+    /// Returns all cluster members with their published names and client URLs, sorted by ID.
     pub(super) fn list(&self, membership: &StoredMembership) -> Vec<ClusterMember> {
         let member = |(id, member): (&u64, &super::types::Member)| {
             let attributes = self.attributes.get(id).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Changes of the membership, with etcd's checks and errors.
+//! Adds, removes, updates and promotes cluster members, with the same checks and errors as etcd.
 //!
 //! ```text
 //! add member ──► no vote yet ─► it has started and caught up ─► voter
@@ -37,11 +37,17 @@ use super::{ClusterMember, Engine};
 /// A learner can be promoted once it has replicated this percentage of the leader's log.
 const IN_SYNC_PERCENT: u64 = 90;
 
+/// The number of voters that adding or promoting a member contributes to the quorum check.
+const ONE_NEW_VOTER: usize = 1;
+
+/// An ID that is never assigned to a member.
+const NO_MEMBER: u64 = 0;
+
 /// How much of the leader's log a member has replicated.
 pub(super) struct ReplicationProgress {
-    /// The index of the leader's last entry.
+    /// The index of the last entry in the leader's log.
     pub(super) leader_index: u64,
-    /// The index of the last entry that the member is known to have.
+    /// The index of the last log entry that the member is known to have replicated.
     pub(super) member_index: Option<u64>,
 }
 
@@ -66,7 +72,7 @@ impl Engine {
             .list(&self.0.server_metrics.borrow_watched().membership_config)
     }
 
-    /// IDs of all voters.
+    /// Returns the IDs of all voting members of the cluster.
     pub fn voters(&self) -> Vec<u64> {
         self.0
             .server_metrics
@@ -83,7 +89,8 @@ impl Engine {
             .all(|voter| self.has_contact(voter))
     }
 
-    /// Adds a member and returns its ID. Start it afterwards, with an empty data directory.
+    /// Adds a member to the cluster and returns its ID. The new member must be started afterwards,
+    /// with an empty data directory.
     ///
     /// # Errors
     /// [`MemberError`] if the cluster refuses the change, or does not commit it in time.
@@ -102,7 +109,7 @@ impl Engine {
     /// Removes a member from the cluster. The removed member stops itself.
     ///
     /// # Errors
-    /// As for [`Self::add_member`].
+    /// [`MemberError`] if the cluster refuses the removal, or does not commit it in time.
     pub async fn remove_member(&self, member: u64) -> Result<(), MemberError> {
         self.change_members(Change::Remove(member)).await.map(drop)
     }
@@ -110,7 +117,7 @@ impl Engine {
     /// Changes the peer URLs of a member.
     ///
     /// # Errors
-    /// As for [`Self::add_member`].
+    /// [`MemberError`] if the cluster refuses the update, or does not commit it in time.
     pub async fn update_member(
         &self,
         member: u64,
@@ -124,10 +131,10 @@ impl Engine {
         .map(drop)
     }
 
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voting member.
     ///
     /// # Errors
-    /// As for [`Self::add_member`].
+    /// [`MemberError`] if the cluster refuses the promotion, or does not commit it in time.
     pub async fn promote_member(&self, member: u64) -> Result<(), MemberError> {
         self.change_members(Change::Promote(member)).await.map(drop)
     }
@@ -135,7 +142,8 @@ impl Engine {
     /// Transfers leadership to another member. Only the leader can do this.
     ///
     /// # Errors
-    /// As for [`Self::add_member`].
+    /// [`MemberError`] if this member is not the leader, `to` is not a voter, or the transfer does
+    /// not complete in time.
     pub async fn move_leader(&self, to: u64) -> Result<(), MemberError> {
         if !self.leads() {
             return Err(MemberError::NotLeader);
@@ -152,7 +160,8 @@ impl Engine {
             return Ok(());
         }
 
-        // openraft refuses writes during the transfer, so the other member has to be reachable.
+        // openraft refuses writes during a leadership transfer, so wait until the new leader is
+        // reachable before starting the transfer.
         let contact_deadline = Instant::now() + self.0.options.election_timeout;
         while !self.has_contact(to) {
             if Instant::now() >= contact_deadline {
@@ -167,10 +176,14 @@ impl Engine {
             .transfer_leader(to)
             .await
             .map_err(|_| MemberError::Stopped)?;
+        self.wait_for_leadership_of(to).await
+    }
 
+    /// Waits up to the request timeout until `member` is the leader.
+    async fn wait_for_leadership_of(&self, member: u64) -> Result<(), MemberError> {
         let mut metrics = self.0.raft.server_metrics();
         let moved = async {
-            while metrics.borrow_watched().current_leader != Some(to) {
+            while metrics.borrow_watched().current_leader != Some(member) {
                 if metrics.changed().await.is_err() {
                     return Err(MemberError::Stopped);
                 }
@@ -235,6 +248,8 @@ impl Engine {
         last_heartbeat.is_some_and(|time| time.elapsed() <= self.0.options.election_timeout)
     }
 
+    /// Has the leader make a membership change, and returns the ID of the affected member. Retries
+    /// until the request timeout while there is no leader.
     async fn change_members(&self, change: Change) -> Result<u64, MemberError> {
         let deadline = Instant::now() + self.request_timeout();
         loop {
@@ -260,6 +275,7 @@ impl Engine {
         }
     }
 
+    /// Sends a membership change to the remote `leader`, and returns the ID of the affected member.
     async fn forward_change(
         &self,
         leader: u64,
@@ -291,14 +307,17 @@ impl Engine {
         }
     }
 
-    /// Changes the membership as the leader. Returns the ID of the member that changes.
+    /// Validates and commits a membership change on the leader, and returns the ID of the affected
+    /// member. Fails with `NoLeader` if the caller should retry with the next leader.
     pub(super) async fn change_members_as_leader(
         &self,
         change: Change,
     ) -> Result<u64, MemberError> {
         let deadline = Instant::now() + self.request_timeout();
-        let changing = timeout_at(deadline, self.0.membership_change.lock()).await;
-        let _changing = changing.map_err(|_| MemberError::TimedOut)?;
+        let lock_result = timeout_at(deadline, self.0.membership_change.lock()).await;
+        let _change_guard = lock_result.map_err(|_| MemberError::TimedOut)?;
+
+        // Apply all committed entries first, so that the checks see the current membership.
         let applied = self.read_barrier().await;
         applied.map_err(|_| MemberError::NoLeader)?;
 
@@ -312,7 +331,9 @@ impl Engine {
         }
         let CheckedChange { member, change } = self.check_change(change)?;
 
-        if member == self.0.identity.member_id && matches!(change, ChangeMembers::RemoveVoters(_)) {
+        let removes_leader =
+            member == self.0.identity.member_id && matches!(change, ChangeMembers::RemoveVoters(_));
+        if removes_leader {
             // Let the next leader remove this member, so that writes do not stall for an election
             // timeout.
             self.step_down().await;
@@ -325,7 +346,7 @@ impl Engine {
         Ok(member)
     }
 
-    /// Checks a change by etcd's rules, and translates it for openraft.
+    /// Validates a membership change by etcd's rules, and converts it to openraft's representation.
     fn check_change(&self, change: Change) -> Result<CheckedChange, MemberError> {
         let state = self.0.shared.state();
         let members = state.members.list(&state.membership);
@@ -339,11 +360,15 @@ impl Engine {
         }
     }
 
-    /// Returns whether changes that could cost the quorum are refused.
+    /// Returns whether membership changes that risk a loss of quorum are refused.
     fn has_strict_checks(&self) -> bool {
         self.0.options.strict_reconfig_check.is_some()
     }
 
+    /// Validates the addition of a member, and generates the new member's ID.
+    ///
+    /// The peer URLs must be valid and unused, and a learner must fit within the learner limit.
+    /// With strict checks, the cluster must also keep its quorum if the new member never starts.
     fn check_add(
         &self,
         members: &[ClusterMember],
@@ -357,18 +382,16 @@ impl Engine {
 
         check_urls(&peer_urls)?;
         if !is_learner && is_strict {
-            enough_started(members, 1, None)?;
+            enough_started(members, ONE_NEW_VOTER, None)?;
         }
         if is_strict && !self.keeps_quorum_with_new_member() {
             return Err(MemberError::Unhealthy);
         }
-        if are_urls_taken(members, &peer_urls, 0) {
+        if are_urls_taken(members, &peer_urls, NO_MEMBER) {
             return Err(MemberError::PeerUrlsExist);
         }
-        if is_learner
-            && members.iter().filter(|member| member.is_learner).count()
-                >= self.0.options.max_learners
-        {
+        let learner_count = members.iter().filter(|member| member.is_learner).count();
+        if is_learner && learner_count >= self.0.options.max_learners {
             return Err(MemberError::TooManyLearners);
         }
 
@@ -382,12 +405,15 @@ impl Engine {
             peer_urls,
             is_learner,
         };
+        // Every new member starts without a vote. Unless it is a learner, the leader promotes it
+        // automatically once it has caught up.
         Ok(CheckedChange {
             member: id,
             change: ChangeMembers::AddNodes([(id, member)].into()),
         })
     }
 
+    /// Validates the removal of a member. With strict checks, the remaining voters need a quorum.
     fn check_remove(
         &self,
         members: &[ClusterMember],
@@ -413,6 +439,7 @@ impl Engine {
         })
     }
 
+    /// Validates the promotion of a learner, which must have replicated most of the leader's log.
     fn check_promote(
         &self,
         members: &[ClusterMember],
@@ -424,13 +451,14 @@ impl Engine {
         }
 
         let progress = self.replication_progress(id);
-        if progress.member_index.is_none_or(|member_index| {
+        let is_lagging = progress.member_index.is_none_or(|member_index| {
             member_index.saturating_mul(100) < progress.leader_index.saturating_mul(IN_SYNC_PERCENT)
-        }) {
+        });
+        if is_lagging {
             return Err(MemberError::NotInSync);
         }
         if self.has_strict_checks() {
-            enough_started(members, 1, None)?;
+            enough_started(members, ONE_NEW_VOTER, None)?;
         }
 
         member.is_learner = false;
@@ -558,13 +586,15 @@ fn to_raft_member(member: &ClusterMember) -> Member {
 fn refused(error: &ClientWriteError<TypeConfig>) -> MemberError {
     match error {
         ClientWriteError::ForwardToLeader(_) => MemberError::NoLeader,
-        // Another change is in progress, which the previous leader may have started.
+        // Report an unhealthy cluster while another membership change is in progress. The previous
+        // leader may have started that change.
         ClientWriteError::ChangeMembershipError(_) => MemberError::Unhealthy,
         _ => MemberError::LeaderChanged,
     }
 }
 
-/// etcd's check before a member is added or removed: a quorum of the future voters has started.
+/// Checks, as etcd does, that a quorum of voters will have started after `added` voters join and
+/// the member `removed` leaves. A member counts as started if it has a name.
 fn enough_started(
     members: &[ClusterMember],
     added: usize,

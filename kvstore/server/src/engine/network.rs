@@ -41,7 +41,8 @@ pub(super) struct Network {
     pub(super) snapshot_damaged: Arc<Notify>,
 }
 
-/// A client for one member and traffic class.
+/// A client that sends one category of Raft messages (heartbeats, log entries or snapshots) to one
+/// remote member.
 #[derive(Clone, Debug)]
 pub(super) struct PeerConnection {
     peers: Peers,
@@ -99,7 +100,8 @@ impl PeerConnection {
         Self::unreachable(error)
     }
 
-    /// Waits for the response of a call, up to `time_limit`.
+    /// Waits up to `time_limit` for the response to a call to another member, and records the
+    /// success or failure in that member's traffic statistics.
     async fn response<T>(
         &self,
         time_limit: Duration,
@@ -136,6 +138,49 @@ impl PeerConnection {
         };
         decoded(codec::vote_response_from_proto(response))
     }
+
+    /// Interrupts log replication if the entries that would follow `request` have been purged,
+    /// which openraft does not notice by itself. Returns whether the entries were purged.
+    fn interrupt_if_purged(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let is_purged = self.class == TrafficClass::Log
+            && request.entries.is_empty()
+            && request.prev_log_id < self.log.lock().purged;
+        if is_purged {
+            self.peers.interrupt_replication(self.target);
+        }
+        is_purged
+    }
+
+    /// Decodes a member's responses to append requests, until `interrupted` is cancelled.
+    fn decode_append_responses(
+        self,
+        responses: tonic::Streaming<proto::AppendResponse>,
+        timer: Option<RoundTripTimer>,
+        interrupted: CancellationToken,
+    ) -> BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+        let responses = responses.take_until(interrupted.clone().cancelled_owned());
+        let responses = responses.map(move |response| match response {
+            Ok(response) => {
+                if let Some(timer) = &timer {
+                    timer.response_received();
+                }
+                decoded(codec::appended_from_proto(response))
+            }
+            Err(status) => Err(self.failed(&status).into()),
+        });
+
+        // End an interrupted replication stream with an error. Otherwise openraft would retry the
+        // same log entries.
+        let interruption = stream::once(async move { interrupted.is_cancelled() });
+        let interruption = interruption.filter(|is_cancelled| ready(*is_cancelled));
+        responses
+            .chain(interruption.map(|_| Err(too_far_behind_error().into())))
+            .boxed()
+    }
+}
+
+fn too_far_behind_error() -> Unreachable<TypeConfig> {
+    PeerConnection::unreachable("the member is too far behind for the log, it gets a snapshot")
 }
 
 fn decoded<T>(message: Result<T, DecodeError>) -> Result<T, RPCError<TypeConfig>> {
@@ -157,6 +202,10 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         }
     }
 
+    /// Streams log entries or heartbeats to the remote member, and returns its responses.
+    ///
+    /// Log replication is interrupted with an error if the member needs entries that the leader
+    /// has purged, so that openraft sends a snapshot instead.
     fn stream_append<S>(
         &mut self,
         input: S,
@@ -173,24 +222,13 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     {
         let interrupted = match self.class {
             TrafficClass::Log => self.peers.replication_token(self.target),
+            // Only log replication can be interrupted, so use a token that is never cancelled.
             TrafficClass::Control | TrafficClass::Snapshot => CancellationToken::new(),
         };
-        let too_far_behind_error =
-            || Self::unreachable("the member is too far behind for the log, it gets a snapshot");
 
         let connection = self.clone();
-        let log = self.log.clone();
-        let mut input = input.take_while(move |request| {
-            // Interrupt replication if the entries after `prev_log_id` were purged, because
-            // openraft does not notice that by itself.
-            let is_purged = connection.class == TrafficClass::Log
-                && request.entries.is_empty()
-                && request.prev_log_id < log.lock().purged;
-            if is_purged {
-                connection.peers.interrupt_replication(connection.target);
-            }
-            ready(!is_purged)
-        });
+        let mut input =
+            input.take_while(move |request| ready(!connection.interrupt_if_purged(request)));
 
         Box::pin(async move {
             // After a failure openraft delays the first request. Connect only when there is a request.
@@ -204,12 +242,14 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             };
             let requests = stream::once(async { first_request }).chain(input);
 
-            // Heartbeats measure the round trip time.
+            // Measure the round-trip time only for heartbeats, which use the control connection.
             let timer = (self.class == TrafficClass::Control)
                 .then(|| RoundTripTimer::new(Arc::clone(&self.traffic)));
             let request_timer = timer.clone();
             let requests = requests.map(move |request| {
-                request_timer.iter().for_each(RoundTripTimer::request_sent);
+                if let Some(timer) = &request_timer {
+                    timer.request_sent();
+                }
                 codec::append_to_proto(&request)
             });
 
@@ -221,23 +261,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 .response(self.peers.election_timeout(), client.append(request))
                 .await?;
 
-            let connection = self.clone();
-            let responses = responses.take_until(interrupted.clone().cancelled_owned());
-            let responses = responses.map(move |response| match response {
-                Ok(response) => {
-                    timer.iter().for_each(RoundTripTimer::response_received);
-                    decoded(codec::appended_from_proto(response))
-                }
-                Err(status) => Err(connection.failed(&status).into()),
-            });
-
-            // End an interrupted stream with an error. Otherwise openraft would retry the same
-            // entries.
-            let interruption = stream::once(async move { interrupted.is_cancelled() });
-            let interruption = interruption.filter(|is_cancelled| ready(*is_cancelled));
-            Ok(responses
-                .chain(interruption.map(move |_| Err(too_far_behind_error().into())))
-                .boxed())
+            Ok(self
+                .clone()
+                .decode_append_responses(responses, timer, interrupted))
         })
     }
 
@@ -257,6 +283,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         self.request_vote(&request, option.soft_ttl(), true).await
     }
 
+    /// Streams a snapshot to the remote member, first its metadata and then the file in chunks, and
+    /// waits until the member has installed the snapshot or `cancel` completes.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -274,16 +302,18 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             bytes: Bytes::new(),
         };
 
+        // Record progress with each chunk, so that the leader keeps the log entries that the member
+        // will need after the snapshot.
         let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         let transfer = Arc::new(SnapshotTransfer {
             peers: self.peers.clone(),
             target: self.target,
             index,
         });
-        let sending = Arc::clone(&transfer);
+        let progress_tracker = Arc::clone(&transfer);
         let chunks =
             stream::once(async { meta_chunk }).chain(chunks(self.peers.platform().clone(), file));
-        let chunks = chunks.inspect(move |_| sending.record_progress());
+        let chunks = chunks.inspect(move |_| progress_tracker.record_progress());
 
         let mut client = self.peers.client(self.target, TrafficClass::Snapshot);
         let call = client.install_snapshot(self.peers.request(self.target, chunks));
@@ -295,6 +325,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         drop(transfer);
 
         let response = response.map_err(|status| {
+            // The receiver reports a corrupt snapshot as `DataLoss`. Request a new snapshot then.
             if status.code() == Code::DataLoss {
                 let path = snapshot.snapshot.path.display();
                 error!(%path, "the snapshot is damaged: writing another one");
@@ -321,8 +352,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // The delay is short enough that a returning member hears from the leader before it starts
-        // an election.
+        // Keep the reconnect delay short, so that a restarted member hears from the leader before
+        // it starts an election.
         let max_delay = self.peers.election_timeout() / 4;
         Some(Backoff::new(std::iter::repeat_with(move || {
             max_delay.mul_f64(0.5 + fastrand::f64() / 2.0)
@@ -334,7 +365,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
 struct SnapshotTransfer {
     peers: Peers,
     target: u64,
-    /// Index of the snapshot's last entry.
+    /// The index of the last log entry that the snapshot covers.
     index: u64,
 }
 
@@ -350,7 +381,8 @@ impl Drop for SnapshotTransfer {
     }
 }
 
-/// Reads a file in chunks. Ends early after an error; the receiver knows the length of the file.
+/// Streams a snapshot file in chunks. A read error ends the stream early, which the receiver
+/// detects because it knows the file length.
 fn chunks(
     platform: Platform,
     file: Arc<dyn DiskFile>,

@@ -1,4 +1,4 @@
-//! Calls between members.
+//! Manages the gRPC connections and calls between the members of a store cluster.
 //!
 //! ```text
 //! network, forward, reads ─► Peers: a channel per member and traffic class ─► link ─► other member
@@ -51,9 +51,9 @@ use crate::tls_settings::PeerTls;
 const CLUSTER: &str = "landbridge-cluster";
 const TO: &str = "landbridge-to";
 const FROM: &str = "landbridge-from";
-/// Sender ID of a member that has not joined yet.
+/// The sender ID used in calls from a member that has not joined the cluster and has no ID yet.
 const NO_MEMBER: u64 = 0;
-/// Error for a member that was removed.
+/// The error message returned to a caller that has been removed from the cluster.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// The number of election timeouts for which a snapshot connection may be silent before it is
 /// closed. A keep-alive may be queued behind up to [`STREAM_WINDOW`] bytes of the snapshot.
@@ -79,7 +79,7 @@ pub(super) enum CallError {
     Unreachable(String),
     /// The outcome is unknown: the other member may have processed the call.
     Unknown(String),
-    /// This member was removed.
+    /// The call was refused because the local member has been removed from the cluster.
     Removed,
 }
 
@@ -95,9 +95,9 @@ impl fmt::Display for CallError {
 /// A snapshot that is being sent to a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    /// The index of the snapshot's last entry.
+    /// The index of the last log entry that the snapshot covers.
     pub(super) index: u64,
-    /// When the most recent chunk was sent.
+    /// When the most recent chunk of the snapshot was sent.
     pub(super) progress: Instant,
 }
 
@@ -125,6 +125,28 @@ struct Inner {
     removed: CancellationToken,
     /// A token that closes all connections to other members when it is cancelled.
     stop: CancellationToken,
+}
+
+impl Inner {
+    /// Connects to `member` at its current peer URLs, unless a simulated partition blocks it.
+    async fn dial_member(&self, member: u64, counter: ByteCounter) -> std::io::Result<link::Link> {
+        let urls = self
+            .urls
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&member)
+            .cloned();
+        let partition = &self.partition;
+        if partition.is_cut(member, Direction::To) || partition.is_cut(member, Direction::From) {
+            return Err(std::io::ErrorKind::HostUnreachable.into());
+        }
+
+        let urls = urls.unwrap_or_default();
+        let link = link::dial(&urls, self.tls.as_ref(), &self.platform, &self.stop).await?;
+        Ok(link
+            .with_partition(partition.clone(), member)
+            .with_counter(counter))
+    }
 }
 
 impl fmt::Debug for Peers {
@@ -188,7 +210,7 @@ impl Peers {
         (millis > 0).then(|| Duration::from_millis(millis))
     }
 
-    /// Whether the leader has called within an election timeout.
+    /// Returns whether the leader has contacted this member within the last election timeout.
     pub(super) fn has_leader_contact(&self) -> bool {
         self.last_leader_contact()
             .is_some_and(|contact| self.uptime() <= contact + self.0.election_timeout)
@@ -217,7 +239,7 @@ impl Peers {
             .clone()
     }
 
-    /// Returns a token that [`Self::interrupt_replication`] cancels.
+    /// Returns a token that is cancelled when log replication to `member` has to be interrupted.
     pub(super) fn replication_token(&self, member: u64) -> CancellationToken {
         let mut tokens = self
             .0
@@ -227,7 +249,8 @@ impl Peers {
         tokens.entry(member).or_default().clone()
     }
 
-    /// Ends the replication stream to a member. Returns false if there was none since the last interruption.
+    /// Ends the log replication stream to a member. Returns false if no stream has been started
+    /// since the last interruption.
     pub(super) fn interrupt_replication(&self, member: u64) -> bool {
         let token = self
             .0
@@ -258,7 +281,7 @@ impl Peers {
         }
     }
 
-    /// The snapshot that is being sent to a member.
+    /// Returns the progress of the snapshot transfer to `member`, if a transfer is running.
     pub(super) fn transfer(&self, member: u64) -> Option<Transfer> {
         self.0
             .transfers
@@ -268,7 +291,7 @@ impl Peers {
             .copied()
     }
 
-    /// Whether this member was removed, as far as it knows.
+    /// Returns whether this member has learned that it was removed from the cluster.
     pub(super) fn is_removed(&self) -> bool {
         self.0.removed.is_cancelled()
     }
@@ -293,7 +316,7 @@ impl Peers {
         }
     }
 
-    /// A client for calls to a member. It connects when it is needed.
+    /// Returns a gRPC client for calls to `member`. The client connects on first use.
     pub(super) fn client(&self, member: u64, class: TrafficClass) -> PeerClient<Channel> {
         let mut channels = self
             .0
@@ -303,15 +326,17 @@ impl Peers {
         let channel = channels
             .entry((member, class))
             .or_insert_with(|| self.channel(member, class));
-        // No size limits, because other members are trusted.
+        // Disable the gRPC message size limits, because other members are trusted.
         PeerClient::new(channel.clone())
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX)
     }
 
+    /// Creates a gRPC channel to `member` that connects on first use, and that detects a dead
+    /// connection with HTTP/2 keep-alives.
     fn channel(&self, member: u64, class: TrafficClass) -> Channel {
         let timeout = self.0.election_timeout;
-        let longest_silence = if class == TrafficClass::Snapshot {
+        let silence_in_election_timeouts = if class == TrafficClass::Snapshot {
             SNAPSHOT_SILENCE
         } else {
             1
@@ -322,40 +347,16 @@ impl Peers {
         let connector = tower::service_fn(move |_| {
             let inner = Arc::clone(&inner);
             let counter = counter.clone();
-            async move {
-                let urls = inner
-                    .urls
-                    .read()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .get(&member)
-                    .cloned();
-                let partition = &inner.partition;
-                if partition.is_cut(member, Direction::To)
-                    || partition.is_cut(member, Direction::From)
-                {
-                    return Err(std::io::ErrorKind::HostUnreachable.into());
-                }
-
-                let link = link::dial(
-                    &urls.unwrap_or_default(),
-                    inner.tls.as_ref(),
-                    &inner.platform,
-                    &inner.stop,
-                )
-                .await?;
-                Ok::<_, std::io::Error>(TokioIo::new(
-                    link.with_partition(partition.clone(), member)
-                        .with_counter(counter),
-                ))
-            }
+            async move { inner.dial_member(member, counter).await.map(TokioIo::new) }
         });
 
+        // The endpoint URI is a placeholder, because the connector looks up the member's URLs.
         Endpoint::from_static("http://peer")
             .connect_timeout(timeout)
             .http2_keep_alive_interval(timeout / 2)
-            // A shorter timeout could close the connection to a busy member and lose the calls in
-            // flight.
-            .keep_alive_timeout(timeout * longest_silence)
+            // Wait at least an election timeout for a keep-alive response. A shorter timeout could
+            // close the connection to a busy member and lose the calls in flight.
+            .keep_alive_timeout(timeout * silence_in_election_timeouts)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -380,7 +381,7 @@ impl Peers {
         }
 
         let cause = std::error::Error::source(status);
-        // The last cause in the error chain is the underlying connection error.
+        // Report the last cause in the error chain, which is the underlying connection error.
         let causes: Vec<_> = std::iter::successors(cause, |cause| cause.source()).collect();
         let reason = causes
             .last()
@@ -392,7 +393,7 @@ impl Peers {
     }
 }
 
-/// Reads an ID from the metadata of a call.
+/// Parses the hexadecimal cluster ID or member ID stored under `key` in a call's gRPC metadata.
 fn id_from(metadata: &MetadataMap, key: &str) -> Option<u64> {
     u64::from_str_radix(metadata.get(key)?.to_str().ok()?, 16).ok()
 }
@@ -439,7 +440,7 @@ pub(super) async fn change_members_of(
     {
         Some(Answer::MemberId(_)) => Ok(()),
         Some(Answer::Refusal(refusal)) => Err(MemberError::from_code(refusal.code).to_string()),
-        _ => Err("it no longer leads".to_owned()),
+        _ => Err("the member is no longer the leader".to_owned()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Errors of membership changes, with etcd's messages and the codes that members send each other.
 
-/// Why a change of the membership was refused. The texts are etcd's.
+/// Why a membership change or leadership transfer failed. The error messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
     #[error("etcdserver: member not found")]
@@ -28,7 +28,7 @@ pub enum MemberError {
     BadTransferee,
     #[error("etcdserver: no leader")]
     NoLeader,
-    /// The leader was lost during the change, which may have been made.
+    /// The leader was lost during the membership change, which may still have been committed.
     #[error("etcdserver: leader changed")]
     LeaderChanged,
     /// The membership change timed out, but may still have been made.
@@ -38,7 +38,7 @@ pub enum MemberError {
     Stopped,
 }
 
-/// Codes of the errors that a leader sends to another member.
+/// The numeric codes with which the leader reports a failed membership change to another member.
 const CODES: [(u32, MemberError); 12] = [
     (1, MemberError::NotFound),
     (2, MemberError::PeerUrlsExist),

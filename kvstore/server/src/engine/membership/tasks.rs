@@ -1,6 +1,6 @@
 //! Background maintenance of the membership. Each member does the following:
 //!
-//! - Follows changed peer URLs of other members.
+//! - Updates its connection pool when the peer URLs of other members change.
 //! - Confirms that it has not lost its data.
 //! - As the leader: promotes members that were added as voters, once they have caught up.
 //! - Publishes its name and client URLs.
@@ -17,7 +17,7 @@ use tracing::{error, info, warn};
 use crate::engine::members::Attributes;
 use crate::engine::{Command, Engine, EngineOptions, Inner};
 
-/// The maximum number of entries by which a member may lag when it becomes a voter.
+/// The maximum number of log entries by which a member may trail the leader when it becomes a voter.
 const MAX_LAG: u64 = 1000;
 
 /// Runs the membership tasks at each tick, until `stop` is cancelled or the member stops
@@ -50,22 +50,27 @@ pub(in crate::engine) async fn run_membership_tasks(
         }
 
         engine.follow_peer_urls();
-        let work = async {
-            if let Err(data_lost) = engine.confirm_first_start().await {
-                engine.stop_for_good(data_lost.to_string()).await;
-                return false;
-            }
-            engine.promote_caught_up().await;
-            engine.publish().await;
-            true
-        };
-        if stop.run_until_cancelled(work).await != Some(true) {
+        let keeps_running = stop.run_until_cancelled(engine.maintain_membership()).await;
+        if keeps_running != Some(true) {
             return;
         }
     }
 }
 
 impl Engine {
+    /// Checks for data loss, promotes new members that have caught up, and publishes this member's
+    /// name and client URLs. Returns false if this member has lost its data and was stopped.
+    async fn maintain_membership(&self) -> bool {
+        if let Err(data_lost) = self.confirm_first_start().await {
+            self.stop_for_good(data_lost.to_string()).await;
+            return false;
+        }
+
+        self.promote_caught_up().await;
+        self.publish().await;
+        true
+    }
+
     /// Passes the current peer URLs to the connection pool. openraft keeps its clients when a peer
     /// URL changes, and the clients use the new URL when they reconnect.
     fn follow_peer_urls(&self) {
@@ -91,18 +96,18 @@ impl Engine {
                 Ok(()) => {
                     info!(
                         member = format!("{member:016x}"),
-                        "a new member has caught up and votes now"
+                        "promoted a new member to voter after it caught up"
                     );
                 }
                 Err(error) => {
-                    warn!(%error, member = format!("{member:016x}"), "cannot give a new member its vote, will retry");
+                    warn!(%error, member = format!("{member:016x}"), "cannot promote a new member to voter, will retry");
                 }
             }
         }
     }
 
-    /// Members that were added as voters, have no vote yet, and have caught up. Empty if this member does not
-    /// lead.
+    /// Returns the members that were added as voters, have no vote yet, and have caught up with the
+    /// leader's log. Returns an empty list if this member is not the leader.
     fn caught_up(&self) -> Vec<u64> {
         if !self.leads() {
             return Vec::new();
@@ -163,7 +168,8 @@ impl Engine {
             }
         }
 
-        // An error only means that `published` is already set.
+        // Signal that this member's name and URLs are published. The error is ignored, because it
+        // only means that an earlier call has already done so.
         let _ = self.0.published.set(());
     }
 
@@ -174,7 +180,7 @@ impl Engine {
         self.stop_for_good(reason.to_owned()).await;
     }
 
-    /// Stops this member for a reason that a restart does not change.
+    /// Stops this member because of a permanent failure that a restart cannot fix.
     async fn stop_for_good(&self, reason: String) {
         if self.0.failure.get().is_none() {
             error!(

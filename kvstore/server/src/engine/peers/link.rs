@@ -22,17 +22,17 @@ use crate::platform::Platform;
 use crate::tls::describe;
 use crate::tls_settings::PeerTls;
 
-/// Interval at which a blocked connection checks whether the partition has healed.
+/// How often a connection blocked by a simulated network partition checks whether it can resume.
 const PARTITION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
-/// A connection that closes when the engine stops.
+/// A connection to another member that closes when the local engine stops.
 pub(super) struct Link {
     transport: Box<dyn Transport>,
     stopped: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The simulated partition, and the member at the other end.
+    /// The simulated network partition that may block this connection, and the remote member's ID.
     partition: Option<(Partition, u64)>,
     next_check: Option<Pin<Box<Sleep>>>,
     counter: ByteCounter,
@@ -54,7 +54,7 @@ impl Link {
         self
     }
 
-    /// Lets `partition` block this connection to `member`.
+    /// Allows a simulated network partition to block this connection to `member`.
     pub(super) fn with_partition(mut self, partition: Partition, member: u64) -> Self {
         self.partition = Some((partition, member));
         self
@@ -87,10 +87,10 @@ impl Link {
     }
 }
 
-/// Connects to a member. Tries all of its URLs.
+/// Connects to a member by trying each of its peer URLs in order.
 ///
 /// # Errors
-/// The error of the last URL.
+/// If all URLs fail, returns the error for the last URL.
 pub(super) async fn dial(
     urls: &[String],
     tls: Option<&PeerTls>,
@@ -118,27 +118,29 @@ pub(super) async fn dial(
     Err(last_error)
 }
 
+/// Connects to one peer URL over a Unix socket, plain TCP or TLS, depending on the URL scheme.
 async fn dial_url(url: &str, tls: Option<&PeerTls>, stop: &CancellationToken) -> io::Result<Link> {
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, reason.to_owned());
-    let (scheme, rest) = url
+    let (scheme, address) = url
         .split_once("://")
         .ok_or_else(|| invalid("invalid URL"))?;
     match scheme {
-        "unix" => Ok(Link::new(UnixStream::connect(rest).await?, stop.clone())),
-        "http" => Ok(Link::new(connect(rest, None).await?, stop.clone())),
+        "unix" => Ok(Link::new(UnixStream::connect(address).await?, stop.clone())),
+        "http" => Ok(Link::new(connect(address, None).await?, stop.clone())),
         "https" => {
             let tls = tls
                 .ok_or_else(|| invalid("no peer certificate is configured"))?
                 .clone();
             let uri: http::Uri = url.parse().map_err(|_| invalid("invalid URL"))?;
             let host = uri.host().ok_or_else(|| invalid("the URL has no host"))?;
+            // Strip the brackets around an IPv6 address, which a TLS server name must not have.
             let host = host
                 .trim_start_matches('[')
                 .trim_end_matches(']')
                 .to_owned();
             let name = ServerName::try_from(host).map_err(|_| invalid("invalid host name"))?;
 
-            let tcp = connect(rest, tls.local_address).await?;
+            let tcp = connect(address, tls.local_address).await?;
             // Read the certificates for each connection, so that replacing them needs no restart.
             let config = tokio::task::spawn_blocking(move || tls::client_config(&tls));
             let config = config
@@ -164,7 +166,7 @@ async fn connect(address: &str, local_ip: Option<IpAddr>) -> io::Result<TcpStrea
     Ok(tcp)
 }
 
-/// Connects from a given local address.
+/// Opens a TCP connection to `address`, with `local_ip` as the source IP.
 async fn connect_from(address: &str, local_ip: IpAddr) -> io::Result<TcpStream> {
     let mut last_error = io::Error::new(
         io::ErrorKind::AddrNotAvailable,
@@ -208,8 +210,8 @@ impl AsyncRead for Link {
                 let read = Pin::new(&mut self.transport).poll_read(context, buffer);
                 self.counter
                     .add_received(buffer.filled().len() - filled_before);
-                // Read errors can be TLS errors, because with TLS 1.3 the server rejects a client
-                // certificate only after the handshake.
+                // Describe read errors like TLS handshake errors, because with TLS 1.3 the server
+                // rejects a client certificate only after the handshake.
                 read.map_err(|error| io::Error::new(error.kind(), describe(&error, "server")))
             }
             other => other,

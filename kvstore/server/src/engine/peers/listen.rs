@@ -1,4 +1,4 @@
-//! Listens for connections of other members.
+//! Accepts connections from other cluster members.
 
 use std::io;
 use std::sync::Arc;
@@ -38,10 +38,10 @@ enum Socket {
     Real(Listener),
 }
 
-/// Listens on `url`.
+/// Binds a listener for connections from other members to `url`.
 ///
 /// # Errors
-/// I/O errors, and invalid certificates.
+/// Fails if the socket cannot be bound, or if the TLS certificate is missing or invalid.
 pub(in crate::engine) fn bind(url: &ListenUrl, tls: Option<&PeerTls>) -> io::Result<PeerListener> {
     let protocol = match (url.tls, tls) {
         (false, _) => Protocol::Plain,
@@ -61,6 +61,7 @@ pub(in crate::engine) async fn serve(
     election_timeout: Duration,
     stop: CancellationToken,
 ) {
+    // Each listener has its own accept task, and all tasks feed a single gRPC server.
     let (ready, connections) = mpsc::channel(READY_CONNECTIONS);
     let mut tasks = JoinSet::new();
     for listener in listeners {
@@ -85,6 +86,7 @@ pub(in crate::engine) async fn serve(
         warn!(%error, "the server for other members has failed");
     }
 
+    // Wait for the accept tasks to end, so that the sockets are closed when this function returns.
     stop.cancelled().await;
     while tasks.join_next().await.is_some() {}
 }

@@ -39,13 +39,14 @@ impl PeerService {
         self.0.upgrade().map(Engine).ok_or_else(stopped)
     }
 
-    /// Checks the metadata of a call, and returns the engine if this member is the target.
+    /// Checks that a call is addressed to this cluster and member, and that its sender has not been
+    /// removed from the cluster. Returns the engine that serves the call.
     fn check_call<T>(&self, request: &Request<T>) -> Result<Engine, Status> {
         let engine = self.engine()?;
         let metadata = request.metadata();
         let identity = engine.0.identity;
         let refused = |text: String| {
-            warn!(reason = text, "refused a call of another member");
+            warn!(reason = text, "refused a call from another member");
             Err(Status::failed_precondition(text))
         };
 
@@ -66,6 +67,8 @@ impl PeerService {
                 if engine.0.shared.state().members.removed.contains(&from) {
                     return Err(Status::failed_precondition(REMOVED));
                 }
+
+                // Now that the sender is known, count the connection's bytes in its statistics.
                 if from != NO_MEMBER
                     && let Some(counter) = request.extensions().get::<ByteCounter>()
                 {
@@ -152,6 +155,8 @@ fn read_failed(engine: &Engine, error: &ReadError) -> Result<Answer, Status> {
 impl proto::peer_server::Peer for PeerService {
     type AppendStream = AppendResponses;
 
+    /// Passes the leader's stream of log entries or heartbeats to openraft, and streams the results
+    /// back.
     async fn append(
         &self,
         request: Request<Streaming<proto::AppendRequest>>,
@@ -165,13 +170,17 @@ impl proto::peer_server::Peer for PeerService {
             .traffic(id_from(request.metadata(), FROM).unwrap_or(0));
         // The stream ends at the first invalid request. Then the responses end, too, and the leader
         // reconnects.
-        let start = (request.into_inner(), engine.0.peers.clone(), traffic);
-        let requests = unfold(start, |(mut requests, peers, traffic)| async move {
-            let failed = || traffic.received_failures.add(1);
-            let request = requests.message().await.inspect_err(|_| failed()).ok()??;
+        let stream_state = (request.into_inner(), engine.0.peers.clone(), traffic);
+        let requests = unfold(stream_state, |(mut requests, peers, traffic)| async move {
+            let count_failure = || traffic.received_failures.add(1);
+            let request = requests
+                .message()
+                .await
+                .inspect_err(|_| count_failure())
+                .ok()??;
             peers.record_leader_contact();
             let request = codec::append_from_proto(request).inspect_err(|error| {
-                failed();
+                count_failure();
                 warn!(%error, "received invalid entries from the leader");
             });
             Some((request.ok()?, (requests, peers, traffic)))
@@ -199,6 +208,8 @@ impl proto::peer_server::Peer for PeerService {
         self.answer_vote(request, true).await
     }
 
+    /// Receives the leader's snapshot into a temporary file, validates it, and has openraft install
+    /// it. The first chunk of the stream carries the snapshot metadata.
     async fn install_snapshot(
         &self,
         request: Request<Streaming<proto::SnapshotChunk>>,
@@ -334,6 +345,7 @@ impl proto::peer_server::Peer for PeerService {
         })))
     }
 
+    /// Handles a membership change that a follower or a joining member has sent to the leader.
     async fn change_members(
         &self,
         request: Request<proto::ChangeMembersRequest>,
@@ -347,6 +359,8 @@ impl proto::peer_server::Peer for PeerService {
             return Ok(answer(not_leader(&engine)));
         }
 
+        // A joining member may remove the member that it replaces only if that member has stopped
+        // responding. Otherwise a misconfigured member could evict a healthy member.
         if is_joining
             && let Change::Remove(id) = change
             && !engine.is_silent(id).await
@@ -408,12 +422,14 @@ impl Drop for ReceivedFile {
 }
 
 impl ReceivedFile {
+    /// Writes the received snapshot chunks to the temporary file and syncs it. Fails unless exactly
+    /// `length` bytes arrive.
     async fn write(
         &self,
         mut chunks: Streaming<proto::SnapshotChunk>,
         length: u64,
     ) -> Result<Arc<dyn DiskFile>, Status> {
-        let failed =
+        let io_error_status =
             |error: io::Error| Status::unavailable(format!("{}: {error}", self.path.display()));
         let platform = &self.platform;
         let path = self.path.clone();
@@ -425,17 +441,17 @@ impl ReceivedFile {
             Ok(file)
         };
         let file = platform.blocking(create).await;
-        let file = file.flatten().map_err(failed)?;
+        let file = file.flatten().map_err(io_error_status)?;
 
         let mut received_bytes = 0;
         while let Some(chunk) = chunks.message().await? {
-            let out = Arc::clone(&file);
+            let shared_file = Arc::clone(&file);
             let offset = received_bytes;
             received_bytes += chunk.bytes.len() as u64;
             let written = platform
-                .blocking(move || out.write_all_at(&chunk.bytes, offset))
+                .blocking(move || shared_file.write_all_at(&chunk.bytes, offset))
                 .await;
-            written.flatten().map_err(failed)?;
+            written.flatten().map_err(io_error_status)?;
         }
         if received_bytes != length {
             return Err(Status::aborted(format!(
@@ -443,17 +459,17 @@ impl ReceivedFile {
             )));
         }
 
-        // A snapshot has to be durable before it gets its final name.
-        let out = Arc::clone(&file);
+        // Sync the file now, because a snapshot must be durable before it is renamed into place.
+        let shared_file = Arc::clone(&file);
         platform
-            .blocking(move || out.sync_all())
+            .blocking(move || shared_file.sync_all())
             .await
             .flatten()
-            .map_err(failed)?;
+            .map_err(io_error_status)?;
         Ok(file)
     }
 
-    /// Reads the snapshot, and checks it.
+    /// Decodes and validates the received snapshot. Corruption is reported as `DataLoss`.
     async fn read(&self, file: Arc<dyn DiskFile>) -> Result<State, Status> {
         let path = self.path.clone();
         let loaded = self

@@ -14,10 +14,10 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use crate::tls::{TlsError, provider};
 use crate::tls_settings::{AllowedNames, ClientCertificates, PeerTls};
 
-/// Creates the TLS configuration for connections to other members. Blocks.
+/// Creates the TLS configuration for connections to other members. Performs blocking file I/O.
 ///
-/// The other member needs a certificate of the CA for the host in its URL. This member presents its own
-/// certificate.
+/// The remote member's certificate must be signed by the configured CA and be valid for the host in
+/// its URL. The local member presents its own certificate for client authentication.
 ///
 /// # Errors
 /// [`TlsError`] if a certificate or key cannot be read or used.
@@ -35,6 +35,7 @@ pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
         .as_deref()
         .map(|ca| verifier(ca, &provider))
         .transpose()?;
+    // The certificate names allowed for incoming connections also restrict outgoing connections.
     let allowed = match &server.clients {
         ClientCertificates::Required { allowed, .. } => allowed.clone(),
         ClientCertificates::NotRequested => AllowedNames::Any,
@@ -69,7 +70,8 @@ pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
     Ok(config)
 }
 
-/// Accepts certificates of the CA with an allowed name. Without a CA it accepts any certificate.
+/// Accepts peer certificates that are signed by the CA and have an allowed name. If no CA is
+/// configured, any certificate is accepted.
 #[derive(Debug)]
 struct PeerVerifier {
     ca: Option<Arc<WebPkiServerVerifier>>,

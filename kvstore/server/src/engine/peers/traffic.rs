@@ -27,12 +27,12 @@ pub struct Traffic {
     /// The round-trip times of the leader's heartbeats, exported as etcd's
     /// `etcd_network_peer_round_trip_time_seconds`.
     pub round_trips: Durations,
-    /// Why the last call failed. Empty if it succeeded.
+    /// The error message of the last call to the member, or an empty string if the call succeeded.
     last_error: Mutex<String>,
 }
 
 impl Traffic {
-    /// Counts a call that failed.
+    /// Counts a failed call to the member, and stores its error message.
     pub(in crate::engine) fn record_error(&self, error: String) {
         self.sent_failures.add(1);
         *self
@@ -72,7 +72,8 @@ impl ByteCounter {
         self.0.get_or_init(traffic);
     }
 
-    /// Counts the bytes of a write, and returns its result.
+    /// Adds the bytes of a successful socket write to the sent-bytes counter, and returns the write
+    /// result unchanged.
     pub(super) fn count_written(
         &self,
         written: Poll<io::Result<usize>>,
@@ -90,7 +91,7 @@ impl ByteCounter {
     }
 }
 
-/// Measures round trips. Responses come in the order of their requests.
+/// Measures the round-trip times of heartbeats on a stream whose responses arrive in request order.
 #[derive(Clone, Debug)]
 pub(in crate::engine) struct RoundTripTimer {
     traffic: Arc<Traffic>,
