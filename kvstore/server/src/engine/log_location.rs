@@ -1,7 +1,8 @@
 //! Records the location of a member's log. Without this record, a member that is restarted with a
 //! different `--wal-dir` would start with an empty store.
 //!
-//! `<data directory>/log-location` has the path, unless the log is in `<data directory>/wal`.
+//! The path is stored in `<data directory>/log-location`, unless the log is in the default
+//! location, `<data directory>/wal`.
 
 use std::path::{Path, PathBuf};
 
@@ -31,7 +32,7 @@ pub(super) fn check(disk: &dyn Disk, options: &EngineOptions) -> Result<(), Open
     }
 }
 
-/// Saves where the log is.
+/// Records the path of the write-ahead log in the data directory, if `--wal-dir` is set.
 ///
 /// # Errors
 /// [`OpenError::Io`] if the file cannot be written.

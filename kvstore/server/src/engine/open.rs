@@ -1,4 +1,4 @@
-//! The start of an engine, in four phases.
+//! Starts the replicated storage engine of a member, in four phases.
 //!
 //! ```text
 //! bind and identify ─► recover the data directory ─► start Raft and background tasks ─► join the cluster
@@ -44,6 +44,8 @@ use crate::wal::Wal;
 /// How long the only voter of a cluster may take to become the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The upper limit for the heartbeat interval and the election timeout, which is one hour.
+const MAX_TIMER_MILLIS: u64 = 3_600_000;
 
 pub(super) async fn open(options: EngineOptions, platform: Platform) -> Result<Engine, OpenError> {
     let config = raft_config(&options)?;
@@ -69,7 +71,8 @@ pub(super) async fn open(options: EngineOptions, platform: Platform) -> Result<E
     Ok(engine)
 }
 
-/// Opens the sockets for other members. Finds out the identity of this member if it has no log yet.
+/// Binds the peer listeners. If this member has no log yet, also determines its member ID and
+/// cluster ID.
 async fn bind_and_identify(
     options: &EngineOptions,
     platform: &Platform,
@@ -87,19 +90,17 @@ async fn bind_and_identify(
         listeners.push(PeerListener::simulated(host.listen()));
     }
 
-    let has_log = Wal::exists(&*platform.disk, &options.log_dir());
-    if !has_log {
-        log_location::check(&*platform.disk, options)?;
-    }
-    let new_identity = if has_log {
+    let new_identity = if Wal::exists(&*platform.disk, &options.log_dir()) {
         None
     } else {
+        log_location::check(&*platform.disk, options)?;
         Some(identify(options, platform).await?)
     };
     Ok((listeners, new_identity))
 }
 
-/// Starts Raft and the background tasks.
+/// Starts Raft on the recovered `storage`, assembles the engine, and spawns the tasks that maintain
+/// the store. The engine does not serve other members until it joins the cluster.
 async fn start(
     config: Config,
     options: EngineOptions,
@@ -154,71 +155,7 @@ async fn start(
     tasks.spawn("raft", shut_down_raft(raft.clone(), stop.clone()));
 
     let (proposals, queue) = Proposals::new();
-    let forwarder = Forwarder {
-        raft: raft.clone(),
-        identity,
-        failure: Arc::clone(&failure),
-        peers: peers.clone(),
-        waiters: Arc::clone(&shared.waiters),
-        request_timeout: options.request_timeout(),
-        heartbeat: options.heartbeat,
-        stop: stop.clone(),
-    };
-    tasks.spawn(
-        "proposals",
-        proposals::run(forwarder, Arc::clone(&shared.waiters), queue, stop.clone()),
-    );
-
-    let quota_exceeded = Arc::new(Notify::new());
-    let alarm = Alarm {
-        kind: AlarmKind::NoSpace,
-        member_id: identity.member_id,
-    };
-    let raise = raise_alarm(
-        alarm,
-        proposals.clone(),
-        Arc::clone(&shared),
-        Arc::clone(&quota_exceeded),
-        stop.clone(),
-    );
-    tasks.spawn("alarms", raise);
-
-    let schedule = SnapshotSchedule {
-        raft: raft.clone(),
-        peers: peers.clone(),
-        log: storage.shared_log.clone(),
-        log_bytes: Arc::clone(&storage.needed_log_bytes),
-        disk_space: storage.disk_space.clone(),
-        snapshots: snapshots.clone(),
-        damaged: snapshot_damaged,
-        snapshot_requests: options.snapshot_entries,
-    };
-    tasks.spawn(
-        "snapshots",
-        schedule.run(shared.applied.subscribe(), stop.clone()),
-    );
-
-    tasks.spawn(
-        "compaction",
-        compaction::run(
-            Arc::clone(&shared),
-            snapshots.platform.clone(),
-            stop.clone(),
-        ),
-    );
-    let expire = leases::run(
-        raft.clone(),
-        Arc::clone(&shared),
-        options.election_timeout,
-        stop.clone(),
-    );
-    tasks.spawn("leases", expire);
-    tasks.spawn(
-        "leaders",
-        count_leaders(raft.server_metrics(), Arc::clone(&counters), stop.clone()),
-    );
-
-    Ok(Engine(Arc::new(Inner {
+    let inner = Inner {
         server_metrics: raft.server_metrics(),
         raft,
         proposals,
@@ -233,13 +170,95 @@ async fn start(
         log: storage.shared_log,
         needed_log_bytes: storage.needed_log_bytes,
         disk_space: storage.disk_space,
-        quota_exceeded,
+        quota_exceeded: Arc::new(Notify::new()),
         counters,
         is_start_confirmed: AtomicBool::new(false),
         published: SetOnce::new(),
         stop,
         tasks,
-    })))
+    };
+
+    spawn_proposal_task(&inner, queue);
+    spawn_quota_alarm_task(&inner);
+    spawn_snapshot_task(&inner, snapshot_damaged);
+    spawn_housekeeping_tasks(&inner);
+    Ok(Engine(Arc::new(inner)))
+}
+
+/// Spawns the task that submits queued write requests to the leader in batches.
+fn spawn_proposal_task(engine: &Inner, queue: proposals::Queue) {
+    let waiters = &engine.shared.waiters;
+    let forwarder = Forwarder {
+        raft: engine.raft.clone(),
+        identity: engine.identity,
+        failure: Arc::clone(&engine.failure),
+        peers: engine.peers.clone(),
+        waiters: Arc::clone(waiters),
+        request_timeout: engine.options.request_timeout(),
+        heartbeat: engine.options.heartbeat,
+        stop: engine.stop.clone(),
+    };
+    let task = proposals::run(forwarder, Arc::clone(waiters), queue, engine.stop.clone());
+    engine.tasks.spawn("proposals", task);
+}
+
+/// Spawns the task that raises the `NOSPACE` alarm when the store exceeds its quota.
+fn spawn_quota_alarm_task(engine: &Inner) {
+    let alarm = Alarm {
+        kind: AlarmKind::NoSpace,
+        member_id: engine.identity.member_id,
+    };
+    let task = raise_alarm(
+        alarm,
+        engine.proposals.clone(),
+        Arc::clone(&engine.shared),
+        Arc::clone(&engine.quota_exceeded),
+        engine.stop.clone(),
+    );
+    engine.tasks.spawn("alarms", task);
+}
+
+/// Spawns the task that takes snapshots and purges the Raft log.
+fn spawn_snapshot_task(engine: &Inner, snapshot_damaged: Arc<Notify>) {
+    let schedule = SnapshotSchedule {
+        raft: engine.raft.clone(),
+        peers: engine.peers.clone(),
+        log: engine.log.clone(),
+        log_bytes: Arc::clone(&engine.needed_log_bytes),
+        disk_space: engine.disk_space.clone(),
+        snapshots: engine.snapshots.clone(),
+        damaged: snapshot_damaged,
+        snapshot_requests: engine.options.snapshot_entries,
+    };
+    let task = schedule.run(engine.shared.applied.subscribe(), engine.stop.clone());
+    engine.tasks.spawn("snapshots", task);
+}
+
+/// Spawns the tasks that free compacted history, expire leases and count leader changes.
+fn spawn_housekeeping_tasks(engine: &Inner) {
+    let Inner {
+        raft,
+        shared,
+        stop,
+        tasks,
+        ..
+    } = engine;
+
+    let platform = engine.snapshots.platform.clone();
+    let compaction_task = compaction::run(Arc::clone(shared), platform, stop.clone());
+    tasks.spawn("compaction", compaction_task);
+
+    let lease_task = leases::run(
+        raft.clone(),
+        Arc::clone(shared),
+        engine.options.election_timeout,
+        stop.clone(),
+    );
+    tasks.spawn("leases", lease_task);
+
+    let counters = Arc::clone(&engine.counters);
+    let leader_task = count_leaders(raft.server_metrics(), counters, stop.clone());
+    tasks.spawn("leaders", leader_task);
 }
 
 /// Proposes to raise `alarm` whenever `alarm_requested` is notified, until `stop` is cancelled.
@@ -288,7 +307,8 @@ async fn shut_down_raft(raft: Raft, stop: CancellationToken) {
 }
 
 impl Engine {
-    /// Creates the cluster if it is new, and serves other members. The only voter waits until it leads.
+    /// Creates the cluster if it is new, and starts serving other members. If this member is the
+    /// only voter, also waits until it has become the leader.
     async fn join_cluster(&self, listeners: Vec<PeerListener>) -> Result<(), OpenError> {
         // Append the initial membership entry before serving other members, because
         // `may_have_lost_data` inspects that entry.
@@ -330,6 +350,8 @@ impl Engine {
         }
     }
 
+    /// Spawns the gRPC server for other members, and the periodic tasks that monitor the cluster.
+    /// The tasks hold only weak references, so they do not keep the engine alive.
     fn spawn_peer_tasks(&self, listeners: Vec<PeerListener>) {
         let Inner {
             tasks,
@@ -353,6 +375,7 @@ impl Engine {
             );
         }
 
+        // Give all heartbeat timers the same start time, so that their tasks share one wake-up.
         let start = Instant::now();
         let heartbeats = || ticks(start, options.heartbeat);
         let membership = run_membership_tasks(Arc::downgrade(&self.0), heartbeats(), stop.clone());
@@ -394,6 +417,8 @@ impl Engine {
             .map_err(|error| self.start_failed(&error))
     }
 
+    /// Starts an election in a single-voter cluster, and waits up to [`LEADER_TIMEOUT`] until this
+    /// member is ready to serve clients as the leader.
     async fn wait_until_leading(&self) -> Result<(), OpenError> {
         let Inner { raft, shared, .. } = &*self.0;
         raft.trigger()
@@ -405,6 +430,8 @@ impl Engine {
         let no_leader = || OpenError::NoLeader {
             waited: LEADER_TIMEOUT,
         };
+
+        // Retry a linearizable read until it succeeds, which shows that the election is won.
         loop {
             match timeout_at(deadline, raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
                 Ok(Ok(_)) => break,
@@ -414,8 +441,8 @@ impl Engine {
             }
         }
 
-        // The leader starts tracking lease deadlines only after all entries from earlier terms are
-        // applied.
+        // Wait until the leader tracks lease deadlines, which it starts to do only after all log
+        // entries from earlier terms are applied.
         let mut applied = shared.applied.subscribe();
         while !shared.has_clock() {
             // The channel cannot close during this wait, because its sender lives as long as this
@@ -425,8 +452,8 @@ impl Engine {
                 .map_err(|_| no_leader())?;
         }
 
-        // openraft updates its metrics after it has answered. Without this wait the first client could read
-        // that there is no leader.
+        // Wait until openraft's metrics, which lag behind, also show the new leader. Otherwise the
+        // first client could be told that there is no leader.
         let mut metrics = raft.metrics();
         while !metrics.borrow_watched().state.is_leader()
             || metrics.borrow_watched().current_leader.is_none()
@@ -457,12 +484,13 @@ fn raft_timeouts(election_timeout: u64, heartbeat: u64) -> (u64, u64) {
     (shortest, (election_timeout / 4 * 3).max(shortest + 1))
 }
 
+/// Validates the timing and snapshot options, and builds the openraft configuration from them.
 fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
     let invalid = |reason: String| OpenError::Options { reason };
     let millis = |duration: Duration, name: &str| {
         u64::try_from(duration.as_millis())
             .ok()
-            .filter(|millis| (1..=3_600_000).contains(millis))
+            .filter(|millis| (1..=MAX_TIMER_MILLIS).contains(millis))
             .ok_or_else(|| invalid(format!("{name} is {duration:?}, set it to 1 ms to 1 h")))
     };
 
@@ -492,8 +520,8 @@ fn raft_config(options: &EngineOptions) -> Result<Config, OpenError> {
         // acknowledged before the restart, because the commit index is not written to disk
         // immediately.
         enable_leader_restore: Some(false),
+        // Disable openraft's snapshots and log purging, because `snapshot_policy` schedules both.
         snapshot_policy: SnapshotPolicy::Never,
-        // The module `snapshot_policy` takes snapshots and purges the log.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: options.snapshot_entries.saturating_mul(2),
         ..Config::default()

@@ -1,4 +1,4 @@
-//! Settings and status of an engine.
+//! The settings and the status of a member's replicated storage engine.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,13 +17,14 @@ pub struct EngineOptions {
     /// The directory that holds the `wal` and `snap` directories, which only the current user can
     /// read.
     pub data_dir: PathBuf,
-    /// Another directory for the log, for example on a disk of its own; etcd's `--wal-dir`.
+    /// A separate directory for the write-ahead log, for example on a dedicated disk. Corresponds
+    /// to etcd's `--wal-dir`.
     pub wal_dir: Option<PathBuf>,
     pub name: String,
     /// The cluster to create or join. Ignored if the data directory has a log.
     pub cluster: ClusterOptions,
     pub peers: PeerOptions,
-    /// URLs for clients. The member publishes them to the cluster.
+    /// The URLs at which clients reach this member. The member publishes them to the cluster.
     pub client_urls: Vec<String>,
     /// The maximum number of learners; etcd's `--max-learners`.
     pub max_learners: usize,
@@ -44,12 +45,11 @@ pub struct EngineOptions {
     pub heartbeat: Duration,
     /// Requests that take this long to apply are logged; etcd's `--warning-apply-duration`.
     pub slow_apply: Duration,
-    /// A simple token expires if it is not used for this long.
+    /// How long a simple (non-JWT) auth token may go unused before it expires.
     pub token_ttl: Duration,
     pub corrupt_checks: CorruptChecks,
     /// If set, membership changes that could cost the quorum are refused. `None` corresponds to
-    /// etcd's
-    /// `--strict-reconfig-check=false`.
+    /// etcd's `--strict-reconfig-check=false`.
     ///
     /// The duration is how long the leader has to run before it can tell which members stay
     /// connected. Until then the leader refuses such changes, unless it is the only member.
@@ -62,16 +62,16 @@ pub struct EngineOptions {
 /// For a large store a check takes some seconds of processor time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptChecks {
-    /// Do not start if the data differ from the other members'; etcd's
+    /// Whether the member refuses to start if its data differs from the other members' data; etcd's
     /// `--experimental-initial-corrupt-check`.
     pub at_start: bool,
-    /// Interval at which the leader compares all members, and raises an alarm for those that differ; etcd's
-    /// `--experimental-corrupt-check-time`.
+    /// The interval at which the leader compares the checksums of all members, and raises an alarm
+    /// for each member that differs; etcd's `--experimental-corrupt-check-time`.
     pub every: Option<Duration>,
 }
 
 impl EngineOptions {
-    /// Settings for a cluster of one member.
+    /// Returns the default settings for a single-member cluster.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self {
             data_dir: data_dir.into(),
@@ -107,12 +107,13 @@ impl EngineOptions {
         Wal::exists(&RealDisk, &self.log_dir())
     }
 
-    /// How long a request may take, as in etcd: 5 s for disk and network, and the time of two elections.
+    /// Returns the request timeout. As in etcd, it allows 5 s for the disk and the network, plus
+    /// two election timeouts.
     pub(super) fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + self.election_timeout * 2
     }
 
-    /// The size limit of the store, if there is one.
+    /// Returns the size limit of the store in bytes, or `None` if the limit is disabled.
     pub(super) fn quota(&self) -> Option<u64> {
         match self.quota_bytes {
             0 => Some(DEFAULT_QUOTA_BYTES),
@@ -124,7 +125,8 @@ impl EngineOptions {
 /// The cluster that a member with an empty data directory creates or joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterOptions {
-    /// All members, including this one; etcd's `--initial-cluster`. All of them need the same list.
+    /// The initial cluster members, including the local member; etcd's `--initial-cluster`. Every
+    /// member must be configured with the same list.
     ///
     /// An empty list creates a single-member cluster with a random ID.
     pub initial: Vec<InitialMember>,
@@ -171,7 +173,7 @@ pub enum ClusterState {
 pub struct PeerOptions {
     /// The URLs to listen on for other members. A single-member cluster does not need any.
     pub listen: Vec<ListenUrl>,
-    /// URLs under which other members reach this one.
+    /// The URLs at which other members reach this member.
     pub advertise: Vec<String>,
     /// The TLS settings for connections between members. They are required for `https` peer URLs.
     pub tls: Option<PeerTls>,
@@ -195,19 +197,19 @@ pub struct EngineStatus {
     pub member_id: u64,
     pub name: String,
     pub peer_urls: Vec<String>,
-    /// The leader, as far as this member knows.
+    /// The member ID of the current leader, if this member knows it.
     pub leader: Option<u64>,
-    /// Whether this member leads.
+    /// Whether this member is the Raft leader.
     pub is_leader: bool,
     pub term: u64,
-    /// Index of the last entry known to be committed.
+    /// The index of the last Raft log entry that is known to be committed.
     pub committed_index: u64,
-    /// Index of the last applied entry.
+    /// The index of the last Raft log entry that was applied to the store.
     pub applied_index: u64,
     /// The approximate size of the store in bytes. This is the size that the quota limits.
     pub store_bytes: u64,
-    /// Size of all files: log and snapshots.
+    /// The total size in bytes of the log and snapshot files.
     pub disk_bytes: u64,
-    /// `disk_bytes` without the unused part of the log.
+    /// The size in bytes of the log and snapshot files, excluding unused space in the log files.
     pub used_bytes: u64,
 }

@@ -1,4 +1,5 @@
-//! Proposals: concurrent requests become one log entry, and are answered when this member has applied it.
+//! Batches concurrent write requests into one Raft log entry, and answers the requests when this
+//! member has applied the entry.
 //!
 //! ```text
 //! propose ─► queue ─► a batch of waiting requests ─► Submit ─► the leader's log ─► committed
@@ -36,8 +37,8 @@ const QUEUE_LEN: usize = 4096;
 const BATCH_LEN: usize = 1024;
 /// The size in bytes at which no more requests are added to a batch.
 const BATCH_BYTES: usize = 1 << 20;
-/// The maximum number of batches in flight. One batch is written to disk while the other is applied
-/// or assembled.
+/// The maximum number of request batches that are submitted to Raft at a time. One batch is written
+/// to disk while the other is applied or assembled.
 const MAX_IN_FLIGHT: usize = 2;
 
 pub(super) type Answer = Result<Applied, ProposeError>;
@@ -51,9 +52,9 @@ pub(super) struct QueuedRequest {
 
 /// Submits batches of requests to the Raft leader.
 pub(super) trait Submit: Send + Sync + 'static {
-    /// Completes when the leader has applied or refused the batch.
+    /// Sends a batch of requests to the leader, and waits until the leader applies or refuses it.
     ///
-    /// The waiters are answered separately, when this member applies the batch.
+    /// Clients receive their results separately, when the local member applies the batch.
     fn submit(&self, batch: Arc<Batch>) -> impl Future<Output = Result<(), ProposeError>> + Send;
 
     /// Waits until the leader differs from `previous_leader`, and returns the new leader.
@@ -159,7 +160,10 @@ struct FinishedBatch {
     request_count: usize,
 }
 
-/// Submits queued requests in batches until `stop` is cancelled.
+/// Submits queued requests to the leader in batches until `stop` is cancelled.
+///
+/// A batch is submitted when enough requests are queued and fewer than [`MAX_IN_FLIGHT`] batches
+/// are outstanding with the current leader.
 pub(super) async fn run(
     submit: impl Submit,
     waiters: Arc<Waiters>,
@@ -174,7 +178,7 @@ pub(super) async fn run(
     let mut requests_in_flight = 0;
     let mut expected = ExpectedRequests::default();
     let mut sequence = 0;
-    // The sequence numbers of the batches that count for `MAX_IN_FLIGHT`.
+    // The sequence numbers of the batches that are outstanding with the current leader.
     let mut counted_batches = Vec::with_capacity(MAX_IN_FLIGHT);
     let mut leader = None;
 
@@ -186,11 +190,13 @@ pub(super) async fn run(
             finished_batch = in_flight.next() => {
                 let FinishedBatch { sequence: finished_sequence, request_count } = finished_batch;
                 counted_batches.retain(|sequence| *sequence != finished_sequence);
+                // Assume that every active client sends another request for the next batch.
                 expected.set(requests_in_flight + queue.len());
                 requests_in_flight -= request_count;
                 continue;
             }
             new_leader = submit.other_leader(leader), if !has_room => {
+                // The former leader may never answer, so stop counting its batches toward the limit.
                 leader = new_leader;
                 counted_batches.clear();
                 continue;
@@ -208,22 +214,9 @@ pub(super) async fn run(
             continue;
         };
 
-        let submit = &submit;
-        let waiters = &waiters;
-        let request_count = batch.requests.len();
-        requests_in_flight += request_count;
+        requests_in_flight += batch.requests.len();
         counted_batches.push(sequence);
-        in_flight.push(async move {
-            if let Err(error) = submit.submit(batch).await {
-                for answer in waiters.take(origin).into_iter().flatten() {
-                    drop(answer.send(Err(error.clone())));
-                }
-            }
-            FinishedBatch {
-                sequence: origin.sequence,
-                request_count,
-            }
-        });
+        in_flight.push(submit_batch(&submit, &waiters, batch));
     }
 
     // Every batch in flight finishes, because openraft is stopping too. Requests that are still
@@ -237,6 +230,23 @@ pub(super) async fn run(
         .flatten()
     {
         drop(answer.send(Err(ProposeError::Stopped)));
+    }
+}
+
+/// Submits one batch of requests to the leader. If that fails, sends the error to every caller that
+/// is waiting for the batch.
+async fn submit_batch(submit: &impl Submit, waiters: &Waiters, batch: Arc<Batch>) -> FinishedBatch {
+    let origin = batch.origin;
+    let request_count = batch.requests.len();
+
+    if let Err(error) = submit.submit(batch).await {
+        for answer in waiters.take(origin).into_iter().flatten() {
+            drop(answer.send(Err(error.clone())));
+        }
+    }
+    FinishedBatch {
+        sequence: origin.sequence,
+        request_count,
     }
 }
 

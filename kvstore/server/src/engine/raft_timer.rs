@@ -1,4 +1,4 @@
-//! Pauses the timer of openraft while this member leads and has no other member.
+//! Pauses openraft's timer while this member is the leader of a single-member cluster.
 //!
 //! The timer wakes the process five times in each heartbeat interval, and only starts elections and heartbeats.
 
@@ -7,8 +7,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::types::Raft;
 
-/// Pauses or resumes the timer whenever the role or the membership changes, until `stop` is
-/// cancelled.
+/// Pauses openraft's timer while this member is the leader and only member, and resumes the timer
+/// otherwise. Runs until `stop` is cancelled.
 pub(super) async fn run(raft: Raft, stop: CancellationToken) {
     let mut metrics = raft.server_metrics();
     loop {

@@ -1,4 +1,5 @@
-//! Linearizable reads: find out the index that has to be applied before a read.
+//! Implements linearizable reads. In each round, the leader confirms its leadership and returns a
+//! read index: the log index that a member must apply before it serves the waiting reads.
 //!
 //! ```text
 //! read ─┬─► this member is the only voter and leads: at once
@@ -166,9 +167,10 @@ impl Engine {
         }
     }
 
-    /// Asks the leader to confirm that it leads.
+    /// Makes one attempt to obtain a read index from the leader, which first confirms its leadership
+    /// with a quorum. Returns `NoLeader` for failures that the caller should retry.
     async fn ask_leader(&self) -> ReadIndex {
-        // On a removed member, openraft may still report the last known leader.
+        // Check for removal first, because openraft may still report a leader on a removed member.
         if self.0.peers.is_removed() {
             return Err(ReadError::Removed);
         }
@@ -197,13 +199,14 @@ impl Engine {
             },
             // The failed call can be retried, because repeating a read is safe.
             Err(status) => {
+                // Classify the error only to detect whether this member has been removed.
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)
             }
         }
     }
 
-    /// Confirms by a quorum that this member leads.
+    /// Confirms with a quorum that this member is still the leader, and returns the read index.
     async fn confirm(&self) -> ReadIndex {
         match self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(confirmed) => Ok(confirmed.read_log_id().index()),

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use landbridge_kvstore_store::{BuildError, StoreBuilder};
+use landbridge_kvstore_store::{BuildError, Store, StoreBuilder};
 use prost::Message;
 
 use super::codec::{
@@ -34,7 +34,7 @@ use crate::wal::disk::{Access, Disk, DiskFile, Reader, is_full, read_exact_at};
 const MAGIC: [u8; 8] = *b"LBRGSNP\0";
 const FORMAT: u32 = 2;
 pub(super) const HEADER_LEN: usize = 16;
-/// The size of the length and the checksum that precede each block.
+/// The size in bytes of the length and checksum that precede each block of a snapshot file.
 const BLOCK_HEADER_BYTES: u64 = 8;
 /// The size in bytes at which no more store data is added to a block of the snapshot file.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -51,7 +51,7 @@ pub enum SnapshotError {
         offset: u64,
         source: Damage,
     },
-    /// Another version wrote the file.
+    /// The snapshot was written by a Landbridge version that uses a different file format.
     #[error(
         "{path} has format {format}, but this version reads {known}: use the version that wrote it"
     )]
@@ -74,7 +74,7 @@ pub enum SnapshotError {
 pub enum Damage {
     #[error("not a snapshot of the store")]
     Header,
-    #[error("the file has another length than the snapshot")]
+    #[error("the file length does not match the snapshot length")]
     Length,
     #[error("a checksum does not match")]
     Checksum,
@@ -87,7 +87,7 @@ pub enum Damage {
 }
 
 impl SnapshotError {
-    /// Whether the disk is full.
+    /// Returns whether the snapshot operation failed because the disk is full.
     pub(super) fn is_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_full(source))
     }
@@ -125,7 +125,7 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, Snapshot
     Ok(paths)
 }
 
-/// Removes incomplete files that a crash has left.
+/// Removes incomplete snapshot files that were left behind by a crash.
 pub(super) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), SnapshotError> {
     for path in files(disk, dir)? {
         if path.extension() == Some(OsStr::new("tmp")) {
@@ -146,7 +146,7 @@ pub(super) fn path(dir: &Path, last_applied: Option<LogId>) -> PathBuf {
     dir.join(format!("{index:016x}.snap"))
 }
 
-/// Writes a snapshot and removes older ones. Blocks.
+/// Writes a snapshot file atomically, and removes older snapshots. Performs blocking I/O.
 pub(super) fn write(
     disk: &dyn Disk,
     dir: &Path,
@@ -156,8 +156,8 @@ pub(super) fn write(
 ) -> Result<PathBuf, SnapshotError> {
     let last_applied = meta.last_log_id;
     let path = path(dir, last_applied);
-    let draft = path.with_extension("tmp");
-    let written = disk.open(&draft, Access::Create).and_then(|file| {
+    let temporary_path = path.with_extension("tmp");
+    let written = disk.open(&temporary_path, Access::Create).and_then(|file| {
         let mut out = Buffered {
             file: &*file,
             buffer: Vec::new(),
@@ -167,15 +167,15 @@ pub(super) fn write(
         out.flush()?;
         file.sync_all()
     });
-    // Free the space of an incomplete file.
-    let written = written.inspect_err(|_| drop(disk.remove(&draft)));
-    written.map_err(SnapshotError::io("write", &draft))?;
+    // If the write failed, remove the incomplete file to free its disk space.
+    let written = written.inspect_err(|_| drop(disk.remove(&temporary_path)));
+    written.map_err(SnapshotError::io("write", &temporary_path))?;
 
-    finish(disk, dir, &draft, &path)?;
+    finish(disk, dir, &temporary_path, &path)?;
     Ok(path)
 }
 
-/// Writes the content of a snapshot.
+/// Serializes `state` to `out` in the snapshot file format.
 pub(super) fn write_to(
     out: &mut dyn Write,
     cluster_id: u64,
@@ -197,11 +197,11 @@ pub(super) fn write_to(
 pub(super) fn finish(
     disk: &dyn Disk,
     dir: &Path,
-    draft: &Path,
+    temporary_path: &Path,
     path: &Path,
 ) -> Result<(), SnapshotError> {
-    disk.rename(draft, path)
-        .map_err(SnapshotError::io("rename", draft))?;
+    disk.rename(temporary_path, path)
+        .map_err(SnapshotError::io("rename", temporary_path))?;
     if !planted(PlantedBug::RenameNotSynced) {
         disk.sync_dir(dir).map_err(SnapshotError::io("sync", dir))?;
     }
@@ -218,11 +218,11 @@ struct BlockWriter<'a> {
     count: u64,
 }
 
-/// Writes a file from the beginning in large pieces.
+/// A buffered writer that fills a file sequentially, starting at offset 0.
 struct Buffered<'a> {
     file: &'a dyn DiskFile,
     buffer: Vec<u8>,
-    /// Offset of the buffer in the file.
+    /// The file offset at which the buffered bytes will be written.
     offset: u64,
 }
 
@@ -284,29 +284,31 @@ pub(super) fn header() -> [u8; HEADER_LEN] {
     bytes
 }
 
-/// Checksum of a block. It includes the number of the block, so that swapped blocks are detected.
+/// Returns the checksum of a block in a snapshot file. The checksum covers the block number, so
+/// that swapped blocks are detected.
 pub(super) fn checksum(number: u64, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), bytes)
 }
 
-/// Whether a file begins like a snapshot. Blocks.
+/// Returns whether a file starts with the magic bytes of a snapshot. Performs blocking I/O.
 pub(super) fn is_snapshot(file: &dyn DiskFile) -> bool {
     let mut magic = [0; MAGIC.len()];
     read_exact_at(file, &mut magic, 0).is_ok() && magic == MAGIC
 }
 
-/// Reads a snapshot. Blocks.
+/// Reads and validates a snapshot file. Performs blocking I/O.
 pub(super) fn read(path: &Path, file: &dyn DiskFile) -> Result<Loaded, SnapshotError> {
     let len = file.len().map_err(SnapshotError::io("look at", path))?;
     read_padded(path, file, len, 1)
 }
 
-/// Reads a snapshot of `len` bytes that was padded with zeros to a multiple of `multiple`. Blocks.
+/// Reads and validates a snapshot that was padded with zeros to a multiple of `alignment` bytes.
+/// `len` is the length including the padding. Performs blocking I/O.
 pub(super) fn read_padded(
     path: &Path,
     file: &dyn DiskFile,
     len: u64,
-    multiple: u64,
+    alignment: u64,
 ) -> Result<Loaded, SnapshotError> {
     let file = Reader::new(file);
     let mut reader = BlockReader {
@@ -317,35 +319,13 @@ pub(super) fn read_padded(
         count: 0,
         buffer: BytesMut::new(),
     };
+
+    // After the file header, the first block holds the metadata, and the others hold the store.
     reader.header()?;
     let Block::Head(head) = reader.next()? else {
         return Err(reader.damaged(Damage::Order));
     };
-
-    let mut store = StoreBuilder::new();
-    loop {
-        let blocks_read = reader.count;
-        match reader.next()? {
-            Block::Head(_) => return Err(reader.damaged(Damage::Order)),
-            Block::Parts(parts) => {
-                for part in parts {
-                    store
-                        .add(part)
-                        .map_err(|error| reader.damaged(error.into()))?;
-                }
-            }
-            Block::End(blocks) if blocks != blocks_read => {
-                return Err(reader.damaged(Damage::Order));
-            }
-            Block::End(_) if reader.offset.next_multiple_of(multiple) != len => {
-                return Err(reader.damaged(Damage::Length));
-            }
-            Block::End(_) => break,
-        }
-    }
-    let store = store
-        .finish()
-        .map_err(|error| reader.damaged(error.into()))?;
+    let store = reader.read_store(alignment)?;
 
     let Head {
         cluster_id,
@@ -370,7 +350,7 @@ struct BlockReader<'a> {
     path: &'a Path,
     file: BufReader<Reader<'a>>,
     len: u64,
-    /// Offset of the next block.
+    /// The offset in the snapshot file of the next block to read.
     offset: u64,
     count: u64,
     /// A buffer that is reused for all blocks, because allocating one per block would double the
@@ -379,6 +359,33 @@ struct BlockReader<'a> {
 }
 
 impl BlockReader<'_> {
+    /// Rebuilds the store from the remaining blocks of the snapshot. Checks that no block is
+    /// missing, and that only padding to `alignment` bytes follows the end marker.
+    fn read_store(&mut self, alignment: u64) -> Result<Store, SnapshotError> {
+        let mut store = StoreBuilder::new();
+        loop {
+            let blocks_read = self.count;
+            match self.next()? {
+                Block::Head(_) => return Err(self.damaged(Damage::Order)),
+                Block::Parts(parts) => {
+                    for part in parts {
+                        store
+                            .add(part)
+                            .map_err(|error| self.damaged(error.into()))?;
+                    }
+                }
+                Block::End(blocks_written) if blocks_written != blocks_read => {
+                    return Err(self.damaged(Damage::Order));
+                }
+                Block::End(_) if self.offset.next_multiple_of(alignment) != self.len => {
+                    return Err(self.damaged(Damage::Length));
+                }
+                Block::End(_) => break,
+            }
+        }
+        store.finish().map_err(|error| self.damaged(error.into()))
+    }
+
     fn damaged(&self, source: Damage) -> SnapshotError {
         SnapshotError::Damaged {
             path: self.path.to_owned(),
@@ -413,7 +420,7 @@ impl BlockReader<'_> {
     fn next(&mut self) -> Result<Block, SnapshotError> {
         let len = u32::from_le_bytes(self.array()?);
         let expected_checksum = u32::from_le_bytes(self.array()?);
-        // Check the length before allocating memory for it.
+        // Check that the block fits in the file, so that a corrupt length cannot exhaust memory.
         if self.offset + BLOCK_HEADER_BYTES + u64::from(len) > self.len {
             return Err(self.damaged(Damage::Length));
         }

@@ -4,8 +4,9 @@
 //! grown by a fraction of the store's size. Writes continue meanwhile, because the snapshot is written from a
 //! copy.
 //!
-//! The leader keeps older entries as long as other members are writing them, because a snapshot costs more. If the
-//! disk of a member is full or hangs, the leader purges the entries, and sends a snapshot when the disk works again.
+//! The leader keeps older log entries while followers are still replicating them, because sending a
+//! snapshot costs more. If a follower's disk is full or hangs, the leader purges the entries, and
+//! sends a snapshot when the disk works again.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -35,8 +36,8 @@ const SNAPSHOT_FRACTION: u64 = 4;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How many bytes of log to keep before the end of a snapshot, for members that lag slightly.
 const KEPT_BYTES: usize = 4 << 20;
-/// Size of the log at which the leader no longer keeps entries for members that are behind, unless the snapshot is
-/// larger.
+/// The log size in bytes at which the leader stops keeping entries for lagging members. If the
+/// snapshot is larger, its size is the limit instead.
 const MAX_LOG_BYTES: u64 = 512 << 20;
 /// The number of election timeouts without replication progress after which the leader stops
 /// keeping log entries for a lagging member.
@@ -57,7 +58,7 @@ impl Progress {
         }
     }
 
-    /// Whether the log since `at_last_snapshot` is long enough for a snapshot.
+    /// Returns whether the log has grown enough since the last snapshot to take a new snapshot.
     fn is_due(self, at_last_snapshot: Self, snapshot_requests: u64, snapshot_bytes: u64) -> bool {
         let requests = self.requests - at_last_snapshot.requests;
         let bytes = self.bytes - at_last_snapshot.bytes;
@@ -78,24 +79,36 @@ struct Follower {
     since: Instant,
 }
 
+/// The current replication status of a member that is connected to the leader.
+struct ConnectedMember {
+    id: u64,
+    /// The index of the last log entry that the member is known to have replicated.
+    index: Option<u64>,
+    transfer: Option<Transfer>,
+}
+
 impl Followers {
     /// Records each connected member's last log index, and any snapshot that the member is
     /// receiving. Members that are not connected are no longer tracked.
-    fn update(
-        &mut self,
-        now: Instant,
-        members: impl Iterator<Item = (u64, Option<u64>, Option<Transfer>)>,
-    ) {
-        let updated = members.map(|(member, index, transfer)| {
-            let known = self.0.get(&member).filter(|known| known.index == index);
+    fn update(&mut self, now: Instant, members: impl Iterator<Item = ConnectedMember>) {
+        let updated = members.map(|member| {
+            let ConnectedMember {
+                id,
+                index,
+                transfer,
+            } = member;
+            // A follower whose log index has not changed keeps the time of its last progress.
+            let unchanged_follower = self.0.get(&id).filter(|follower| follower.index == index);
             let follower = match transfer {
                 Some(transfer) => Follower {
                     index: index.max(Some(transfer.index)),
                     since: transfer.progress,
                 },
-                None => known.copied().unwrap_or(Follower { index, since: now }),
+                None => unchanged_follower
+                    .copied()
+                    .unwrap_or(Follower { index, since: now }),
             };
-            (member, follower)
+            (id, follower)
         });
         self.0 = updated.collect();
     }
@@ -116,13 +129,24 @@ pub(super) struct SnapshotSchedule {
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) log: SharedLog,
-    /// Size of the log without its unused parts.
+    /// The size of the write-ahead log in bytes, excluding the parts that are no longer needed.
     pub(super) log_bytes: Arc<AtomicU64>,
     pub(super) disk_space: DiskSpace,
     pub(super) snapshots: Snapshots,
-    /// Notified when the newest snapshot has to be replaced.
+    /// Notified when the newest snapshot is found to be corrupt and has to be replaced.
     pub(super) damaged: Arc<Notify>,
     pub(super) snapshot_requests: u64,
+}
+
+/// Tracks the log purge that follows a snapshot, which may have to wait for lagging followers.
+#[derive(Default)]
+struct PendingPurge {
+    /// The index up to which the log will be purged. It stays fixed until the purge is done, so
+    /// that followers can catch up to it.
+    target_index: Option<u64>,
+    /// Whether a snapshot has been taken since the index to purge up to was last chosen.
+    has_newer_snapshot: bool,
+    followers: Followers,
 }
 
 impl SnapshotSchedule {
@@ -131,13 +155,9 @@ impl SnapshotSchedule {
         // Log entries that already exist at startup count toward the next snapshot, because every
         // start has to replay them.
         let mut at_last_snapshot = Progress::default();
-        let mut followers = Followers::default();
-        // The index up to which the log will be purged stays fixed until the purge is done, so that
-        // followers can catch up to it. Only then does a newer snapshot set a new index.
-        let mut purge_target = None;
-        let mut has_newer_snapshot = false;
+        let mut pending_purge = PendingPurge::default();
 
-        let taking = async {
+        let snapshot_loop = async {
             loop {
                 let progress = Progress::now(&self.snapshots.counters);
                 if progress.is_due(
@@ -148,30 +168,47 @@ impl SnapshotSchedule {
                     let index = *applied.borrow_and_update();
                     self.take_snapshot(index).await?;
                     at_last_snapshot = progress;
-                    has_newer_snapshot = true;
+                    pending_purge.has_newer_snapshot = true;
                 }
 
-                purge_target = purge_target.filter(|upto| *upto >= self.log.lock().first_index());
-                if purge_target.is_none() && mem::take(&mut has_newer_snapshot) {
-                    purge_target = self.purgeable();
-                }
-                if let Some(upto) = purge_target
-                    && !self.is_needed(upto, &mut followers)
-                {
-                    self.purge(upto).await?;
-                }
+                self.advance_purge(&mut pending_purge).await?;
 
                 // Limit how often this loop runs, because waking up for every applied entry would
                 // slow down writes.
                 sleep(CHECK_INTERVAL).await;
+
+                // Keep polling while a log purge is pending. Otherwise wait until an entry is
+                // applied. In either case, replace the snapshot if it is reported as corrupt.
+                let is_purge_pending = pending_purge.target_index.is_some();
                 tokio::select! {
-                    changed = applied.changed(), if purge_target.is_none() => changed.ok()?,
+                    changed = applied.changed(), if !is_purge_pending => changed.ok()?,
                     () = self.damaged.notified() => self.take_snapshot(0).await?,
-                    () = std::future::ready(()), if purge_target.is_some() => {}
+                    () = std::future::ready(()), if is_purge_pending => {}
                 }
             }
         };
-        let _: Option<Option<()>> = stop.run_until_cancelled(taking).await;
+        let _: Option<Option<()>> = stop.run_until_cancelled(snapshot_loop).await;
+    }
+
+    /// Purges the log entries that a snapshot covers, unless a follower still needs them. Returns
+    /// `None` if openraft has stopped.
+    async fn advance_purge(&self, purge: &mut PendingPurge) -> Option<()> {
+        let is_done = purge
+            .target_index
+            .is_some_and(|index| index < self.log.lock().first_index());
+        if is_done {
+            purge.target_index = None;
+        }
+        if purge.target_index.is_none() && mem::take(&mut purge.has_newer_snapshot) {
+            purge.target_index = self.purgeable();
+        }
+
+        if let Some(index) = purge.target_index
+            && !self.is_needed(index, &mut purge.followers)
+        {
+            self.purge(index).await?;
+        }
+        Some(())
     }
 
     /// Takes a snapshot, and waits until a snapshot covers `index`. Returns `None` if openraft has
@@ -204,7 +241,8 @@ impl SnapshotSchedule {
         last_purged_entry.map(|(log_id, _)| log_id.index)
     }
 
-    /// Whether another member needs entries up to `upto`, and there is space for them.
+    /// Returns whether a follower still needs log entries up to index `upto`, and there is enough
+    /// disk space to keep them.
     fn is_needed(&self, upto: u64, followers: &mut Followers) -> bool {
         let now = Instant::now();
         let timeout = self.peers.election_timeout();
@@ -218,20 +256,17 @@ impl SnapshotSchedule {
                 .flatten()
                 .is_some_and(|last| last.elapsed() <= timeout)
         });
-        followers.update(
-            now,
-            connected.map(|(member, last_log_id)| {
-                (
-                    member,
-                    last_log_id.map(|log_id| log_id.index),
-                    self.peers.transfer(member),
-                )
-            }),
-        );
+        let members = connected.map(|(id, last_log_id)| ConnectedMember {
+            id,
+            index: last_log_id.map(|log_id| log_id.index),
+            transfer: self.peers.transfer(id),
+        });
+        followers.update(now, members);
 
-        self.log_bytes.load(Ordering::Relaxed) < MAX_LOG_BYTES.max(self.snapshots.bytes())
-            && !self.disk_space.is_low()
-            && followers.need(upto, now, timeout * PATIENCE)
+        let has_space = self.log_bytes.load(Ordering::Relaxed)
+            < MAX_LOG_BYTES.max(self.snapshots.bytes())
+            && !self.disk_space.is_low();
+        has_space && followers.need(upto, now, timeout * PATIENCE)
     }
 
     /// Purges entries up to `upto`, even if another member has not written them yet. Returns `None`
@@ -247,7 +282,8 @@ impl SnapshotSchedule {
             .clone()
             .unwrap_or_default();
         for (member, last_log_id) in replication {
-            // openraft does not purge entries while it is still replicating them.
+            // Interrupt replication to lagging members, because openraft does not purge log entries
+            // while it is still replicating them.
             if last_log_id.is_none_or(|last_log_id| last_log_id.index < upto)
                 && self.peers.interrupt_replication(member)
             {
@@ -273,7 +309,14 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut followers = Followers::default();
         let mut needs = |seconds, upto, members: &[(u64, Option<u64>, Option<Transfer>)]| {
-            followers.update(at(seconds), members.iter().copied());
+            let members = members
+                .iter()
+                .map(|&(id, index, transfer)| ConnectedMember {
+                    id,
+                    index,
+                    transfer,
+                });
+            followers.update(at(seconds), members);
             followers.need(upto, at(seconds), PATIENCE)
         };
         assert!(!needs(0, 5, &[]));

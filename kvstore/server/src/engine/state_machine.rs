@@ -72,6 +72,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
+    /// Replaces the applied state with a received snapshot, after moving the snapshot file to its
+    /// final path so that it survives a restart.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
@@ -84,6 +86,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let file = Arc::clone(&received.file);
 
         let loaded = self.snapshots.blocking(move || {
+            // Reuse the state if the snapshot was already decoded during validation.
             let state = match received.state {
                 Some(state) => *state,
                 None => snapshot::read(&received.path, &*received.file)?.state,

@@ -1,4 +1,4 @@
-//! The data directory of a member: its identity, log, snapshot and the state that they add up to.
+//! Opens a member's data directory, and recovers its identity and state from the log and snapshot.
 //!
 //! ```text
 //! wal/   identity │ vote │ entries ──┐
@@ -28,7 +28,7 @@ use crate::platform::Platform;
 use crate::wal::disk::{Access, Disk, create_dirs};
 use crate::wal::{DiskSpace, FrameLocation, Preallocation, Wal};
 
-/// Contents of the data directory.
+/// The identity, Raft log and store state that were recovered from the data directory at startup.
 pub(super) struct Recovered {
     pub(super) identity: Identity,
     pub(super) log: LogStore,
@@ -54,7 +54,8 @@ pub(super) struct Storage {
     pub(super) tasks: Tasks,
 }
 
-/// Recovers the data directory, and starts the writer of the log.
+/// Recovers the store from the data directory, and starts the log writer. With
+/// `--force-new-cluster`, also removes all other members from an existing cluster.
 ///
 /// `new_identity` is the identity of a member that has no log yet.
 pub(super) async fn open_storage(
@@ -63,24 +64,6 @@ pub(super) async fn open_storage(
     new_identity: Option<Identity>,
 ) -> Result<Storage, OpenError> {
     let context = LogContext::default();
-    let recovered = {
-        let options = options.clone();
-        let thread_platform = platform.clone();
-        let context = context.clone();
-        platform
-            .blocking(move || {
-                let Platform {
-                    disk,
-                    preallocation,
-                    ..
-                } = &thread_platform;
-                recover(&options, new_identity, disk, *preallocation, &context)
-            })
-            .await
-    };
-    let recovered = recovered.map_err(|error| OpenError::Failed {
-        reason: error.to_string(),
-    })??;
     let Recovered {
         identity,
         mut log,
@@ -90,7 +73,7 @@ pub(super) async fn open_storage(
         disk_space,
         state,
         snapshot,
-    } = recovered;
+    } = recover_on_blocking_thread(options, platform, new_identity, &context).await?;
 
     let snapshots = Snapshots {
         platform: platform.clone(),
@@ -110,7 +93,8 @@ pub(super) async fn open_storage(
         log.enable_inline_writes(writer, identity.member_id, state.membership.membership());
     }
 
-    if options.cluster.force_new && new_identity.is_none() {
+    let has_existing_log = new_identity.is_none();
+    if options.cluster.force_new && has_existing_log {
         // If forcing a new cluster fails, `log` is dropped, which also stops the log writer.
         force_new_cluster(
             &mut log,
@@ -123,10 +107,12 @@ pub(super) async fn open_storage(
         .await?;
     }
 
+    // A random session ID distinguishes this run's proposals from proposals made before a restart.
+    let session_id = fastrand::u64(..);
     let shared = Shared::new(
         state,
         identity.member_id,
-        fastrand::u64(..),
+        session_id,
         options,
         &platform.clock,
         Arc::clone(&context.counters),
@@ -143,6 +129,26 @@ pub(super) async fn open_storage(
         context,
         tasks,
     })
+}
+
+/// Recovers the data directory on a blocking thread, so that disk I/O does not stall the runtime.
+async fn recover_on_blocking_thread(
+    options: &EngineOptions,
+    platform: &Platform,
+    new_identity: Option<Identity>,
+    context: &LogContext,
+) -> Result<Recovered, OpenError> {
+    let options = options.clone();
+    let disk = Arc::clone(&platform.disk);
+    let preallocation = platform.preallocation;
+    let context = context.clone();
+
+    platform
+        .blocking(move || recover(&options, new_identity, &disk, preallocation, &context))
+        .await
+        .map_err(|error| OpenError::Failed {
+            reason: error.to_string(),
+        })?
 }
 
 /// Runs the log writer on its own thread. Returns the shared writer, through which callers of
@@ -180,7 +186,8 @@ fn snapshot_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("snap")
 }
 
-/// Reads the data directory and locks it. Creates a log for `new_identity` if there is none. Blocks.
+/// Locks the data directory, and rebuilds the Raft log and the store from it. If there is no log,
+/// creates an empty log for `new_identity`. Performs blocking I/O.
 pub(super) fn recover(
     options: &EngineOptions,
     new_identity: Option<Identity>,
@@ -198,6 +205,8 @@ pub(super) fn recover(
     // existing log already has one.
     let new_prologue = new_identity.map(|identity| encode_prologue(identity, &Durable::default()));
     let new_prologue = new_prologue.unwrap_or_default();
+
+    // Rebuild the Raft log from the write-ahead log while the latter is being opened.
     let mut replay = Replay::default();
     let mut visit = |location: &FrameLocation, payload: &[u8]| {
         replay.frame(location.number(), payload, Some(location));
@@ -218,8 +227,9 @@ pub(super) fn recover(
         source: error.into(),
     })?;
     let identity = replayed.identity;
-    let (log, writer) = replayed.into_parts();
+    let (log, writer_state) = replayed.into_parts();
 
+    // Rebuild the store from the newest snapshot and the committed log entries that follow it.
     let (mut state, snapshot) = read_snapshot(&**disk, &snapshot_dir, identity, &log)?;
     check_fit(&log, &state, &wal_dir, &snapshot_dir)?;
     apply_committed_entries(&log, &mut state).map_err(|error| OpenError::Log {
@@ -235,7 +245,7 @@ pub(super) fn recover(
 
     let (log, shared_log, queue) = LogStore::new(log);
     let disk_space = wal.disk_space();
-    let writer = writer.writer(wal, shared_log.clone(), context.clone());
+    let writer = writer_state.writer(wal, shared_log.clone(), context.clone());
     Ok(Recovered {
         identity,
         log,
@@ -248,7 +258,7 @@ pub(super) fn recover(
     })
 }
 
-/// Applies the committed entries of `log` that `state` does not include yet. Blocks.
+/// Applies the committed log entries that `state` does not include yet. Performs blocking I/O.
 fn apply_committed_entries(log: &MemoryLog, state: &mut State) -> Result<(), ReadError> {
     let start_index = state
         .last_applied
@@ -262,7 +272,8 @@ fn apply_committed_entries(log: &MemoryLog, state: &mut State) -> Result<(), Rea
     Ok(())
 }
 
-/// Reads the newest snapshot, if there is one.
+/// Loads the state from the newest snapshot, or returns an empty state if there is no snapshot.
+/// Fails if the snapshot belongs to another cluster.
 fn read_snapshot(
     disk: &dyn Disk,
     dir: &Path,
@@ -278,8 +289,8 @@ fn read_snapshot(
         .open(&path, Access::Read)
         .map_err(OpenError::io("open", &path))?;
     let loaded = snapshot::read(&path, &*file)?;
-    // A log without a vote was newly created, which means that the original log was lost.
-    // `check_fit` reports that case.
+    // Skip the cluster ID check if the log has no vote. Such a log was just created because the
+    // original log was lost, and `check_fit` reports that case.
     if loaded.cluster_id != identity.cluster_id && log.vote.is_some() {
         return Err(OpenError::ForeignSnapshot {
             path,
@@ -320,7 +331,8 @@ fn check_fit(
         });
     }
 
-    // A member must have voted in a term before it applies an entry from that term.
+    // A member records a vote for a term before it applies entries from that term. A snapshot from
+    // a later term than the recorded vote therefore means that log data was lost.
     let voted_term = log.vote.map(|vote| vote.leader_id().term);
     if state
         .last_applied

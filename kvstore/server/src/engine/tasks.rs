@@ -69,7 +69,7 @@ impl Tasks {
             }
         }
 
-        // Another call of this function may have taken handles, so wait for their tasks, too.
+        // A concurrent call may have taken some of the join handles, so wait for those tasks too.
         self.tracker.wait().await;
         outcome
     }

@@ -1,4 +1,5 @@
-//! Simple tokens: created by one member, valid on every member that has applied the command with the token.
+//! Stores simple (non-JWT) auth tokens. One member creates a token and replicates it through Raft.
+//! The token is then valid on every member that has applied the log entry.
 //!
 //! Invariants:
 //! - Tokens are kept in memory only. A token expires if it is not used for its time to live.
@@ -35,7 +36,7 @@ impl Tokens {
         }
     }
 
-    /// Updates the tokens after a command about users was applied.
+    /// Adds or revokes auth tokens after a login or another auth command has been applied.
     pub(super) fn update(&mut self, now: Instant, outcome: &AuthOutcome) {
         match outcome {
             AuthOutcome::Done => {}

@@ -44,8 +44,8 @@ pub(super) type Flushed = openraft::storage::IOFlushed<TypeConfig>;
 pub(super) type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 pub(super) type LogState = openraft::LogState<TypeConfig>;
 
-/// A batch as the payload of a log entry. The log, its writer and the state machine share the
-/// batch.
+/// The payload of a Raft log entry, which is a batch of requests. The in-memory log, the log writer
+/// and the state machine share the batch without copying it.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Proposal(pub(super) Arc<Batch>);
 
@@ -55,7 +55,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// A member in Raft's membership.
+/// The details of a cluster member that are stored in Raft's membership configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Member {
     /// The member name, which is empty for a member that was added after the cluster was created.

@@ -36,17 +36,19 @@ pub(in crate::engine) struct Replayed {
 /// entry's payload is dropped if its location on disk is known.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Replay {
-    /// The latest vote, purged entry and commit index that the replay has found.
+    /// The latest Raft vote, last purged log entry and commit index found in the write-ahead log.
     durable: Durable,
     entries: BTreeMap<u64, (Slot, Option<Payload>)>,
     frames: VecDeque<Frame>,
-    /// The first replay error. Later frames are ignored once it is set.
+    /// The first error in decoding the write-ahead log. Once it is set, the rest of the log is ignored.
     error: Option<ReplayError>,
 }
 
 impl Replay {
-    /// Replays the next frame of the write-ahead log. The caller must pass a disk location either
-    /// for all frames or for none.
+    /// Decodes the next frame (the data of one write) of the write-ahead log, and applies its
+    /// records to the Raft log that is being rebuilt. [`Self::finish`] reports decoding errors.
+    ///
+    /// The caller must pass a disk location either for all frames or for none.
     pub(in crate::engine) fn frame(
         &mut self,
         number: u64,
@@ -71,12 +73,13 @@ impl Replay {
                 Record::Entry(entry) => {
                     last_index = last_index.max(Some(entry.log_id.index));
                     let slot = Slot::new(&entry, location.cloned());
+                    // Keep the payload in memory only if it cannot be read back from disk.
                     let payload = location.is_none().then_some(entry.payload);
                     self.entries.insert(entry.log_id.index, (slot, payload));
                 }
                 Record::TruncateAfter(last) => {
-                    self.entries
-                        .split_off(&last.map_or(0, |last| last.index.saturating_add(1)));
+                    let first_removed_index = last.map_or(0, |last| last.index.saturating_add(1));
+                    self.entries.split_off(&first_removed_index);
                 }
                 Record::Purged(purged) => {
                     self.durable.purged = Some(purged);
@@ -86,6 +89,7 @@ impl Replay {
             }
         }
 
+        // The log writer uses the highest index to decide when the frame can be deleted.
         self.frames.push_back(Frame {
             number,
             last_index,
@@ -108,19 +112,21 @@ impl Replay {
             return Err(error);
         }
 
+        // The frames were written after the prologue, so their values take precedence.
         let durable = Durable {
             vote: frame_state.vote.or(prologue_state.vote),
             purged: frame_state.purged.or(prologue_state.purged),
             committed: frame_state.committed.or(prologue_state.committed),
         };
 
+        // The remaining entries must continue without a gap after the last purged entry.
         let first_index = durable
             .purged
             .map_or(0, |purged| purged.index.saturating_add(1));
         let entries = entries.split_off(&first_index);
         if let Some((index, _)) = (first_index..)
             .zip(entries.keys())
-            .find(|(expected, found)| expected != *found)
+            .find(|(expected_index, actual_index)| expected_index != *actual_index)
         {
             return Err(ReplayError::Gap { index });
         }
@@ -159,7 +165,7 @@ impl Replayed {
     }
 }
 
-/// The state with which a writer continues the log.
+/// The state recovered at startup that the log writer needs to append to the existing Raft log.
 #[derive(Debug)]
 pub(in crate::engine) struct WriterState {
     identity: Identity,

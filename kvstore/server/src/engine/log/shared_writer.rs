@@ -1,4 +1,4 @@
-//! The writer of the log, shared between its own thread and the callers of `append`.
+//! Shares the Raft log writer between a dedicated thread and the callers of `append`.
 //!
 //! ```text
 //! append ─► few requests, an empty queue and a fast disk ─► written and synced at once
@@ -11,8 +11,8 @@
 //!
 //! Invariants:
 //! - Writes keep their order, in whichever thread they are written.
-//! - A caller of `append` never waits for the other thread, for disk space, or for a disk that was slow the
-//!   last time.
+//! - A caller of `append` never waits for the writer thread, for disk space, or for a disk whose
+//!   last sync was slow.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, TryLockError};
@@ -24,7 +24,7 @@ use super::Write;
 use super::writer::{Writer, Written};
 use crate::wal::Wal;
 
-/// Callers of `append` write inline only if the last sync took at most this long.
+/// Log entries are written on the caller's thread only if the last disk sync took at most this long.
 const FAST_SYNC: Duration = Duration::from_micros(500);
 
 #[derive(Debug)]

@@ -27,7 +27,7 @@ use crate::wal::{FrameLocation, Wal, WalError};
 /// limit, a frame could be as large as all pending writes together.
 const FRAME_BYTES: usize = 4 << 20;
 
-/// A sync that takes this long is logged, as in etcd.
+/// A disk sync that takes at least this long is logged as a warning, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// The time between two write attempts while the disk is full.
@@ -37,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) number: u64,
-    /// The highest index among the frame's entries, or `None` if the frame has no entries.
+    /// The highest index among the Raft log entries in this write, or `None` if there are none.
     pub(super) last_index: Option<u64>,
     pub(super) bytes: u64,
 }
@@ -48,9 +48,9 @@ pub(in crate::engine) struct Writer {
     pub(super) identity: Identity,
     /// The vote, the last purged entry and the commit index that are stored on disk.
     pub(super) written: Durable,
-    /// The index of the last entry on disk.
+    /// The index of the last Raft log entry on disk.
     pub(super) last_index: Option<u64>,
-    /// The frames of the write-ahead log, starting with the oldest frame that is still needed.
+    /// The completed writes to the write-ahead log, starting with the oldest that is still needed.
     pub(super) frames: VecDeque<Frame>,
     /// The data that is being collected for the next write to the write-ahead log.
     pub(super) next: NextFrame,
@@ -66,9 +66,9 @@ pub(super) struct NextFrame {
     buffer: Vec<u8>,
     /// The vote, the last purged entry and the commit index that will be on disk after this write.
     durable: Durable,
-    /// The index of the log's last entry once this frame is written.
+    /// The index that the last Raft log entry on disk will have after this write.
     last_index: Option<u64>,
-    /// The highest index among this frame's entries, including entries that were truncated later.
+    /// The highest index among the log entries in this write, including entries truncated later.
     highest_index: Option<u64>,
     log_ids: Vec<LogId>,
     /// Whether this write includes a record that purges old log entries.
@@ -79,7 +79,7 @@ pub(super) struct NextFrame {
 /// How the log writer handles a write while the disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OnFullDisk {
-    /// Wait until there is space.
+    /// Block the thread and retry the write until the disk has free space.
     Wait,
     /// Keep the data in memory, and write it the next time the log writer is called.
     Defer,
@@ -88,11 +88,11 @@ enum OnFullDisk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Written {
     All,
-    /// The disk is full, so one frame remains unwritten.
+    /// The disk is full, so the data stays in memory until the log writer is called again.
     Deferred,
 }
 
-/// The caller that waits for a write.
+/// A caller that is notified when its log write has reached the disk or has failed.
 #[derive(Debug)]
 enum Waiter {
     Done(Done),
@@ -124,7 +124,8 @@ impl Writer {
         SharedWriter::new(self).run(queue)
     }
 
-    /// Like [`Self::run`], in the only thread of a simulation. Writes take simulated time.
+    /// Writes queued changes to the simulated disk until the queue is closed. Unlike [`Self::run`],
+    /// this does not block the simulation's only thread. Writes take simulated time.
     #[cfg(test)]
     pub(in crate::engine) async fn run_simulated(
         mut self,
@@ -145,7 +146,7 @@ impl Writer {
     pub(super) fn start(&mut self) {
         self.next.durable = self.written;
         self.next.last_index = self.last_index;
-        // A crash may have interrupted the release of segments after a purge.
+        // Release obsolete log segment files now, in case a crash interrupted an earlier cleanup.
         self.release();
     }
 
@@ -167,7 +168,8 @@ impl Writer {
         count
     }
 
-    /// Writes one frame at once. If the disk is full, the frame is kept for the next call.
+    /// Writes a single change to the write-ahead log immediately. If the disk is full, the data is
+    /// kept in memory for the next call.
     pub(super) fn write_one(&mut self, write: Write) -> Written {
         self.add(write);
         self.write_frame(OnFullDisk::Defer)
@@ -178,7 +180,7 @@ impl Writer {
         self.wal.sync_duration()
     }
 
-    /// Writes the commit index if it has changed, and returns the log.
+    /// Writes the commit index to disk if it has changed, and returns the write-ahead log.
     pub(super) fn close(mut self) -> Wal {
         if self.add_committed() {
             self.write_frame(OnFullDisk::Wait);
@@ -186,7 +188,7 @@ impl Writer {
         self.wal
     }
 
-    /// Writes one frame in the thread of the caller.
+    /// Writes a single change to the write-ahead log on the calling thread.
     #[cfg(test)]
     pub(in crate::engine) fn write_now(&mut self, write: Write) {
         if self.next.durable == Durable::default() {
@@ -211,6 +213,8 @@ impl Writer {
                     self.next.log_ids.push(entry.log_id);
                     self.next.last_index = Some(entry.log_id.index);
                     self.next.highest_index = self.next.highest_index.max(Some(entry.log_id.index));
+
+                    // Split a large append into several disk writes, to bound the buffer size.
                     if self.next.buffer.len() >= FRAME_BYTES {
                         self.write_frame(OnFullDisk::Wait);
                     }
@@ -225,10 +229,12 @@ impl Writer {
             Write::Purge(upto) => {
                 encode_record(&Record::Purged(upto), &mut self.next.buffer);
                 self.next.durable.purged = Some(upto);
+                // If the purge goes beyond the last entry, the log now ends at the purged index.
                 self.next.last_index = self.next.last_index.max(Some(upto.index));
                 self.next.purges = true;
                 None
             }
+            // The data of a deferred write is already in the buffer.
             Write::Deferred => None,
         };
         self.next.waiters.extend(waiter);
@@ -273,42 +279,20 @@ impl Writer {
         Written::All
     }
 
-    /// Appends the next frame to the log. Returns `None` if the frame was deferred because the disk
-    /// is full.
+    /// Appends the buffered records to the write-ahead log as one frame. Returns `None` if the
+    /// write was deferred because the disk is full. A write error fails the log permanently.
     fn append(&mut self, on_full_disk: OnFullDisk) -> Option<Result<(), String>> {
         self.add_committed();
         let payload = mem::take(&mut self.next.buffer);
-        let identity = self.identity;
-        let written = self.written;
-
-        let mut is_reported = false;
-        let appended = loop {
-            match self
-                .wal
-                .append(&payload, || encode_prologue(identity, &written))
-            {
-                // openraft has accepted these entries, so they must not get lost. New proposals are refused
-                // meanwhile.
-                Err(WalError::NoRoom { source, .. })
-                    if is_full(&source) && !self.context.stop.is_cancelled() =>
-                {
-                    if on_full_disk == OnFullDisk::Defer {
-                        self.next.buffer = payload;
-                        return None;
-                    }
-                    if !mem::replace(&mut is_reported, true) {
-                        warn!(%source, "the disk is full: the log waits for free space");
-                    }
-                    std::thread::sleep(RETRY_INTERVAL);
-                }
-                outcome => break outcome,
-            }
+        let Some(appended) = self.append_with_retries(&payload, on_full_disk) else {
+            self.next.buffer = payload;
+            return None;
         };
 
         let took = self.wal.sync_duration();
         self.context.counters.count_frame(took, payload.len());
         if took >= SLOW_SYNC {
-            warn!(?took, expected = ?SLOW_SYNC, "the disk is slow: a write to the log took long");
+            warn!(?took, expected = ?SLOW_SYNC, "the disk is slow: syncing the log took too long");
         }
 
         Some(match appended {
@@ -325,6 +309,41 @@ impl Writer {
         })
     }
 
+    /// Appends `payload` to the write-ahead log. While the disk is full, either retries or returns
+    /// `None`, depending on `on_full_disk`.
+    fn append_with_retries(
+        &mut self,
+        payload: &[u8],
+        on_full_disk: OnFullDisk,
+    ) -> Option<Result<FrameLocation, WalError>> {
+        let identity = self.identity;
+        let written = self.written;
+        let mut has_warned = false;
+
+        loop {
+            match self
+                .wal
+                .append(payload, || encode_prologue(identity, &written))
+            {
+                // A full disk must not fail the write, because openraft has already accepted the
+                // log entries. New proposals are refused until there is space again.
+                Err(WalError::NoRoom { source, .. })
+                    if is_full(&source) && !self.context.stop.is_cancelled() =>
+                {
+                    if on_full_disk == OnFullDisk::Defer {
+                        return None;
+                    }
+                    if !has_warned {
+                        has_warned = true;
+                        warn!(%source, "the disk is full: the log waits for free space");
+                    }
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+                outcome => return Some(outcome),
+            }
+        }
+    }
+
     /// Updates the writer and the in-memory log after the next frame has reached the disk at
     /// `location`.
     fn record_appended_frame(&mut self, location: &FrameLocation, payload: Vec<u8>) {
@@ -339,7 +358,7 @@ impl Writer {
         self.written = self.next.durable;
         self.last_index = self.next.last_index;
 
-        // Reuse the allocation for the following frame.
+        // Reuse the buffer's allocation for the next write to the log.
         self.next.buffer = payload;
         self.next.buffer.clear();
 
@@ -364,7 +383,7 @@ impl Writer {
             .front()
             .map_or_else(|| self.wal.next_number(), |frame| frame.number);
         if let Err(error) = self.wal.release_before(first_needed_frame) {
-            // A failed release only wastes disk space, and the next purge retries it.
+            // Only warn: leftover segment files just waste disk space, and the next purge retries.
             warn!(
                 error = chain(&error),
                 "cannot release unused segments of the log"

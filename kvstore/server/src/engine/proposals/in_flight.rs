@@ -24,7 +24,8 @@ impl<F: Future> InFlight<F> {
         self.0.push(Box::pin(future));
     }
 
-    /// Waits for the next result. Never returns if there are no futures.
+    /// Waits until any future in the set completes, and returns its output. Never returns if the
+    /// set is empty.
     pub(super) async fn next(&mut self) -> F::Output {
         poll_fn(|context| {
             for (index, future) in self.0.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! How long a batch waits for more requests.
+//! Decides how long a batch of writes waits for more requests before it is proposed to Raft.
 //!
 //! Every batch costs a few wake-ups and a disk sync, regardless of its size. Clients that send
 //! their next request as soon as they get an answer all do so right after a batch completes.
@@ -85,8 +85,8 @@ impl Linger {
 
     async fn wait_for_len<T>(&self, queue: &mpsc::Receiver<T>, target_len: usize) {
         loop {
-            // Store the target before reading the queue length, so that a request that is queued
-            // afterwards wakes this task.
+            // Publish the awaited queue length before reading the current length, so that a request
+            // that is queued afterwards wakes this task.
             self.wanted.store(target_len, Ordering::SeqCst);
             if queue.len() >= target_len {
                 self.wanted.store(usize::MAX, Ordering::SeqCst);

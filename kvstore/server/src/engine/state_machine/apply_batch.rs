@@ -1,4 +1,4 @@
-//! Log entries that are applied together.
+//! Groups committed log entries, so that they are applied under one acquisition of the state lock.
 
 use openraft::storage::ApplyResponder;
 
@@ -17,7 +17,7 @@ pub(super) struct ApplyBatch {
     /// of entries is bounded too.
     pub(super) requests: usize,
     pub(super) bytes: u64,
-    /// The number of entries that carry a batch of requests.
+    /// The number of log entries that carry requests, as opposed to blank and membership entries.
     pub(super) batches: u64,
 }
 

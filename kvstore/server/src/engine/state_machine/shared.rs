@@ -1,11 +1,11 @@
-//! The applied state under its lock, and the channels that announce its changes.
+//! Holds the state built from the Raft log, and the channels that notify other tasks of changes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_store::auth::AuthStore;
-use landbridge_kvstore_store::{LeaseClock, LeaseId};
+use landbridge_kvstore_store::{LeaseClock, LeaseId, Store};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
@@ -22,7 +22,7 @@ use crate::engine::types::{Payload, Proposal};
 use crate::engine::{Command, EngineOptions, Outcome};
 use crate::platform::Clock;
 
-/// Approximate size of a store without keys: members, users, alarms.
+/// The approximate size in bytes of a store without keys, which holds members, users and alarms.
 const EMPTY_BYTES: u64 = 4 << 10;
 
 /// State that all parts of an engine share. Locks are taken in the order of the fields.
@@ -34,17 +34,17 @@ pub(in crate::engine) struct Shared {
     /// The deadlines of all leases, or `None` if this member is not the leader.
     clock: Mutex<Option<LeaseClock>>,
     lease_time: LeaseTime,
-    /// Notified when a new lease may have the earliest deadline.
+    /// Wakes the lease expiry task when a lease is granted, because that lease may expire first.
     pub(in crate::engine) clock_changed: Notify,
     pub(in crate::engine) revisions: watch::Sender<i64>,
-    /// Applied users and roles.
+    /// Publishes the current users and roles whenever an applied log entry changes them.
     pub(in crate::engine) auth: watch::Sender<Arc<AuthStore>>,
     tokens: Mutex<Tokens>,
     token_clock: Arc<dyn Clock>,
     /// Publishes the index of the last applied log entry. Receivers are also woken when this member
     /// starts or stops tracking lease deadlines.
     pub(in crate::engine) applied: watch::Sender<u64>,
-    /// Notified after a compaction.
+    /// Notified when a compaction request has been applied, so that the old history can be freed.
     pub(in crate::engine) compacted: Notify,
     /// Whether compacted history is still in memory.
     has_compacted_history: watch::Sender<bool>,
@@ -106,7 +106,10 @@ impl Shared {
         self.clock.lock().expect("nothing that holds it panics")
     }
 
-    /// Applies entries and announces the changes. The callers of `propose` are answered last.
+    /// Applies a batch of committed log entries under one write lock, and leaves `batch` empty.
+    ///
+    /// After releasing the lock, publishes the new revision, and only then sends the results to the
+    /// callers of `propose` and to openraft.
     pub(super) fn apply(&self, batch: &mut ApplyBatch) {
         let mut answers = Vec::with_capacity(batch.requests);
         let mut responders = Vec::with_capacity(batch.entries.len());
@@ -121,6 +124,7 @@ impl Shared {
                 .write()
                 .expect("the only writer has not panicked");
             for (entry, responder) in batch.entries.drain(..) {
+                // Only entries proposed by this member have waiting callers, one per request.
                 let waiters = match &entry.payload {
                     Payload::Normal(Proposal(batch)) => self.waiters.take(batch.origin),
                     Payload::Blank | Payload::Membership(_) => None,
@@ -129,14 +133,7 @@ impl Shared {
                 state.apply(&entry, |store, command, applied| {
                     self.feed.record(store);
                     if let Ok(outcome) = &applied.outcome {
-                        self.counters.operations.count(outcome);
-                        if matches!(outcome, Outcome::Compacted) {
-                            self.compactions().add(store.compacted_revision());
-                            self.has_compacted_history.send_replace(true);
-                            self.compacted.notify_one();
-                        }
-                        self.update_clock(outcome, command);
-                        self.update_tokens(outcome);
+                        self.handle_outcome(store, command, outcome);
                     }
                     if let Some(answer) = waiters.next() {
                         answers.push((answer, applied));
@@ -164,6 +161,19 @@ impl Shared {
         for responder in responders {
             responder.send(());
         }
+    }
+
+    /// Updates the metrics, pending compactions, lease deadlines and auth tokens after a command
+    /// has been applied successfully.
+    fn handle_outcome(&self, store: &Store, command: &Command, outcome: &Outcome) {
+        self.counters.operations.count(outcome);
+        if matches!(outcome, Outcome::Compacted) {
+            self.compactions().add(store.compacted_revision());
+            self.has_compacted_history.send_replace(true);
+            self.compacted.notify_one();
+        }
+        self.update_clock(outcome, command);
+        self.update_tokens(outcome);
     }
 
     /// Counts an applied batch, and logs a warning if applying it was slow.
@@ -273,7 +283,7 @@ impl Shared {
     pub(in crate::engine) fn stop_clock(&self) {
         self.leading_term.store(0, Ordering::Release);
         *self.clock() = None;
-        // Wake requests that wait for the end of a lease.
+        // Wake requests that are waiting for a lease to end, so that they notice the leader change.
         self.applied.send_modify(|_| {});
     }
 
@@ -294,9 +304,10 @@ impl Shared {
             .expect("nothing that holds it panics")
     }
 
-    /// Frees compacted history of at most `max_keys` keys. Returns whether there is more.
+    /// Frees the compacted history of at most `max_keys` keys. Returns whether history remains to
+    /// be freed.
     ///
-    /// Does nothing while a compaction waits for its checksum.
+    /// Frees nothing while the checksum of a compaction has yet to be computed.
     pub(in crate::engine) fn compact_step(&self, max_keys: usize) -> bool {
         let mut state = self
             .state
@@ -319,7 +330,7 @@ impl Shared {
 
     /// Waits until no compacted history is in memory.
     pub(in crate::engine) async fn compaction_finished(&self) {
-        // Waiting cannot fail, because `self` owns the sender.
+        // Ignore the result: the watch channel cannot close, because `self` owns its sender.
         let _ = self
             .has_compacted_history
             .subscribe()
@@ -327,7 +338,7 @@ impl Shared {
             .await;
     }
 
-    /// Approximate size of the store.
+    /// Returns the approximate size of the store in bytes.
     pub(in crate::engine) fn size_bytes(&self) -> u64 {
         EMPTY_BYTES + self.size.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The current snapshot of a member, and how the next one is written.
+//! Tracks a member's current snapshot, and writes new snapshots.
 
 use std::io;
 use std::path::PathBuf;
@@ -58,7 +58,8 @@ pub(in crate::engine) struct Snapshots {
     pub(in crate::engine) stop: CancellationToken,
 }
 
-/// Permission to change the data directory. It ends before another engine or process can lock the directory.
+/// Guards changes to the data directory. Further changes are refused before the directory is
+/// unlocked for another engine or process.
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct DirLock(Arc<Mutex<Released>>);
 
@@ -92,7 +93,7 @@ impl Snapshots {
         self.current.lock().expect("nothing that holds it panics")
     }
 
-    /// Size of the current snapshot.
+    /// Returns the size of the current snapshot file in bytes, or 0 if there is no readable snapshot.
     pub(in crate::engine) fn bytes(&self) -> u64 {
         let file = self
             .current()
@@ -114,7 +115,7 @@ impl Snapshots {
         }
     }
 
-    /// Changes files in a blocking thread.
+    /// Runs `change`, which modifies snapshot files, on a blocking thread under the directory lock.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         change: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,

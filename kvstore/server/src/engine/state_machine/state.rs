@@ -1,4 +1,4 @@
-//! The applied state of a member, and how an entry changes it.
+//! The state that a member builds from the Raft log, and the code that applies a log entry to it.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::engine::members::Members;
 use crate::engine::types::{Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership};
 use crate::engine::{Applied, Command};
 
-/// The applied state of a member.
+/// The data that results from applying the Raft log: keys, users, members and alarms.
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct State {
     pub(in crate::engine) store: Store,
@@ -23,8 +23,8 @@ pub(in crate::engine) struct State {
 }
 
 impl State {
-    /// Applies the next entry. After each request, calls `report` with the updated store, the
-    /// command and its result.
+    /// Applies the next committed log entry. After each request in the entry, calls `report` with
+    /// the updated store, the command and its result.
     pub(in crate::engine) fn apply(
         &mut self,
         entry: &Entry,
@@ -46,6 +46,7 @@ impl State {
                     auth_revision,
                 } in &batch.requests
                 {
+                    // Reject a request that was authorized before users or roles last changed.
                     let outcome = if self.auth.is_outdated(*auth_revision) {
                         Err(StoreError::AuthOldRevision)
                     } else {
