@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A holder must leave `1 / RESERVED_SHARE` of the permits to other holders.
+/// A single client must leave `1 / RESERVED_SHARE` of the semaphore's permits to other clients.
 const RESERVED_SHARE: usize = 8;
 
 /// A semaphore that tracks how many permits each holder has. Clones share the same permits.
@@ -39,8 +39,8 @@ impl<Holder: Ord + Clone> FairSemaphore<Holder> {
         let mut acquired = self.acquired();
         let total: usize = acquired.values().sum();
         let held_permits = acquired.get(&holder).copied().unwrap_or(0);
-        let share = (self.permits - self.permits.div_ceil(RESERVED_SHARE)).max(1);
-        if total >= self.permits || held_permits >= share {
+        let per_holder_limit = (self.permits - self.permits.div_ceil(RESERVED_SHARE)).max(1);
+        if total >= self.permits || held_permits >= per_holder_limit {
             return None;
         }
 

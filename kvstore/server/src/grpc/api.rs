@@ -28,7 +28,7 @@ use pb::watch_server::WatchServer;
 /// How many bytes a gRPC message may exceed the maximum request size by, as in etcd.
 const OVERHEAD_BYTES: usize = 512 << 10;
 
-/// All gRPC services.
+/// Routes incoming gRPC requests to the etcd API services.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
     service: Service,
@@ -45,6 +45,7 @@ pub(crate) struct Api {
 }
 
 impl Api {
+    /// Creates a gRPC server for each etcd service, all backed by `service`.
     pub(crate) fn new(service: &Service) -> Self {
         let max_message = service.max_message();
         // Only requests are limited in size. A response may be as large as the requested data.
@@ -54,19 +55,6 @@ impl Api {
                     .max_decoding_message_size(max_message)
                     .max_encoding_message_size(usize::MAX)
             };
-        }
-
-        let (_, health) = tonic_health::server::health_reporter();
-        let mut others = Routes::new(health);
-        // The descriptors are compiled in. If they were invalid, the server would run without
-        // reflection.
-        let reflection = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(DESCRIPTORS)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        };
-        if let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) {
-            others = others.add_service(v1).add_service(v1alpha);
         }
 
         Self {
@@ -79,11 +67,12 @@ impl Api {
             auth: limited!(AuthServer),
             lock: limited!(LockServer),
             election: limited!(ElectionServer),
-            others: others.prepare(),
+            others: health_and_reflection_routes(),
         }
     }
 
-    /// Handles a gRPC request.
+    /// Checks that this member can serve a gRPC request, attaches the client's credentials, and
+    /// dispatches the request by its `/<service>/<method>` path.
     pub(crate) fn call<B>(&self, mut request: Request<B>) -> BoxFuture<Response<Body>, Infallible>
     where
         B: HttpBody<Data = Bytes> + Send + 'static,
@@ -103,7 +92,7 @@ impl Api {
         credentials.add_headers(request.headers());
         request.extensions_mut().insert(credentials);
 
-        // The most frequent calls bypass tonic: see `unary`.
+        // Decode and encode the most frequent KV calls directly, to avoid tonic's per-call overhead.
         macro_rules! unary {
             ($method:ident) => {{
                 let service = self.service.clone();
@@ -150,8 +139,25 @@ impl Api {
     }
 }
 
-/// Whether a call bypasses tonic. Its response is built in one piece, once the buffer limit allows
-/// it.
+/// Returns the routes of the standard gRPC health and reflection services.
+fn health_and_reflection_routes() -> Routes {
+    let (_, health) = tonic_health::server::health_reporter();
+    let mut routes = Routes::new(health);
+
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    // Run without gRPC reflection if the compiled-in protobuf descriptors are invalid.
+    if let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) {
+        routes = routes.add_service(v1).add_service(v1alpha);
+    }
+    routes.prepare()
+}
+
+/// Returns whether a gRPC method is one of the frequent KV calls that bypass tonic. Their responses
+/// are built in one piece, once the limit on buffered response bytes allows it.
 pub(crate) fn is_unary_kv(service: &str, method: &str) -> bool {
     service == "etcdserverpb.KV" && matches!(method, "Range" | "Put" | "Txn" | "DeleteRange")
 }

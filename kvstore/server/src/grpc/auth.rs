@@ -40,8 +40,8 @@ impl pb::auth_server::Auth for Service {
             }));
         }
 
-        // As in etcd 3.6 and later, this call needs no credentials: clients use it to find out
-        // whether they have to log in.
+        // As in etcd 3.6 and later, `AuthStatus` needs no credentials, because clients use it to
+        // find out whether they have to log in.
         self.engine().read_barrier().await?;
         let header = self.header_now();
         let auth_updates = self.engine().auth();
@@ -58,8 +58,8 @@ impl pb::auth_server::Auth for Service {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         let Some(options) = self.authorizer().options() else {
-            // When etcd clients that have a password receive the "not enabled" error, they continue
-            // without a token.
+            // Report that authentication is not enabled, so that etcd clients that have a password
+            // continue without a token.
             return Err(status::auth_refused(AuthError::NotEnabled));
         };
 

@@ -9,7 +9,7 @@ use crate::access::Permissions;
 use crate::engine::ClusterMember;
 
 impl Service {
-    /// Checks that the caller may change members.
+    /// Checks that the caller has the root permissions needed to change the cluster membership.
     async fn authorize_member_change(&self, credentials: Credentials) -> Result<(), Status> {
         self.authorize(&credentials, Permissions::root).await?;
         Ok(())
@@ -25,7 +25,8 @@ impl Service {
                 id: member.id,
                 name: member.name,
                 peer_ur_ls: member.peer_urls,
-                // The URLs that this member published may not have been applied yet.
+                // Use the configured client URLs for the local member, because the log entry that
+                // publishes them may not have been applied yet.
                 client_ur_ls: if is_local_member {
                     self.advertise().to_vec()
                 } else {
@@ -97,7 +98,7 @@ impl pb::cluster_server::Cluster for Service {
 
         let header = Some(self.members_header());
         let mut members = self.members();
-        // The removal may not have been applied here yet.
+        // Filter out the removed member, because the removal may not have been applied locally yet.
         members.retain(|member| member.id != id);
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }

@@ -30,6 +30,7 @@ fn copy_bytes(slice: &Bytes) -> Bytes {
     Bytes::copy_from_slice(slice)
 }
 
+/// Converts a protobuf range request for the store. Rejects an empty key and unknown sort options.
 pub(super) fn range(request: &pb::RangeRequest) -> Result<RangeRequest, Status> {
     use pb::range_request as wire;
 
@@ -87,11 +88,11 @@ pub(super) fn delete(request: &pb::DeleteRangeRequest) -> Result<DeleteRequest, 
     })
 }
 
-/// Converts a transaction. It may have `max_ops` compares, and `max_ops` operations in each branch; nested
-/// transactions share what is left.
+/// Converts a protobuf transaction for the store. A transaction may have `max_ops` compares, and
+/// `max_ops` operations in each branch. Nested transactions get the unused part of that limit.
 ///
-/// Unlike in etcd, all nested transactions together may not have more operations than a flat one: 128 times
-/// 128 reads of all keys would run as one step that blocks everything else.
+/// Unlike in etcd, the total including nested transactions may not exceed the limit for a flat
+/// transaction. Otherwise, 128 times 128 reads of all keys could block all other requests.
 pub(super) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest, Status> {
     let request = nested_txn(request, max_ops)?;
     if size(&request) > max_ops.saturating_mul(3) {
@@ -104,7 +105,7 @@ pub(super) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<TxnRequest,
     Ok(request)
 }
 
-/// Returns the number of compares and operations, including nested ones.
+/// Returns the number of compares and operations in a transaction and its nested transactions.
 fn size(txn: &TxnRequest) -> usize {
     let ops = txn.success.iter().chain(&txn.failure);
     let mut count = txn.compare.len();
@@ -155,6 +156,8 @@ fn op(request: pb::RequestOp, max_ops: usize) -> Result<Op, Status> {
     })
 }
 
+/// Converts a protobuf transaction condition for the store. Rejects an empty key, and an unknown
+/// operator or target.
 fn compare(request: pb::Compare) -> Result<Compare, Status> {
     use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 
@@ -272,7 +275,7 @@ pub(super) fn txn_response(
 }
 
 /// The parts of a transaction request that are needed to build its response. They are kept
-/// separately because the request itself goes to the log.
+/// separately because the request itself is handed to the Raft log.
 #[derive(Debug)]
 pub(super) struct TxnShape {
     success: Vec<OpShape>,
@@ -325,7 +328,7 @@ fn op_response(response: &OpResponse, shape: &OpShape) -> pb::ResponseOp {
         (OpResult::Delete(delete), _) => {
             Response::ResponseDeleteRange(delete_response(header, delete))
         }
-        // As in etcd, nested transactions have no revision.
+        // As in etcd, the response to a nested transaction has an empty header without a revision.
         (OpResult::Txn(txn), OpShape::Txn(shape)) => {
             Response::ResponseTxn(txn_response(pb::ResponseHeader::default(), txn, shape))
         }

@@ -29,6 +29,7 @@ fn no_leader_key() -> Status {
 
 #[tonic::async_trait]
 impl Election for Service {
+    /// Enters the caller into an election, and responds once the caller has become the leader.
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,
@@ -41,7 +42,8 @@ impl Election for Service {
             ask_for_first: false,
         };
 
-        let finish = |caller: Caller, entry: QueueEntry, _| async move {
+        // This callback builds the response once the caller's key is the oldest in the election.
+        let on_elected = |caller: Caller, entry: QueueEntry, _| async move {
             // If the candidate already had a key in this election, update that key to the new
             // value.
             if entry.value != value {
@@ -74,7 +76,7 @@ impl Election for Service {
             })
         };
 
-        caller.enqueue(entry, finish).await.map(Response::new)
+        caller.enqueue(entry, on_elected).await.map(Response::new)
     }
 
     async fn proclaim(
@@ -135,7 +137,8 @@ impl Election for Service {
             last_sent: None,
         };
 
-        // The connection polls this stream, so no lookups happen while the client is not reading.
+        // The stream looks up the election's leader only when the connection polls it, so a client
+        // that stops reading causes no work.
         let leaders = unfold(Some(observer), |observer| async {
             let mut observer = observer?;
             match observer.next().await {
@@ -169,7 +172,7 @@ struct Observer {
     name: bytes::Bytes,
     needs_leader: bool,
     revisions: watch::Receiver<i64>,
-    /// The version of the leader key that was sent last.
+    /// The revisions of the election leader's key that was last sent, used to skip duplicates.
     last_sent: Option<KeyVersion>,
 }
 

@@ -27,7 +27,7 @@ pub struct KeyValueMessage {
     without_value: bool,
 }
 
-/// Messages are equal if their fields are.
+/// Two key-value messages are equal if all of their decoded fields are equal.
 impl PartialEq for KeyValueMessage {
     fn eq(&self, other: &Self) -> bool {
         self.fields() == other.fields()
@@ -52,7 +52,7 @@ impl From<KeyValue> for KeyValueMessage {
 }
 
 impl KeyValueMessage {
-    /// The message without its value, for requests with `keys_only`.
+    /// Creates a key-value message that omits the value, for range requests with `keys_only`.
     pub fn keys_only(kv: KeyValue) -> Self {
         Self {
             record: Some(kv),
@@ -68,7 +68,7 @@ impl KeyValueMessage {
         self.fields().value
     }
 
-    /// Revision of the first put since the key was last created; 0 in a deletion.
+    /// Returns the revision at which the key was last created, or 0 in a delete event.
     pub fn create_revision(&self) -> i64 {
         self.fields().create_revision
     }
@@ -77,7 +77,7 @@ impl KeyValueMessage {
         self.fields().mod_revision
     }
 
-    /// Number of puts since the key was last created; 0 in a deletion.
+    /// Returns the number of puts since the key was last created, or 0 in a delete event.
     pub fn version(&self) -> i64 {
         self.fields().version
     }
@@ -149,8 +149,9 @@ impl Message for KeyValueMessage {
         record_len - key_len(tag::VALUE) - prost::length_delimiter_len(value.len()) - value.len()
     }
 
-    // Only clients decode key-value messages, so the cost of a copy for each decoded field is
-    // acceptable.
+    /// Decodes one protobuf field, and rebuilds the encoded key-value record with that field set.
+    ///
+    /// Only clients decode key-value messages, so the cost of one copy per field is acceptable.
     fn merge_field(
         &mut self,
         tag: u32,

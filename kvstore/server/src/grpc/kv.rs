@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use landbridge_kvstore_store::{LeaseId, Op, Store, StoreError, TxnLimits, TxnRequest};
+use landbridge_kvstore_store::{
+    LeaseId, Op, Store, StoreError, TxnLimits, TxnRequest, TxnResponse,
+};
 use prost::Message;
 use tonic::{Extensions, Request, Response, Status};
 
@@ -56,6 +58,36 @@ impl Service {
         }
     }
 
+    /// Authorizes a transaction that contains writes, and replicates it through Raft.
+    async fn propose_txn(
+        &self,
+        credentials: &Credentials,
+        check: impl Fn(&Permissions) -> Result<(), AccessError>,
+        request: &TxnRequest,
+    ) -> Result<(pb::ResponseHeader, TxnResponse), Status> {
+        let command = |_: &Permissions| Command::Txn(request.clone());
+        let (header, outcome) = self.propose_authorized(credentials, check, command).await?;
+        let Outcome::Txn(response) = outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        Ok((header, response))
+    }
+
+    /// Runs a read-only transaction against the local store.
+    fn read_txn(
+        &self,
+        permissions: &Permissions,
+        request: &TxnRequest,
+        limits: TxnLimits,
+    ) -> Result<(pb::ResponseHeader, TxnResponse), Status> {
+        let read = |store: &Store| (store.revision(), store.read_txn(request, limits));
+        let (revision, response) = self.read_as(permissions, read)?;
+        let response = response.map_err(status::refused)?;
+
+        self.counters().operations.count_txn(&response);
+        Ok((self.header(revision), response))
+    }
+
     fn outcome(&self, applied: Applied) -> Result<(pb::ResponseHeader, Outcome), Status> {
         let Applied {
             outcome,
@@ -68,7 +100,8 @@ impl Service {
         ))
     }
 
-    /// Checks that a change is small enough to be proposed. As in etcd, an invalid token is reported first.
+    /// Checks that a write request is within the size limit. As in etcd, an invalid auth token is
+    /// reported in preference to an oversized request.
     fn check_size(&self, credentials: &Credentials, request_bytes: usize) -> Result<(), Status> {
         if request_bytes <= self.settings().max_request_bytes {
             return Ok(());
@@ -127,7 +160,7 @@ impl Service {
     /// Reads the store on behalf of a user.
     ///
     /// # Errors
-    /// If the permissions are outdated at the moment of the read.
+    /// Fails if users or roles have changed since `permissions` were looked up.
     pub(super) fn read_as<R>(
         &self,
         permissions: &Permissions,
@@ -237,6 +270,8 @@ impl pb::kv_server::Kv for Service {
         Ok(Response::new(convert::delete_response(header, &response)))
     }
 
+    /// Validates, authorizes and runs a transaction. A read-only transaction is served from the
+    /// local store, and any other transaction is replicated through Raft.
     async fn txn(
         &self,
         request: Request<pb::TxnRequest>,
@@ -254,6 +289,7 @@ impl pb::kv_server::Kv for Service {
             self.check_size(&credentials, request_bytes)?;
         }
 
+        // The user needs access to the transaction's keys, and to the leases that its puts use.
         let mut leases = BTreeSet::new();
         collect_leases(&request, &mut leases);
         let check = |permissions: &Permissions| {
@@ -269,19 +305,9 @@ impl pb::kv_server::Kv for Service {
                 .await?;
 
             wait_for_room(buffers.as_ref()).await;
-            let read = |store: &Store| (store.revision(), store.read_txn(&request, limits));
-            let (revision, response) = self.read_as(&permissions, read)?;
-            let response = response.map_err(status::refused)?;
-            self.counters().operations.count_txn(&response);
-            (self.header(revision), response)
+            self.read_txn(&permissions, &request, limits)?
         } else {
-            let command = |_: &Permissions| Command::Txn(request.clone());
-            let (header, outcome) = self
-                .propose_authorized(&credentials, check, command)
-                .await?;
-            let Outcome::Txn(response) = outcome else {
-                return Err(unexpected_outcome(&outcome));
-            };
+            let (header, response) = self.propose_txn(&credentials, check, &request).await?;
             // Waiting for buffer space costs little memory, because the transaction result shares
             // its keys and values with the store until the response is built.
             wait_for_room(buffers.as_ref()).await;
@@ -311,7 +337,7 @@ impl pb::kv_server::Kv for Service {
     }
 }
 
-/// Returns the buffers of the connection that a request came from; `None` for internal requests.
+/// Returns the buffer accounting of a request's connection, or `None` for an internal request.
 pub(super) fn buffers(extensions: &Extensions) -> Option<ConnectionBuffers> {
     extensions.get().cloned()
 }
@@ -327,11 +353,12 @@ pub(super) async fn wait_for_room(buffers: Option<&ConnectionBuffers>) {
 /// Returns the error for an outcome that does not match its command, which is a bug in the engine.
 fn unexpected_outcome(outcome: &Outcome) -> Status {
     Status::internal(format!(
-        "landbridge: the outcome is of another command: {outcome:?}"
+        "landbridge: bug: the outcome does not match the command: {outcome:?}"
     ))
 }
 
-/// Whether all operations are serializable reads. A transaction with compares only is linearizable.
+/// Returns whether all operations of a transaction are serializable reads. A transaction that has
+/// only compares is linearizable.
 fn is_serializable(txn: &pb::TxnRequest) -> bool {
     use pb::request_op::Request;
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();

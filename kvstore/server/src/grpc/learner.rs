@@ -10,7 +10,7 @@ use super::proto::etcdserverpb::RangeRequest;
 use super::service::{Service, is_since_3_6};
 use super::status;
 
-/// Whether a learner serves a method.
+/// Whether a learner (a non-voting member) serves a given gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LearnerSupport {
     Always,

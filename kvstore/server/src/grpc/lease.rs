@@ -140,10 +140,13 @@ impl pb::lease_server::Lease for Service {
         Ok(Response::new(Box::pin(responses)))
     }
 
+    /// Returns the remaining and the granted TTL of a lease, and optionally its keys. An unknown
+    /// lease is not an error, and is reported with a TTL of -1.
     async fn lease_time_to_live(
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        // Any authenticated user may read a lease's TTL. Listing its keys is authorized separately.
         let permissions = self
             .authorize(&Credentials::of(request.extensions()), |_| Ok(()))
             .await?;
@@ -163,6 +166,7 @@ impl pb::lease_server::Lease for Service {
             return Ok(Response::new(unknown_lease_response()));
         };
 
+        // Only the leader tracks the remaining time. The granted TTL and the keys are read locally.
         let time_left = self.engine().lease_time_left(lease).await?;
         let read = |store: &Store| {
             let keys = if with_keys {

@@ -11,6 +11,7 @@ use super::service::Service;
 
 #[tonic::async_trait]
 impl Lock for Service {
+    /// Waits until the caller holds the named lock, and returns the key that represents the lock.
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let (caller, LockRequest { name, lease }) = Caller::of(self, request);
         let entry = NewEntry {
@@ -20,10 +21,11 @@ impl Lock for Service {
             ask_for_first: true,
         };
 
-        let finish = |caller: Caller, entry: QueueEntry, has_waited: bool| async move {
+        let on_acquired = |caller: Caller, entry: QueueEntry, has_waited: bool| async move {
             let mut header = entry.header;
             if has_waited {
-                // The lease may have expired while the caller waited.
+                // Check that the caller's lock key still exists, because its lease may have expired
+                // during the wait.
                 let request = pb::RangeRequest {
                     key: entry.key.clone(),
                     ..Default::default()
@@ -40,7 +42,7 @@ impl Lock for Service {
             })
         };
 
-        caller.enqueue(entry, finish).await.map(Response::new)
+        caller.enqueue(entry, on_acquired).await.map(Response::new)
     }
 
     async fn unlock(

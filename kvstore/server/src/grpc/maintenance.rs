@@ -43,7 +43,7 @@ fn send_snapshot(snapshot: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
     };
 
     if let Err(error) = snapshot.write(&mut writer).and_then(|()| writer.flush()) {
-        // The error cannot be delivered if it was caused by the client disconnecting.
+        // Ignore a failure to send the error, which means that the client has disconnected.
         drop(chunks.blocking_send(Err(to_status(error))));
     }
 }
@@ -75,7 +75,8 @@ impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.buffer.extend_from_slice(bytes);
 
-        // The checksum is a chunk of its own, which `flush` sends.
+        // Send all complete chunks of snapshot data. The trailing checksum stays in the buffer,
+        // and `flush` sends it as a separate chunk.
         loop {
             let len = usize::try_from(self.remaining)
                 .unwrap_or(usize::MAX)
@@ -121,6 +122,22 @@ fn alarm_to_text(alarm: Alarm) -> String {
 }
 
 impl Service {
+    /// Raises or clears an alarm through Raft. Returns the header and alarm list for the response.
+    async fn change_alarm(
+        &self,
+        alarm: Alarm,
+        action: pb::alarm_request::AlarmAction,
+    ) -> Result<(pb::ResponseHeader, Vec<Alarm>), Status> {
+        let raised = action == pb::alarm_request::AlarmAction::Activate;
+        let (header, outcome) = self.propose(Command::Alarm { alarm, raised }).await?;
+        let alarms = if matches!(outcome, Outcome::Alarm(true)) {
+            vec![alarm]
+        } else {
+            Vec::new()
+        };
+        Ok((header, alarms))
+    }
+
     /// Checks that the caller has the root permissions that maintenance calls require.
     fn authorize_maintenance<T>(
         &self,
@@ -136,6 +153,8 @@ impl Service {
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for Service {
+    /// Lists, raises or clears alarms. Any authenticated user may list alarms, but only root may
+    /// change them.
     async fn alarm(
         &self,
         request: Request<pb::AlarmRequest>,
@@ -157,7 +176,7 @@ impl pb::maintenance_server::Maintenance for Service {
             member_id,
             alarm,
         } = request.into_inner();
-        // `NONE` means all alarms in a query, and no alarm in a command.
+        // The alarm type `NONE` selects all alarms when listing, and none when raising or clearing.
         let kind = match pb::AlarmType::try_from(alarm) {
             Ok(pb::AlarmType::None) => None,
             Ok(pb::AlarmType::Nospace) => Some(AlarmKind::NoSpace),
@@ -173,16 +192,9 @@ impl pb::maintenance_server::Maintenance for Service {
                 (self.header_now(), alarms)
             }
             (Ok(action), Some(kind)) => {
-                let alarm = Alarm { kind, member_id };
-                let raised = action == AlarmAction::Activate;
-                let (header, outcome) = self.propose(Command::Alarm { alarm, raised }).await?;
-                let alarms = if matches!(outcome, Outcome::Alarm(true)) {
-                    vec![alarm]
-                } else {
-                    Vec::new()
-                };
-                (header, alarms)
+                self.change_alarm(Alarm { kind, member_id }, action).await?
             }
+            // An unknown action, or a change without an alarm type, succeeds without any effect.
             (Ok(_), None) | (Err(_), _) => (self.header_now(), Vec::new()),
         };
 
@@ -193,6 +205,8 @@ impl pb::maintenance_server::Maintenance for Service {
         }))
     }
 
+    /// Reports this member's version, store size and Raft progress. A missing leader and active
+    /// alarms are listed as errors.
     async fn status(
         &self,
         request: Request<pb::StatusRequest>,
@@ -217,8 +231,8 @@ impl pb::maintenance_server::Maintenance for Service {
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.header_of_term(revision, status.term)),
             version: ETCD_VERSION.to_owned(),
-            // The total size equals the size in use, because there is no free space for
-            // defragmentation to reclaim. This is the size that the quota limits.
+            // Report the same value as the database size and the size in use, because there is no
+            // free space for defragmentation to reclaim.
             db_size: bytes(status.store_bytes),
             db_size_in_use: bytes(status.store_bytes),
             leader: status.leader.unwrap_or(0),
@@ -293,8 +307,8 @@ impl pb::maintenance_server::Maintenance for Service {
 
         let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
         let snapshot = self.engine().backup();
-        // The task ends when the receiver is dropped, which happens at the latest when the stream
-        // ends.
+        // The task that sends the snapshot needs no cancellation, because it stops when the
+        // response stream is dropped.
         tokio::task::spawn_blocking(move || {
             send_snapshot(&snapshot, &sender);
             drop(permit);
@@ -325,8 +339,8 @@ impl pb::maintenance_server::Maintenance for Service {
         match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
                 downgrade_target(&version)?;
-                // etcd would now accept members of the target version. This store cannot be
-                // downgraded, because no older version can read its files.
+                // Refuse even a valid downgrade request, which etcd would accept, because no older
+                // version can read this store's files.
                 Err(status::not_capable())
             }
             // A downgrade is never in progress, so there is nothing to cancel.

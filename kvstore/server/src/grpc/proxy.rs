@@ -41,7 +41,7 @@ pub(crate) struct ProxyService {
     etcd: Arc<Etcd>,
 }
 
-/// The client of one call.
+/// The client that made a proxied call, with its credentials and its connection to etcd.
 #[derive(Clone)]
 struct Caller {
     authorizer: Arc<Authorizer>,

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use landbridge_kvstore_store::{KeyRange, LeaseId};
-use tokio::time::{Instant, interval_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, interval_at};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
@@ -34,7 +35,8 @@ const SESSION_TTL_SECONDS: i64 = 60;
 /// How often the server renews a session lease while the caller waits in the queue.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The metadata of a call, to make further requests on its behalf.
+/// The client of a lock or election call. Its gRPC metadata is kept so that the server can make KV
+/// and lease requests with the client's credentials.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
     service: Service,
@@ -46,17 +48,17 @@ pub(super) struct Caller {
 #[derive(Debug)]
 pub(super) struct QueueEntry {
     pub(super) key: Bytes,
-    /// The revision that created the key.
+    /// The revision that created the caller's key, which determines its place in the wait queue.
     pub(super) revision: i64,
     pub(super) lease: i64,
-    /// The header of the response that created or found the key.
+    /// The response header of the transaction that created or found the caller's key.
     pub(super) header: pb::ResponseHeader,
-    /// The value of the key.
+    /// The value stored under the caller's key: a candidate's announcement, or empty for a lock.
     pub(super) value: Bytes,
     /// Whether the caller's key was first in the wait queue when it was added. Always false unless
     /// `ask_for_first` was set.
     is_first: bool,
-    /// Whether this call created the key.
+    /// Whether this lock or campaign call created the caller's key, rather than finding it.
     is_new: bool,
     /// Whether the server granted the lease for this call, because the caller supplied none.
     owns_lease: bool,
@@ -69,7 +71,7 @@ pub(super) struct NewEntry {
     pub(super) name: Bytes,
     /// The lease to attach the key to, or 0 to have the server grant a new lease.
     pub(super) lease: i64,
-    /// The value of the key.
+    /// The value to store under the caller's key: a candidate's announcement, or empty for a lock.
     pub(super) value: Bytes,
     /// Whether the transaction that adds the key also checks if the key is first in the wait queue.
     pub(super) ask_for_first: bool,
@@ -214,6 +216,8 @@ impl Caller {
         new_entry: NewEntry,
         finish: impl FnOnce(Self, QueueEntry, bool) -> F + Send + 'static,
     ) -> Result<T, Status> {
+        // A client disconnect drops this future, and the guard then cancels the token. The waiting
+        // happens in a separate task, which survives the disconnect and can clean up.
         let disconnected = CancellationToken::new();
         let disconnect_guard = disconnected.clone().drop_guard();
         let tracker = self.service.tracker().clone();
@@ -236,8 +240,10 @@ impl Caller {
                 } => outcome,
             };
 
+            // Leave the wait queue unless the client learns that it has acquired the lock or won.
             let has_succeeded = outcome.is_ok();
-            if outcome_sender.send(outcome).is_err() || !has_succeeded {
+            let is_client_gone = outcome_sender.send(outcome).is_err();
+            if is_client_gone || !has_succeeded {
                 self.delete_created(created).await;
             }
         });
@@ -249,10 +255,9 @@ impl Caller {
         outcome.map_err(|status| without_code(&status))
     }
 
-    /// Creates the key `<name>/<lease>`, or reads the key if it already exists.
+    /// Joins the wait queue of a lock or election by creating the key `<name>/<lease>`. If the key
+    /// already exists, it keeps its value and its place in the queue.
     async fn add(&self, new_entry: NewEntry) -> Result<QueueEntry, Status> {
-        use pb::response_op::Response;
-
         let NewEntry {
             name,
             lease,
@@ -264,38 +269,23 @@ impl Caller {
         }
 
         let Session { lease, owns_lease } = self.session(lease).await?;
-        let mut key = name.to_vec();
-        let mut suffix = String::new();
-        write!(suffix, "/{lease:x}").map_err(|error| Status::internal(error.to_string()))?;
-        key.extend_from_slice(suffix.as_bytes());
-        let key = Bytes::from(key);
+        let key = entry_key(&name, lease)?;
 
         let mut request = put_or_get(&key, value.clone(), lease);
         if ask_for_first {
-            for branch in [&mut request.success, &mut request.failure] {
-                let read_first = pb::request_op::Request::RequestRange(first_of(&name));
-                branch.push(pb::RequestOp {
-                    request: Some(read_first),
-                });
-            }
+            append_read_of_oldest_key(&mut request, &name);
         }
         let response = self.txn(request).await;
         if owns_lease && response.is_err() {
+            // Do not leak the lease that the server granted for this call.
             self.revoke(lease).await;
         }
         let response = response?;
 
-        // The range responses hold the existing key, if there was one, and then the head of the
-        // queue.
+        // The transaction has read the caller's key if it already existed, and then the oldest key
+        // in the wait queue if `ask_for_first` is set.
         let header = response.header.unwrap_or_default();
-        let mut ranges =
-            response
-                .responses
-                .into_iter()
-                .filter_map(|response| match response.response {
-                    Some(Response::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
-                    _ => None,
-                });
+        let mut ranges = first_key_of_each_range(response.responses);
         let (revision, value) = if response.succeeded {
             (header.revision, value)
         } else {
@@ -336,27 +326,41 @@ impl Caller {
         let mut has_waited = false;
         let mut renewals = interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
         loop {
+            // Find the key directly ahead in the wait queue. If there is none, the caller is first.
             revisions.borrow_and_update();
             let Some(predecessor) = self.last_before(name, entry.revision).await? else {
                 return Ok(has_waited);
             };
             has_waited = true;
 
-            let key = KeyRange::Single(Bytes::copy_from_slice(predecessor.key()));
-            loop {
-                tokio::select! {
-                    end = self.service.stream_end(needs_leader(&self.metadata)) => return Err(end),
-                    Ok(()) = revisions.changed() => {}
-                    _ = renewals.tick(), if entry.owns_lease => {
-                        if let Ok(lease) = LeaseId::new(entry.lease) {
-                            self.service.engine().renew_lease(lease).await?;
-                        }
-                        continue;
+            self.wait_for_deletion(&predecessor, entry, &mut revisions, &mut renewals)
+                .await?;
+        }
+    }
+
+    /// Waits until `predecessor`, the key ahead of `entry` in the wait queue, is deleted. If the
+    /// server granted the entry's lease, renews that lease during the wait.
+    async fn wait_for_deletion(
+        &self,
+        predecessor: &mvccpb::KeyValue,
+        entry: &QueueEntry,
+        revisions: &mut watch::Receiver<i64>,
+        renewals: &mut Interval,
+    ) -> Result<(), Status> {
+        let key = KeyRange::Single(Bytes::copy_from_slice(predecessor.key()));
+        loop {
+            tokio::select! {
+                end = self.service.stream_end(needs_leader(&self.metadata)) => return Err(end),
+                Ok(()) = revisions.changed() => {}
+                _ = renewals.tick(), if entry.owns_lease => {
+                    if let Ok(lease) = LeaseId::new(entry.lease) {
+                        self.service.engine().renew_lease(lease).await?;
                     }
+                    continue;
                 }
-                if !self.service.has_key(&key, predecessor.create_revision()) {
-                    break;
-                }
+            }
+            if !self.service.has_key(&key, predecessor.create_revision()) {
+                return Ok(());
             }
         }
     }
@@ -381,7 +385,7 @@ impl Caller {
             revision,
             lease,
         } = created;
-        // Errors are ignored: the key is deleted with its lease at the latest.
+        // Ignore cleanup errors, because a leftover key is deleted when its lease expires.
         match (key, lease) {
             (_, Some(lease)) => self.revoke(lease).await,
             (Some(key), None) => drop(self.replace(&key, revision, EntryChange::Delete).await),
@@ -409,7 +413,7 @@ impl QueueEntry {
     }
 }
 
-/// The key and lease that a call has created. They are deleted if the call fails.
+/// The key and lease that a lock or campaign call has created. They are deleted if the call fails.
 #[derive(Debug)]
 struct Created {
     key: Option<Bytes>,
@@ -436,7 +440,7 @@ impl Service {
 /// Returns a range request for the oldest key of a lock or election.
 pub(super) fn first_of(name: &[u8]) -> pb::RangeRequest {
     let prefix = prefix(name);
-    // The prefix ends in a slash, and `0` is the next character.
+    // Increment the prefix's trailing slash to get the exclusive end of the key range.
     let mut range_end = prefix.to_vec();
     if let Some(last) = range_end.last_mut() {
         *last += 1;
@@ -449,6 +453,39 @@ pub(super) fn first_of(name: &[u8]) -> pb::RangeRequest {
         sort_target: pb::range_request::SortTarget::Create.into(),
         ..Default::default()
     }
+}
+
+/// Returns a caller's key in a lock or election: `<name>/<lease ID in hexadecimal>`.
+fn entry_key(name: &[u8], lease: i64) -> Result<Bytes, Status> {
+    let mut key = name.to_vec();
+    let mut suffix = String::new();
+    write!(suffix, "/{lease:x}").map_err(|error| Status::internal(error.to_string()))?;
+    key.extend_from_slice(suffix.as_bytes());
+    Ok(Bytes::from(key))
+}
+
+/// Makes both branches of a transaction also read the oldest key of the lock or election `name`.
+fn append_read_of_oldest_key(txn: &mut pb::TxnRequest, name: &[u8]) {
+    for branch in [&mut txn.success, &mut txn.failure] {
+        let read_oldest = pb::request_op::Request::RequestRange(first_of(name));
+        branch.push(pb::RequestOp {
+            request: Some(read_oldest),
+        });
+    }
+}
+
+/// Yields the first key of each range response in a transaction, or `None` for an empty range.
+fn first_key_of_each_range(
+    responses: Vec<pb::ResponseOp>,
+) -> impl Iterator<Item = Option<mvccpb::KeyValue>> {
+    use pb::response_op::Response;
+
+    responses
+        .into_iter()
+        .filter_map(|response| match response.response {
+            Some(Response::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
+            _ => None,
+        })
 }
 
 /// Returns a transaction that creates `key` if it does not exist, and reads it otherwise.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream::unfold;
-use landbridge_kvstore_store::{KeyRange, RangeRequest, Store};
+use landbridge_kvstore_store::{KeyRange, RangeRequest, RangeResponse, Store};
 use tonic::{Request, Response, Status};
 
 use super::convert;
@@ -32,6 +32,8 @@ const FIRST_KEYS: i64 = 10;
 const FIELD_BYTES: usize = 64;
 
 impl Service {
+    /// Validates and authorizes a `RangeStream` request, and returns a stream that reads the key
+    /// range one page at a time.
     pub(super) async fn range_in_parts(
         &self,
         request: Request<pb::RangeRequest>,
@@ -41,26 +43,7 @@ impl Service {
         let request = request.into_inner();
         let serializable = request.serializable;
         let keys_only = request.keys_only;
-
-        // etcd ignores the sort target if no sort order is given.
-        let is_sorted = request.sort_order != i32::from(SortOrder::None)
-            && (request.sort_target, request.sort_order)
-                != (SortTarget::Key.into(), SortOrder::Ascend.into());
-        let is_filtered = request.min_mod_revision != 0
-            || request.max_mod_revision != 0
-            || request.min_create_revision != 0
-            || request.max_create_revision != 0;
-        let request = convert::range(&request)?;
-        if is_sorted {
-            return Err(Status::unimplemented(
-                "RangeStream does not support custom sort orders",
-            ));
-        }
-        if is_filtered {
-            return Err(Status::unimplemented(
-                "RangeStream does not support revision filters",
-            ));
-        }
+        let request = convert_request(&request)?;
 
         let check = |permissions: &Permissions| permissions.read(&request.range);
         let permissions = self.authorize(&credentials, check).await?;
@@ -83,23 +66,34 @@ impl Service {
             keys_only,
             request,
         };
-        let parts = unfold(Some(state), |state| async {
-            let mut state = state?;
-            wait_for_room(state.buffers.as_ref()).await;
-            match state.next() {
-                Ok(Part {
-                    response,
-                    is_last: true,
-                }) => Some((Ok(response), None)),
-                Ok(Part {
-                    response,
-                    is_last: false,
-                }) => Some((Ok(response), Some(state))),
-                Err(error) => Some((Err(error), None)),
-            }
-        });
-        Ok(Response::new(Box::pin(parts)))
+        Ok(Response::new(state.into_stream()))
     }
+}
+
+/// Converts a `RangeStream` request for the store. Rejects custom sort orders and revision filters.
+fn convert_request(request: &pb::RangeRequest) -> Result<RangeRequest, Status> {
+    let store_request = convert::range(request)?;
+
+    // As in etcd, ignore the sort target if no sort order is given.
+    let has_sort_order = request.sort_order != i32::from(SortOrder::None);
+    let is_ascending_by_key = request.sort_target == i32::from(SortTarget::Key)
+        && request.sort_order == i32::from(SortOrder::Ascend);
+    if has_sort_order && !is_ascending_by_key {
+        return Err(Status::unimplemented(
+            "RangeStream does not support custom sort orders",
+        ));
+    }
+
+    let is_filtered = request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0;
+    if is_filtered {
+        return Err(Status::unimplemented(
+            "RangeStream does not support revision filters",
+        ));
+    }
+    Ok(store_request)
 }
 
 /// One response of a streamed range.
@@ -113,45 +107,46 @@ struct PartialRange {
     service: Service,
     buffers: Option<ConnectionBuffers>,
     permissions: Arc<Permissions>,
-    /// The request for the next part. Its range begins after the last key that was sent.
+    /// The store request for the next page of keys. Its range begins after the last key sent.
     request: RangeRequest,
     keys_only: bool,
-    /// How many keys may still be sent.
+    /// How many more keys may be sent before the limit in the client's request is reached.
     remaining_keys: i64,
-    /// The number of keys to read for the next part.
+    /// The number of keys to read from the store for the next streamed response.
     next_keys: i64,
-    /// Number of keys in the whole range.
+    /// The total number of keys in the requested range, which the last response reports.
     count: i64,
-    /// The response header, which is taken when the first part is read and sent with the last part.
+    /// The response header, which is built for the first page of keys and sent with the last page.
     header: Option<pb::ResponseHeader>,
 }
 
 impl PartialRange {
-    /// Reads the next part of the range from the store.
+    /// Returns a stream that reads a page of keys whenever the connection has buffer space. The
+    /// stream ends after the last page or the first error.
+    fn into_stream(self) -> RangeParts {
+        let parts = unfold(Some(self), |state| async {
+            let mut state = state?;
+            wait_for_room(state.buffers.as_ref()).await;
+            match state.next() {
+                Ok(part) if part.is_last => Some((Ok(part.response), None)),
+                Ok(part) => Some((Ok(part.response), Some(state))),
+                Err(error) => Some((Err(error), None)),
+            }
+        });
+        Box::pin(parts)
+    }
+
+    /// Reads the next page of keys from the store, and advances the range past those keys.
     fn next(&mut self) -> Result<Part, Status> {
         self.request.limit = self.next_keys.min(self.remaining_keys);
         let read = |store: &Store| (store.revision(), store.range(&self.request));
         let (revision, page) = self.service.read_as(&self.permissions, read)?;
         let mut page = page.map_err(status::refused)?;
 
-        let target_bytes = self.service.settings().max_request_bytes;
-        let mut bytes = 0;
-        let mut fitting_keys = 0_usize;
-        for kv in &page.kvs {
-            let value_bytes = if self.keys_only { 0 } else { kv.value().len() };
-            bytes += FIELD_BYTES + kv.key().len() + value_bytes;
-            if bytes > target_bytes {
-                break;
-            }
-            fitting_keys += 1;
-        }
-        // Send at least one key, however large it is.
-        let fitting_keys = fitting_keys.max(1);
-        page.more |= fitting_keys < page.kvs.len();
-        page.kvs.truncate(fitting_keys);
+        self.fit_to_target_size(&mut page);
         self.service.counters().operations.ranges.add(1);
 
-        // The first part fixes the revision at which all later parts are read.
+        // Pin the revision after the first page, so that all pages show the same state of the store.
         if self.header.is_none() {
             self.header = Some(self.service.header(revision));
             self.count = page.count;
@@ -165,13 +160,7 @@ impl PartialRange {
         let part = convert::range_response(pb::ResponseHeader::default(), &page, self.keys_only);
         let is_last = !page.more || self.remaining_keys == 0;
 
-        // Adjust the number of keys so that the next part comes close to the target size.
-        if bytes < target_bytes / 2 {
-            self.next_keys = self.next_keys.saturating_mul(2);
-        } else if bytes > target_bytes {
-            self.next_keys = i64::try_from(fitting_keys).unwrap_or(i64::MAX);
-        }
-
+        // Only the last response carries the header, the total key count and the `more` flag.
         let part = if is_last {
             pb::RangeResponse {
                 header: self.header,
@@ -196,6 +185,33 @@ impl PartialRange {
             },
             is_last,
         })
+    }
+
+    /// Truncates a page of keys to the maximum request size, and adjusts the number of keys to read
+    /// next, so that the following page comes close to that size.
+    fn fit_to_target_size(&mut self, page: &mut RangeResponse) {
+        let target_bytes = self.service.settings().max_request_bytes;
+        let mut bytes = 0;
+        let mut fitting_keys = 0_usize;
+        for kv in &page.kvs {
+            let value_bytes = if self.keys_only { 0 } else { kv.value().len() };
+            bytes += FIELD_BYTES + kv.key().len() + value_bytes;
+            if bytes > target_bytes {
+                break;
+            }
+            fitting_keys += 1;
+        }
+
+        // Send at least one key, however large it is, so that the stream makes progress.
+        let fitting_keys = fitting_keys.max(1);
+        page.more |= fitting_keys < page.kvs.len();
+        page.kvs.truncate(fitting_keys);
+
+        if bytes < target_bytes / 2 {
+            self.next_keys = self.next_keys.saturating_mul(2);
+        } else if bytes > target_bytes {
+            self.next_keys = i64::try_from(fitting_keys).unwrap_or(i64::MAX);
+        }
     }
 }
 

@@ -23,7 +23,7 @@ use crate::open_files;
 /// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread.
 const MAX_SNAPSHOTS: usize = 16;
 
-/// Header with the API version of the client.
+/// The name of the request header in which a client states its etcd API version.
 const CLIENT_VERSION: &str = "client-api-version";
 
 /// Whether the client of a request states that it has the API of etcd 3.6 or newer.
@@ -40,10 +40,11 @@ pub(super) fn is_since_3_6(headers: &HeaderMap) -> bool {
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (3, 6))
 }
 
-/// Limits and intervals of the API. The defaults are etcd's, where it has them.
+/// The limits and intervals of the client API. Settings that also exist in etcd use etcd's default,
+/// unless noted otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceSettings {
-    /// Limit for a request in bytes; etcd's `--max-request-bytes`.
+    /// The maximum size of a request in bytes. Corresponds to etcd's `--max-request-bytes`.
     pub max_request_bytes: usize,
     /// The maximum number of operations in a transaction. Corresponds to etcd's `--max-txn-ops`.
     pub max_txn_ops: usize,
@@ -71,8 +72,8 @@ pub struct ServiceSettings {
     /// large requests that are still arriving. At the limit, reads wait and requests are rejected.
     /// One connection may use an eighth of the response limit and half of the request limit.
     pub max_buffered_bytes: usize,
-    /// Time without traffic after which the server sends an HTTP/2 ping; etcd's `--grpc-keepalive-interval`.
-    /// `None` sends none.
+    /// The idle time after which the server sends an HTTP/2 ping, or `None` to disable pings.
+    /// Corresponds to etcd's `--grpc-keepalive-interval`.
     pub ping_interval: Option<Duration>,
     /// Time to wait for the answer to a ping before the connection is closed; etcd's
     /// `--grpc-keepalive-timeout`.
@@ -102,7 +103,7 @@ impl Default for ServiceSettings {
     }
 }
 
-/// All services of the API. Clones share their state.
+/// Implements all gRPC services of the etcd API. Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct Service(Arc<Shared>);
 
@@ -121,12 +122,12 @@ struct Shared {
     snapshot_permits: Arc<Semaphore>,
     cluster_id: u64,
     member_id: u64,
-    /// Tasks that outlive their request.
+    /// Tracks background tasks that outlive the request that started them, such as lock cleanup.
     tracker: TaskTracker,
 }
 
 impl Service {
-    /// Creates the services of an engine. `stop` ends all streams.
+    /// Creates the etcd API services on top of `engine`. Cancelling `stop` ends all gRPC streams.
     pub(crate) fn new(
         engine: Engine,
         settings: ServiceSettings,
@@ -157,7 +158,8 @@ impl Service {
         }))
     }
 
-    /// Tasks that outlive their request. They end when `stop` is cancelled.
+    /// Returns the tracker for background tasks that outlive the request that started them. The
+    /// tasks end when the server stops.
     pub(crate) fn tracker(&self) -> &TaskTracker {
         &self.0.tracker
     }
@@ -243,12 +245,12 @@ impl Service {
         }
     }
 
-    /// Returns the header of a response, with the current term.
+    /// Returns a response header with the given revision and the current Raft term.
     pub(super) fn header(&self, revision: i64) -> pb::ResponseHeader {
         self.header_of_term(revision, self.0.engine.term())
     }
 
-    /// Returns the header of a response about the current state.
+    /// Returns a response header with the current store revision and Raft term.
     pub(super) fn header_now(&self) -> pb::ResponseHeader {
         self.header(self.0.engine.read(Store::revision))
     }
@@ -283,7 +285,8 @@ impl Service {
         Ok(())
     }
 
-    /// Waits until a stream has to end, and returns the reason.
+    /// Waits until the server stops or, if `needs_leader` is set, the cluster loses its leader.
+    /// Returns the error with which a gRPC stream should then end.
     pub(super) async fn stream_end(&self, needs_leader: bool) -> Status {
         let mut losses = self.0.leader_losses.clone();
         // Ignore leader losses that happened before this call.

@@ -32,12 +32,13 @@ impl Service {
         self.engine().read(read)
     }
 
-    /// Whether clients need credentials.
+    /// Returns whether the store requires clients to authenticate.
     pub(crate) fn has_users(&self) -> bool {
         self.permissions(&Credentials::default()).is_err()
     }
 
-    /// Checks that keys can be read: linearizably, or only from this member if `is_local`.
+    /// Checks that this member can serve linearizable reads. Always succeeds if `is_local` is set,
+    /// because a local read needs no leader.
     pub(crate) async fn can_read(&self, is_local: bool) -> Result<(), Status> {
         if !is_local {
             self.engine().read_barrier().await?;

@@ -89,7 +89,8 @@ pub(crate) fn message_larger_than(len: usize, max_message: usize) -> Status {
     ))
 }
 
-/// The error of etcd's gRPC for an unknown path. `has_service` says whether a service exists.
+/// Returns the error that etcd reports for an unknown gRPC service or method. `has_service` tells
+/// whether a service name is known.
 pub(crate) fn unknown_method(path: &str, has_service: impl Fn(&str) -> bool) -> Status {
     let name = path.strip_prefix('/').unwrap_or(path);
     Status::unimplemented(match name.rsplit_once('/') {

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 use super::status;
 
-/// Length of a message's prefix: the compression flag, and the length in four bytes.
+/// The size of a gRPC message prefix: a one-byte compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
 
 /// Reads a request with a single message of up to `max_message` bytes.
@@ -50,7 +50,8 @@ where
     ))
 }
 
-/// Returns the bytes of the only message in a body.
+/// Reads the HTTP body of a unary gRPC call, and returns its message without the length prefix.
+/// Fails unless the body holds exactly one message of at most `max_message` bytes.
 async fn message<B>(body: B, max_message: usize) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes> + Send,
@@ -58,11 +59,13 @@ where
 {
     let mut body = std::pin::pin!(body);
     let mut received = Bytes::new();
+    // The expected body length is unknown until the message's length prefix has arrived.
     let mut total_len = None;
 
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Status::from_error(error.into()))?;
         let Ok(data) = frame.into_data() else {
+            // Skip HTTP trailers, which carry no message data.
             continue;
         };
         received = if received.is_empty() {
@@ -82,7 +85,7 @@ where
     }
 
     if total_len != Some(received.len()) {
-        // This matches etcd's error message, which has no specific status code.
+        // Report a truncated request with the same message and status code as etcd.
         return Err(Status::unknown("unexpected EOF"));
     }
     received.advance(PREFIX_LEN);
@@ -121,7 +124,7 @@ fn expected_len(received: &[u8], max_message: usize) -> Result<Option<usize>, St
     Ok(Some(PREFIX_LEN + len))
 }
 
-/// Builds the response to a call.
+/// Encodes the result of a unary gRPC call as an HTTP response.
 pub(super) fn respond<M: Message>(outcome: Result<tonic::Response<M>, Status>) -> Response<Body> {
     let (metadata, message, extensions) = match outcome {
         Ok(response) => response.into_parts(),
@@ -187,7 +190,7 @@ impl HttpBody for UnaryBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        // The length is unknown to HTTP, since trailers follow.
+        // Do not announce a body length, because gRPC trailers follow the message.
         SizeHint::default()
     }
 }

@@ -1,4 +1,5 @@
-//! The Watch service: each stream carries many watches.
+//! Implements etcd's Watch service. Each gRPC stream carries many watches. A shared hub copies
+//! matching changes to the stream's inbox, which buffers the events until they are sent.
 //!
 //! ```text
 //! requests ────┐
@@ -76,14 +77,15 @@ struct Session {
     watches: Watches,
     /// The batch of watch events that is currently being sent.
     delivery: Option<Delivery>,
-    /// Responses without events, to be sent after `delivery`. There is at most one for each watch.
+    /// Watch responses without events, which are sent after the current batch of events. At most one
+    /// response is queued per watch.
     messages: VecDeque<QueuedMessage>,
     progress_timer: Pin<Box<Sleep>>,
 }
 
-/// A watch response that gets its header when it is sent.
+/// A queued watch response, whose header is filled in only when the response is sent.
 struct QueuedMessage {
-    /// The revision for the response header.
+    /// The store revision to report in the header of the watch response.
     revision: i64,
     response: pb::WatchResponse,
 }
@@ -100,7 +102,7 @@ enum RareEvent {
 
 enum Wakeup {
     Rare(RareEvent),
-    /// A watch may have something to send.
+    /// A watch on this stream may have events or a progress notification ready to send.
     Due,
     /// New events have been buffered for the watches of this stream.
     Inbox,
@@ -135,9 +137,11 @@ impl Session {
         }
     }
 
-    /// Returns the next response, or the error that ends the stream.
+    /// Returns the next watch response, or the error that ends the stream. Until a response is
+    /// ready, processes client requests, permission changes, store events and the progress timer.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
+            // Check permissions before each response, so that no event is sent after a revocation.
             if self.permission_changes.have_changed() {
                 self.cancel_forbidden();
             }
@@ -146,18 +150,7 @@ impl Session {
             }
 
             match self.wait().await {
-                Wakeup::Rare(RareEvent::End(status)) => return Err(status),
-                Wakeup::Rare(RareEvent::PermissionsChanged(changes)) => {
-                    self.rare_events
-                        .push(Box::pin(permissions_changed(changes)));
-                    self.cancel_forbidden();
-                }
-                Wakeup::Rare(RareEvent::Request(request)) => {
-                    let (request, requests) = *request;
-                    self.rare_events.push(Box::pin(next_request(requests)));
-                    self.handle(request);
-                }
-                Wakeup::Rare(RareEvent::NoMoreRequests) => {}
+                Wakeup::Rare(event) => self.handle_rare_event(event)?,
                 Wakeup::Due => {
                     let output = self.watches.step(self.service.engine());
                     if output.is_none() {
@@ -168,19 +161,43 @@ impl Session {
                     self.enqueue(output);
                 }
                 Wakeup::Inbox => self.watches.take_inbox(),
-                Wakeup::ProgressTimer => {
-                    let interval = jittered_progress_interval(&self.service);
-                    self.progress_timer
-                        .as_mut()
-                        .reset(Instant::now() + interval);
-                    let outputs = self.watches.notify_progress(self.service.engine());
-                    self.enqueue(outputs);
-                }
+                Wakeup::ProgressTimer => self.queue_progress_notifications(),
             }
         }
     }
 
-    /// Ends watches that are no longer allowed, and stops sending their events.
+    /// Handles a client request or a permission change, and starts waiting for the next event of
+    /// the same kind. Returns an error if the watch stream has to end.
+    fn handle_rare_event(&mut self, event: RareEvent) -> Result<(), Status> {
+        match event {
+            RareEvent::End(status) => return Err(status),
+            RareEvent::PermissionsChanged(changes) => {
+                self.rare_events
+                    .push(Box::pin(permissions_changed(changes)));
+                self.cancel_forbidden();
+            }
+            RareEvent::Request(request) => {
+                let (request, requests) = *request;
+                self.rare_events.push(Box::pin(next_request(requests)));
+                self.handle(request);
+            }
+            RareEvent::NoMoreRequests => {}
+        }
+        Ok(())
+    }
+
+    /// Queues the periodic progress notifications for idle watches, and restarts their timer.
+    fn queue_progress_notifications(&mut self) {
+        let interval = jittered_progress_interval(&self.service);
+        self.progress_timer
+            .as_mut()
+            .reset(Instant::now() + interval);
+
+        let outputs = self.watches.notify_progress(self.service.engine());
+        self.enqueue(outputs);
+    }
+
+    /// Cancels the watches whose keys the user may no longer read, and discards their unsent events.
     fn cancel_forbidden(&mut self) {
         let permissions = match &self.identity {
             Some(identity) => self.service.authorizer().permissions_by_name(identity),
@@ -198,7 +215,7 @@ impl Session {
         self.enqueue(cancellations);
     }
 
-    /// Returns the next response that can be sent without waiting.
+    /// Returns the next watch response that is ready to send. Events go before other responses.
     fn next_ready(&mut self) -> Option<pb::WatchResponse> {
         if let Some(delivery) = &mut self.delivery {
             let part = delivery.next_part(self.service.settings().max_request_bytes);

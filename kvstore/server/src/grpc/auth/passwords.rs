@@ -12,7 +12,7 @@ use tonic::Status;
 /// Maximum password length in bytes. bcrypt ignores further bytes, and Go's bcrypt rejects them.
 const MAX_PASSWORD: usize = 72;
 
-/// Limits how many passwords are processed at a time.
+/// Hashes and verifies passwords, and limits the number of concurrent bcrypt operations.
 #[derive(Debug)]
 pub(in crate::grpc) struct Passwords {
     permits: Semaphore,

@@ -27,7 +27,7 @@ pub(super) fn configured() -> Status {
 }
 
 impl Service {
-    /// Returns the options for users that are kept in the store.
+    /// Returns the authentication settings that apply when users are managed through the Auth API.
     ///
     /// # Errors
     /// Fails if the embedding program configures the access rules. Only users with root permissions
@@ -41,10 +41,12 @@ impl Service {
         Err(configured())
     }
 
-    /// Returns the name of the caller; empty without credentials, or while authentication is disabled.
+    /// Returns the caller's user name. The name is empty if the caller has no credentials or
+    /// authentication is disabled.
     async fn name_of(&self, credentials: &Credentials) -> Result<String, Status> {
         let identity = match self.authorizer().identify(credentials) {
-            // Another member may have issued the token a moment ago.
+            // Catch up with the leader and retry, because another member may have just issued the
+            // auth token.
             Err(_) => {
                 self.engine().read_barrier().await?;
                 self.authorizer().identify(credentials)?
@@ -54,7 +56,7 @@ impl Service {
         Ok(identity.name().to_owned())
     }
 
-    /// Proposes a change of users or roles.
+    /// Checks that the caller is root, and proposes a change to users or roles through Raft.
     pub(super) async fn change<T>(
         &self,
         request: Request<T>,
@@ -116,7 +118,7 @@ impl Service {
         self.hashed(password, options).await.map(Some)
     }
 
-    /// Checks a password and issues a token.
+    /// Verifies a user's password, and returns the response header and a new auth token.
     pub(super) async fn authenticated(
         &self,
         name: String,
@@ -135,19 +137,19 @@ impl Service {
             if user.no_password {
                 return Err(status::auth_refused(AuthError::NoPasswordUser));
             }
-            if !self
+            let is_password_correct = self
                 .passwords()
                 .verify(password.clone(), user.password_hash.clone())
-                .await?
-            {
+                .await?;
+            if !is_password_correct {
                 return Err(authentication_failed());
             }
 
             let response = match &options.token {
                 AuthToken::None => return Err(authentication_failed()),
                 AuthToken::Jwt(jwt) => {
-                    // Signing fails if this member has only the public key. The error message
-                    // matches etcd's.
+                    // Return etcd's error message if this member cannot sign the JWT because it has
+                    // only the public key.
                     let token = jwt.sign(&name, auth.revision()).ok_or_else(|| {
                         Status::unknown("auth: token signing attempted with verify-only key")
                     })?;
@@ -180,7 +182,7 @@ impl Service {
                 Ok((header, token))
             }
             (_, outcome) => Err(Status::internal(format!(
-                "landbridge: the outcome is of another command: {outcome:?}"
+                "landbridge: bug: the outcome does not match the command: {outcome:?}"
             ))),
         }
     }

@@ -22,7 +22,7 @@ use crate::tls_settings::TlsFiles;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of an etcd health check. It is longer than a leader election.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause before the next member is tried.
+/// The pause after an etcd member fails its health check, before the next member is tried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The key that the etcd health check reads. The key does not have to exist.
 const CHECKED_KEY: &str = "cilium/.heartbeat";
@@ -44,7 +44,7 @@ pub struct EtcdOptions {
     pub tls: TlsFiles,
 }
 
-/// Whether etcd can be used.
+/// The health of the external etcd cluster that the proxy forwards requests to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     Responds,
@@ -62,7 +62,7 @@ pub(crate) struct Etcd {
     /// The etcd member in use. It is replaced whenever its health check fails.
     member: watch::Sender<Endpoint>,
     channels: Mutex<HashMap<String, Channel>>,
-    /// The response header with the highest revision seen so far.
+    /// The etcd response header with the highest revision seen so far, used to detect data loss.
     header: Mutex<pb::ResponseHeader>,
 }
 
@@ -93,31 +93,36 @@ impl Etcd {
     /// Health-checks the etcd member in use, and fails over to the next member when a check fails.
     /// Runs until the future is dropped.
     pub(crate) async fn select_members(self: Arc<Self>) {
-        let mut failures = 0;
+        let mut consecutive_failures = 0;
         for url in self.options.endpoints.iter().cycle() {
             let error = match endpoint(url, &self.options.tls) {
                 Ok(member) => {
                     self.member.send_replace(member);
+                    // Drop the connections to the previous etcd member, and use the new member until
+                    // a health check fails.
                     lock(&self.channels).clear();
                     loop {
                         if let Err(error) = self.check().await {
                             break error;
                         }
-                        if self.set_health(&Health::Responds) || failures > 0 {
+                        let has_recovered = self.set_health(&Health::Responds);
+                        if has_recovered || consecutive_failures > 0 {
                             info!(url, "using this member of etcd");
                         }
-                        failures = 0;
+                        consecutive_failures = 0;
                         sleep(CHECK_INTERVAL).await;
                     }
                 }
                 Err(error) => chain(&error),
             };
 
-            failures += 1;
-            if failures <= self.options.endpoints.len() {
+            // Warn once per member during an outage, and report etcd as unreachable only after all
+            // members have failed in a row.
+            consecutive_failures += 1;
+            if consecutive_failures <= self.options.endpoints.len() {
                 warn!(url, error, "a member of etcd does not respond");
             }
-            if failures >= self.options.endpoints.len() {
+            if consecutive_failures >= self.options.endpoints.len() {
                 self.set_health(&Health::Unreachable(format!("{url}: {error}")));
             }
             sleep(RETRY_PAUSE).await;
@@ -141,7 +146,8 @@ impl Etcd {
         }
     }
 
-    /// Updates the health, and returns whether it changed. [`Health::LostData`] is final.
+    /// Updates the recorded health of etcd, and returns whether it changed. Once etcd has lost
+    /// data, the health never changes again.
     fn set_health(&self, new_health: &Health) -> bool {
         self.health.send_if_modified(|health| {
             *health != Health::LostData
@@ -166,7 +172,8 @@ impl Etcd {
             .clone())
     }
 
-    /// Reads keys, unless etcd has lost data since an earlier read.
+    /// Forwards a range request to etcd. Fails if the response shows that etcd has lost data since
+    /// an earlier read.
     pub(super) async fn range(
         &self,
         mut client: pb::kv_client::KvClient<Channel>,
@@ -174,7 +181,7 @@ impl Etcd {
     ) -> Result<Response<pb::RangeResponse>, Status> {
         let previous_header = self.header();
 
-        // A lower revision proves data loss only if the read is linearizable.
+        // Force a linearizable read, because only then does a lower revision prove data loss.
         let request = pb::RangeRequest {
             serializable: false,
             ..request

@@ -14,7 +14,7 @@ use crate::access::PermissionChanges;
 /// Maximum number of watches that one stream may create. The client then has to open a new stream.
 const MAX_WATCHES: usize = 1024;
 
-/// Renews one lease for each request.
+/// Authorizes each request of a lease keep-alive stream, and forwards it to etcd.
 pub(super) fn keep_alive(
     caller: Caller,
     requests: Streaming<pb::LeaseKeepAliveRequest>,
@@ -39,7 +39,8 @@ pub(super) fn keep_alive(
     })
 }
 
-/// Forwards the watches of one stream, for as long as the user may read all their keys.
+/// Proxies a client's watch stream to etcd. The stream ends with an error as soon as the user lacks
+/// permission to read any of the watched key ranges.
 pub(super) fn watch(
     caller: Caller,
     requests: Streaming<pb::WatchRequest>,
@@ -97,7 +98,7 @@ impl Session {
             };
 
             tokio::select! {
-                // Changed permissions take effect before the next response.
+                // Poll permission changes first, so that they take effect before the next response.
                 biased;
                 () = self.changes.changed() => self.check(0)?,
                 Some((permit, request)) = request => match request? {
