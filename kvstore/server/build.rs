@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 /// The protobuf files that define etcd's API, relative to `proto/`.
-const API: &[&str] = &[
+const ETCD_API_FILES: &[&str] = &[
     "etcd/etcdserverpb/auth.proto",
     "etcd/etcdserverpb/cluster.proto",
     "etcd/etcdserverpb/kv.proto",
@@ -17,7 +17,7 @@ const API: &[&str] = &[
 
 /// The protobuf files for the messages that members store on disk or send to each other, relative
 /// to `proto/`.
-const OWN: &[&str] = &[
+const RAFT_FILES: &[&str] = &[
     "landbridge/raft/v1/auth.proto",
     "landbridge/raft/v1/command.proto",
     "landbridge/raft/v1/log.proto",
@@ -27,7 +27,8 @@ const OWN: &[&str] = &[
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["proto"])?;
-    compiler.include_imports(true).open_files(API)?;
+    compiler.include_imports(true).open_files(ETCD_API_FILES)?;
+
     // The API's protobuf descriptors are needed for gRPC reflection and for the JSON gateway, which
     // converts between JSON and protobuf messages.
     let folder = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
@@ -35,17 +36,20 @@ fn main() -> Result<(), Box<dyn Error>> {
         folder.join("api.descriptors"),
         compiler.encode_file_descriptor_set(),
     )?;
+
     let files = compiler
         .include_source_info(true)
-        .open_files(OWN)?
+        .open_files(RAFT_FILES)?
         .file_descriptor_set();
-    // Keys and values refer to the message that they arrived in, instead of being copied.
+
+    // Generate `Bytes` fields, so that keys and values are not copied out of received messages.
     tonic_prost_build::configure()
         .bytes(".")
         // The store keeps key-value pairs in their wire format, so a custom type replaces the
         // generated message.
         .extern_path(".mvccpb.KeyValue", "crate::grpc::KeyValueMessage")
         .compile_fds(files)?;
+
     println!("cargo::rerun-if-changed=proto");
     Ok(())
 }

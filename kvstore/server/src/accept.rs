@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! - A client with a slow handshake does not delay other clients: handshakes have a timeout, and
-//!   one IP address gets only a share of the permits. When all permits are taken, new connections
-//!   wait in the kernel's backlog.
+//!   one IP address may use only part of the concurrency limit. When the limit is reached, new
+//!   connections wait in the kernel's backlog.
 //! - Handshakes in progress are aborted when the accept loop ends.
 
 use std::collections::HashMap;
@@ -61,7 +61,7 @@ pub(crate) enum Protocol {
     PlainOrTls(Arc<TlsSource>),
 }
 
-/// A connection after its handshake.
+/// An accepted connection that has completed its TLS handshake, if it uses TLS.
 #[derive(Debug)]
 pub(crate) enum AcceptedStream {
     Plain(Stream),
@@ -93,6 +93,7 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
     let mut handshakes = JoinSet::new();
 
     loop {
+        // Take a permit first, so that connections over the limit wait in the kernel's backlog.
         let accept = async {
             let permit = Arc::clone(&permits)
                 .acquire_owned()
@@ -100,39 +101,45 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
                 .expect("the semaphore is never closed");
             (listener.accept().await, permit)
         };
-        tokio::select! {
+        let (accepted, permit) = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Some(_) = handshakes.join_next() => {}
-            (accepted, permit) = accept => match accepted {
-                Ok((stream, address)) => {
-                    let Some(address_permit) = permits_by_address.try_acquire(address) else {
-                        debug!(endpoint, ?address, "connection closed: too many handshakes from one address");
-                        continue;
-                    };
+            Some(_) = handshakes.join_next() => continue,
+            accepted = accept => accepted,
+        };
 
-                    let protocol = protocol.clone();
-                    let ready = ready.clone();
-                    let admit = admit.clone();
-                    let rejections = Arc::clone(&rejections);
-                    handshakes.spawn(async move {
-                        let outcome = timeout(handshake_timeout, handshake(stream, address, protocol)).await;
-                        let outcome = outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-                        match outcome.and_then(admit) {
-                            // A send error is ignored, because it only means that the server is
-                            // stopping.
-                            Ok(connection) => drop(ready.send(Ok(connection)).await),
-                            Err(error) => rejections.report(endpoint, address, &error),
-                        }
-                        drop((permit, address_permit));
-                    });
-                }
-                Err(error) => {
-                    warn!(endpoint, %error, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            },
-        }
+        let (stream, address) = match accepted {
+            Ok(connection) => connection,
+            Err(error) => {
+                warn!(endpoint, %error, "cannot accept a connection");
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let Some(address_permit) = permits_by_address.try_acquire(address) else {
+            debug!(
+                endpoint,
+                ?address,
+                "connection closed: too many handshakes from one address"
+            );
+            continue;
+        };
+
+        // Each handshake runs in its own task, so that a slow client does not delay other clients.
+        let protocol = protocol.clone();
+        let ready = ready.clone();
+        let admit = admit.clone();
+        let rejections = Arc::clone(&rejections);
+        handshakes.spawn(async move {
+            let outcome = timeout(handshake_timeout, handshake(stream, address, protocol)).await;
+            let outcome = outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            match outcome.and_then(admit) {
+                // A send error is ignored, because it only means that the server is stopping.
+                Ok(connection) => drop(ready.send(Ok(connection)).await),
+                Err(error) => rejections.report(endpoint, address, &error),
+            }
+            drop((permit, address_permit));
+        });
     }
 
     handshakes.shutdown().await;
@@ -146,7 +153,7 @@ struct Rejections(Mutex<HashMap<Option<IpAddr>, Instant>>);
 impl Rejections {
     /// Logs why a connection was rejected. Warnings are rate-limited per IP address.
     fn report(&self, endpoint: &str, address: Option<IpAddr>, error: &io::Error) {
-        // Load balancers check a port by opening and closing a connection.
+        // Load balancer health checks open and close a connection, which does not merit a warning.
         let is_health_check =
             [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset].contains(&error.kind());
 
@@ -171,6 +178,8 @@ impl Rejections {
     }
 }
 
+/// Sets the socket options of a new connection. If the connection uses TLS, also performs the
+/// handshake and checks the client certificate against the client's IP address.
 async fn handshake(
     stream: Stream,
     address: Option<IpAddr>,
@@ -185,6 +194,7 @@ async fn handshake(
         Protocol::Tls(source) | Protocol::PlainOrTls(source) => source,
     };
 
+    // Loading the TLS configuration may read certificate files, so it runs on a blocking thread.
     let tls_source = Arc::clone(&source);
     let config = tokio::task::spawn_blocking(move || tls_source.config())
         .await
@@ -197,12 +207,10 @@ async fn handshake(
     })?;
 
     let tls_stream = TlsAcceptor::from(config).accept(stream).await?;
-    let leaf = tls_stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(<[_]>::first);
-    source.check_address(leaf, address).await?;
+    let (_, session) = tls_stream.get_ref();
+    let client_certificate = session.peer_certificates().and_then(<[_]>::first);
+    source.check_address(client_certificate, address).await?;
+
     Ok(AcceptedStream::Tls {
         stream: Box::new(tls_stream),
         names_user: source.names_user(),

@@ -36,7 +36,7 @@ pub enum Access {
     Store(AuthOptions),
 }
 
-/// How users prove who they are.
+/// Settings for password and token authentication.
 #[derive(Clone, Debug)]
 pub struct AuthOptions {
     /// The kind of token that a password is exchanged for; etcd's `--auth-token`. How long simple tokens live
@@ -55,19 +55,19 @@ impl Default for AuthOptions {
     }
 }
 
-/// Rules that grant keys to users.
+/// The access rules that determine which store keys each user may read and write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessRules {
-    /// Everybody may do everything.
+    /// Access control is disabled, so every client may perform every operation.
     Open,
     /// Users are identified by the common name of their certificate, and may do what is granted to them.
     ByUser(Vec<Grant>),
 }
 
-/// What one user may do. Several grants for one user add up.
+/// The permissions granted to one user. Several grants for the same user are combined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// The exact common name of the certificate.
+    /// The user name, which must exactly match the common name of the client certificate.
     pub user: String,
     /// Whether the user has root permissions, which allow every operation.
     pub root: bool,

@@ -22,28 +22,28 @@ use std::sync::Arc;
 
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// The kind of tokens in use.
+/// The kind of auth token that the server issues after checking a client's password.
 #[derive(Clone, Debug)]
 pub enum AuthToken {
     /// Auth tokens are disabled, so users must authenticate with client certificates.
     None,
-    /// Random tokens, stored in the memory of the members.
+    /// Random auth tokens, which every cluster member keeps in memory.
     Simple,
     /// Signed tokens (JSON Web Tokens).
     Jwt(Arc<Jwt>),
 }
 
-/// Why a setting for tokens is invalid.
+/// The reasons for which the `--auth-token` setting can be invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthTokenError {
     #[error(
-        "{given:?} is no kind of token: give \"simple\", or \"jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m\""
+        "{given:?} is not a valid token type: use \"simple\" or \"jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m\""
     )]
     Form { given: String },
     #[error("{value:?} is not a valid {name} for tokens")]
     Value { name: &'static str, value: String },
     /// No JWT key is configured, so tokens cannot be verified.
-    #[error("tokens need a key: give priv-key, or pub-key to check those that others sign")]
+    #[error("tokens need a key: set priv-key, or set pub-key to only verify tokens")]
     NoKey,
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
@@ -58,7 +58,7 @@ pub enum AuthTokenError {
 impl FromStr for AuthToken {
     type Err = AuthTokenError;
 
-    /// Parses the value of etcd's `--auth-token`, and reads the key files in it. Blocks.
+    /// Parses the value of etcd's `--auth-token` flag. Blocks while reading the key files it names.
     fn from_str(given: &str) -> Result<Self, AuthTokenError> {
         let malformed = || AuthTokenError::Form {
             given: given.to_owned(),
@@ -86,12 +86,12 @@ impl FromStr for AuthToken {
     }
 }
 
-/// Returns the secret part of a simple token: 16 random letters.
+/// Returns 16 random letters, which form the secret part of a simple (non-JWT) auth token.
 pub(crate) fn random_secret() -> io::Result<String> {
     const SECRET_LEN: usize = 16;
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-    /// The largest multiple of 52 that fits in a byte. Bytes from this value up are skipped,
-    /// because they would make some letters more likely.
+    /// The largest multiple of the alphabet size (52) that fits in a byte. Random bytes from this
+    /// value up are skipped, because they would make some letters more likely.
     const LIMIT: u8 = 208;
 
     let random = SystemRandom::new();

@@ -8,10 +8,10 @@
 //!
 //! Invariants:
 //! - A response counts from when it is built until its last byte is written to the kernel or its
-//!   stream ends. No further response is built from the store while the connection has used up its
-//!   share, or while the global limit is reached.
+//!   stream ends. No further response is built from the store while the per-connection limit or
+//!   the global limit is reached.
 //! - Streams, such as watches and lease renewals, wait only for unread stream responses. Otherwise
-//!   large reads on the same connection would delay them. So a connection can hold two shares.
+//!   large reads on the same connection would delay them. A connection can thus use twice its limit.
 //! - A large request counts from its arrival until it is answered. Beyond the limit the request is
 //!   rejected, because leaving it unread would block the other requests on its connection.
 //! - When a request waits or is rejected because of the global limit, connections that hold memory
@@ -28,15 +28,15 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Responses below this size in bytes are not counted. They cost hardly more than their HTTP/2
-/// stream.
+/// Responses below this size in bytes do not count against the buffer limit, because they use
+/// little more memory than their HTTP/2 stream.
 const MIN_COUNTED_RESPONSE: usize = 1 << 10;
-/// Requests below this size in bytes are not counted. They cost hardly more than their HTTP/2
-/// stream.
+/// Requests below this size in bytes do not count against the buffer limit, because they use little
+/// more memory than their HTTP/2 stream.
 pub(crate) const MIN_COUNTED_REQUEST: usize = 64 << 10;
 /// How long a connection may make no progress while others wait for the memory it holds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a waiting task looks for stalled connections.
+/// How often a task that is waiting for buffer space checks for stalled connections.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// One connection may use `1 / CONNECTION_SHARE` of the response limit.
 const CONNECTION_SHARE: usize = 8;
@@ -47,7 +47,7 @@ pub(crate) struct BufferLimit(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// The limit in bytes. It applies to responses and to requests separately.
+    /// The global buffer limit in bytes. It applies to responses and to requests separately.
     limit: usize,
     response_bytes: AtomicUsize,
     request_bytes: AtomicUsize,
@@ -163,13 +163,13 @@ impl Shared {
 }
 
 impl ConnectionBuffers {
-    /// Waits until a response may be built. The response must be counted before the task awaits
-    /// anything else. Otherwise, many waiting tasks would build their responses at the same time.
+    /// Waits until the buffer limits allow building a response. The response must be tracked before
+    /// the task awaits anything else, or many waiting tasks would build their responses at once.
     pub(crate) async fn wait_for_room(&self) {
         let Connection { shared, .. } = &*self.0;
         while self.is_full() || shared.is_full() {
-            // Subscribe to both notifications before checking the limits again, so that no wake-up
-            // is missed.
+            // Subscribe to "response read" notifications before checking the buffer limits again,
+            // so that no wake-up is missed.
             let read_on_this_connection = self.0.response_read.notified();
             let read_on_any_connection = shared.response_read.notified();
             let response_read = match (self.is_full(), shared.is_full()) {
@@ -228,13 +228,13 @@ impl ConnectionBuffers {
         })
     }
 
-    /// Notes that the client has read or sent something.
+    /// Restarts the connection's stall timer, because the client has read or sent data.
     pub(crate) fn note_progress(&self) {
         self.0.last_progress.store(self.0.shared.now(), Relaxed);
     }
 }
 
-/// Bytes that the client has not read yet.
+/// Response bytes that count against the buffer limit until they are sent and dropped.
 struct TrackedResponse {
     bytes: Bytes,
     built: Built,
@@ -284,10 +284,12 @@ impl RequestBuffer {
         }
     }
 
-    /// Sets how many bytes of the request are in memory.
+    /// Updates how many bytes of the request count against the buffer limit. Small requests count
+    /// as 0. If the global limit is exceeded, stalled connections are closed to free memory.
     ///
     /// # Errors
-    /// [`BufferLimitExceeded`] if the request has grown, and the connection or the server holds too much.
+    /// [`BufferLimitExceeded`] if the request has grown and the per-connection or global limit is
+    /// exceeded.
     pub(crate) fn set(&mut self, bytes: usize) -> Result<(), BufferLimitExceeded> {
         let bytes = if bytes < MIN_COUNTED_REQUEST {
             0
@@ -305,8 +307,8 @@ impl RequestBuffer {
         } = &*self.buffers.0;
         self.buffers.note_progress();
 
-        // Add the new size before subtracting the old size, so that other tasks never see too low a
-        // total.
+        // Add the request's new size before subtracting its old size, so that other tasks never
+        // underestimate the buffered bytes.
         let connection_bytes = request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
         let total_bytes = shared.request_bytes.fetch_add(bytes, Relaxed) + bytes - self.counted;
         request_bytes.fetch_sub(self.counted, Relaxed);
@@ -317,9 +319,11 @@ impl RequestBuffer {
         if total_bytes > shared.limit {
             shared.close_stalled();
         }
+
         // A single connection may use at most half of the buffer limit for requests.
-        if has_grown && (connection_bytes > shared.limit.div_ceil(2) || total_bytes > shared.limit)
-        {
+        let exceeds_limit =
+            connection_bytes > shared.limit.div_ceil(2) || total_bytes > shared.limit;
+        if has_grown && exceeds_limit {
             return Err(BufferLimitExceeded);
         }
         Ok(())

@@ -32,7 +32,7 @@ pub enum CompactionMode {
     Revision(i64),
 }
 
-/// Compacts the history regularly, until the future is dropped.
+/// Periodically compacts the store's revision history, until the future is dropped.
 pub(crate) async fn compact_regularly(engine: &Engine, mode: CompactionMode) {
     match mode {
         CompactionMode::Periodic(Duration::MAX) | CompactionMode::Revision(..=0) => {}
@@ -64,8 +64,8 @@ async fn compact_to(engine: &Engine, revision: i64) {
     }
 
     match engine.propose(Command::Compact { revision }).await {
-        // The store rejects the compaction if another member has just compacted to the same
-        // revision.
+        // A rejected compaction needs no warning: it happens when another member has just compacted
+        // to the same revision.
         Ok(applied) => debug!(
             revision,
             done = applied.outcome.is_ok(),
@@ -75,12 +75,13 @@ async fn compact_to(engine: &Engine, revision: i64) {
     }
 }
 
-/// The revisions of the retention period, sampled at regular intervals.
+/// Periodic samples of the store's revision, used to find the revision at which the history
+/// retention period begins.
 #[derive(Debug)]
 struct RevisionSamples {
-    /// Time between two samples.
+    /// The time between two samples of the store's revision.
     interval: Duration,
-    /// Number of samples in the retention period.
+    /// The number of revision samples that span the history retention period.
     kept: usize,
     revisions: VecDeque<i64>,
     since_compaction: u32,

@@ -24,7 +24,7 @@ struct User {
     key: Option<KeyFingerprint>,
 }
 
-/// Identifies users and knows their permissions.
+/// Authenticates clients and looks up their permissions.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
     /// The users in the store, or `None` if the embedding program sets the access rules.
@@ -39,7 +39,7 @@ struct StoreUsers {
     engine: Engine,
 }
 
-/// Permissions by user, for the current version of the rules.
+/// Caches each user's permissions until the access rules change.
 #[derive(Debug)]
 struct PermissionCache {
     source: Source,

@@ -89,8 +89,8 @@ impl Permissions {
         self.version
     }
 
-    /// Checks that the permissions are still current. `auth` must be read together with the guarded
-    /// data.
+    /// Checks that the permissions are still current. `auth` must come from the same state of the
+    /// store as the data that the user is accessing.
     ///
     /// # Errors
     /// [`AccessError::OldRevision`] if users or roles have changed since the permissions were
@@ -179,8 +179,8 @@ impl Permissions {
         self.check_lease(store, lease, |_, write| write.contains_lease(store, lease))
     }
 
-    /// Returns the ranges that all keys of a lease must lie in for the user to revoke it; `None` for no
-    /// restriction.
+    /// Returns the key ranges that limit which leases the user may revoke: all keys attached to the
+    /// lease must lie within them. `None` means that the user may revoke any lease.
     pub fn revocable_keys(&self) -> Option<KeySet> {
         match &self.scope {
             Scope::All => None,

@@ -20,7 +20,8 @@ pub(super) fn parse(text: &str) -> Option<Duration> {
 
     let mut rest = text;
     let mut seconds = 0.0;
-    while !rest.is_empty() || seconds == 0.0 {
+    // Each iteration consumes one number and its unit. At least one such pair is required.
+    loop {
         let number_len = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
         let (number, after_number) = rest.split_at(number_len);
         let unit_len = after_number

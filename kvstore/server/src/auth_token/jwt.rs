@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
-    KeyPair, RsaKeyPair,
+    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
+    EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair, RsaKeyPair,
 };
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -24,7 +24,7 @@ const DEFAULT_TTL: Duration = Duration::from_mins(5);
 /// of a request.
 const MAX_CACHED_TOKENS: usize = 4096;
 
-/// Signs and checks tokens.
+/// Signs and verifies JSON Web Tokens.
 pub struct Jwt {
     algorithm: Algorithm,
     /// The private key, or `None` if this member can only verify tokens.
@@ -43,7 +43,7 @@ impl std::fmt::Debug for Jwt {
     }
 }
 
-/// The contents of a token.
+/// The claims of a verified JSON Web Token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claims {
     pub(crate) user: Arc<str>,
@@ -60,7 +60,7 @@ struct Keys {
     verification: DecodingKey,
 }
 
-/// The contents of a key file.
+/// A JWT key file that has been read, with its path and signing method for error messages.
 struct KeyFile<'a> {
     path: &'a Path,
     bytes: Vec<u8>,
@@ -68,6 +68,8 @@ struct KeyFile<'a> {
 }
 
 impl Jwt {
+    /// Builds the JWT configuration from the `name=value` options of `--auth-token`, and loads the
+    /// key files. An option with an empty value is treated as unset.
     pub(super) fn from_options(options: &BTreeMap<&str, &str>) -> Result<Self, AuthTokenError> {
         let option = |name| {
             options
@@ -97,6 +99,8 @@ impl Jwt {
         let private_file = read_key_file("priv-key")?;
         let public_file = read_key_file("pub-key")?;
 
+        // The verification key is derived from the private key unless a public key is given. HMAC
+        // algorithms use a single shared secret, so they ignore the public key.
         let mut signing_key = None;
         let mut verification_key = None;
         if let Some(file) = &private_file {
@@ -131,7 +135,7 @@ impl Jwt {
         Ok(jwt)
     }
 
-    /// Signs a token. Returns `None` without a private key.
+    /// Issues a signed token for `user`. Returns `None` if no private key is configured.
     pub(crate) fn sign(&self, user: &str, revision: u64) -> Option<String> {
         let expires_at = (now() + self.ttl).as_secs();
         let claims =
@@ -144,7 +148,7 @@ impl Jwt {
         .ok()
     }
 
-    /// Returns the contents of a token, or `None` if it is not genuine or has expired.
+    /// Returns the claims of a token, or `None` if its signature is invalid or it has expired.
     pub(crate) fn verify(&self, token: &str) -> Option<Claims> {
         let now = now().as_secs();
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
@@ -166,9 +170,10 @@ impl Jwt {
         Some(claims)
     }
 
+    /// Verifies a token's signature and expiry without using the cache. `now` is in Unix seconds.
     fn check(&self, token: &str, now: u64) -> Option<Claims> {
         let mut validation = Validation::new(self.algorithm);
-        // As in Go's library, a token without an expiry time is valid for ever.
+        // No claim is required: as in Go's JWT library, a token without `exp` never expires.
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_nbf = true;
@@ -251,55 +256,69 @@ impl<'a> KeyFile<'a> {
 
         let der =
             PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|error| self.invalid(&error))?;
-        let invalid = |error: ring::error::KeyRejected| self.invalid(&error);
+        match algorithm {
+            Algorithm::ES256 => self.ecdsa_keys(&der, P256, &ECDSA_P256_SHA256_FIXED_SIGNING),
+            Algorithm::ES384 => self.ecdsa_keys(&der, P384, &ECDSA_P384_SHA384_FIXED_SIGNING),
+            Algorithm::EdDSA => self.ed25519_keys(&der),
+            _ => self.rsa_keys(&der),
+        }
+    }
 
+    fn ecdsa_keys(
+        &self,
+        der: &PrivateKeyDer<'_>,
+        curve_oid: &[u8],
+        algorithm: &'static EcdsaSigningAlgorithm,
+    ) -> Result<Keys, AuthTokenError> {
         // Elliptic-curve keys are parsed as PKCS #8, so a SEC 1 key has to be converted first.
-        let converted_key = match (&der, algorithm) {
-            (PrivateKeyDer::Sec1(key), Algorithm::ES256) => to_pkcs8(P256, key.secret_sec1_der()),
-            (PrivateKeyDer::Sec1(key), Algorithm::ES384) => to_pkcs8(P384, key.secret_sec1_der()),
-            _ => Vec::new(),
+        let pkcs8 = match der {
+            PrivateKeyDer::Sec1(key) => to_pkcs8(curve_oid, key.secret_sec1_der()),
+            _ => self.require_pkcs8(der)?.to_vec(),
         };
-        let pkcs8 = || match &der {
-            PrivateKeyDer::Pkcs8(der) => Ok(der.secret_pkcs8_der()),
-            PrivateKeyDer::Sec1(_) if !converted_key.is_empty() => Ok(&converted_key[..]),
-            _ => Err(self.invalid(&"it is not a key for this method")),
-        };
+        let key_pair = EcdsaKeyPair::from_pkcs8(algorithm, &pkcs8, &SystemRandom::new())
+            .map_err(|error| self.invalid(&error))?;
 
-        Ok(match algorithm {
-            Algorithm::ES256 | Algorithm::ES384 => {
-                let curve = match algorithm {
-                    Algorithm::ES256 => &ECDSA_P256_SHA256_FIXED_SIGNING,
-                    _ => &ECDSA_P384_SHA384_FIXED_SIGNING,
-                };
-                let pair = EcdsaKeyPair::from_pkcs8(curve, pkcs8()?, &SystemRandom::new())
-                    .map_err(invalid)?;
-                Keys {
-                    signing: EncodingKey::from_ec_der(pkcs8()?),
-                    verification: DecodingKey::from_ec_der(pair.public_key().as_ref()),
-                }
-            }
-            Algorithm::EdDSA => {
-                let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8()?).map_err(invalid)?;
-                Keys {
-                    signing: EncodingKey::from_ed_der(pkcs8()?),
-                    verification: DecodingKey::from_ed_der(pair.public_key().as_ref()),
-                }
-            }
-            _ => {
-                let pair = match &der {
-                    PrivateKeyDer::Pkcs1(der) => RsaKeyPair::from_der(der.secret_pkcs1_der()),
-                    _ => RsaKeyPair::from_pkcs8(pkcs8()?),
-                };
-                let pair = pair.map_err(invalid)?;
-                let public_key: &[u8] = pair.public_key().as_ref();
-                let signing =
-                    EncodingKey::from_rsa_pem(&self.bytes).map_err(|error| self.invalid(&error))?;
-                Keys {
-                    signing,
-                    verification: DecodingKey::from_rsa_der(public_key),
-                }
-            }
+        Ok(Keys {
+            signing: EncodingKey::from_ec_der(&pkcs8),
+            verification: DecodingKey::from_ec_der(key_pair.public_key().as_ref()),
         })
+    }
+
+    fn ed25519_keys(&self, der: &PrivateKeyDer<'_>) -> Result<Keys, AuthTokenError> {
+        let pkcs8 = self.require_pkcs8(der)?;
+        let key_pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8)
+            .map_err(|error| self.invalid(&error))?;
+
+        Ok(Keys {
+            signing: EncodingKey::from_ed_der(pkcs8),
+            verification: DecodingKey::from_ed_der(key_pair.public_key().as_ref()),
+        })
+    }
+
+    fn rsa_keys(&self, der: &PrivateKeyDer<'_>) -> Result<Keys, AuthTokenError> {
+        let key_pair = match der {
+            PrivateKeyDer::Pkcs1(key) => RsaKeyPair::from_der(key.secret_pkcs1_der()),
+            _ => RsaKeyPair::from_pkcs8(self.require_pkcs8(der)?),
+        };
+        let key_pair = key_pair.map_err(|error| self.invalid(&error))?;
+        let public_key: &[u8] = key_pair.public_key().as_ref();
+
+        Ok(Keys {
+            signing: EncodingKey::from_rsa_pem(&self.bytes)
+                .map_err(|error| self.invalid(&error))?,
+            verification: DecodingKey::from_rsa_der(public_key),
+        })
+    }
+
+    /// Returns the bytes of a PKCS #8 private key, or an error if the key has another format.
+    fn require_pkcs8<'key>(
+        &self,
+        der: &'key PrivateKeyDer<'_>,
+    ) -> Result<&'key [u8], AuthTokenError> {
+        match der {
+            PrivateKeyDer::Pkcs8(key) => Ok(key.secret_pkcs8_der()),
+            _ => Err(self.invalid(&"it is not a key for this method")),
+        }
     }
 
     fn public(&self, algorithm: Algorithm) -> Result<DecodingKey, AuthTokenError> {

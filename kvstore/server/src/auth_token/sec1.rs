@@ -13,7 +13,7 @@ const OCTET_STRING: u8 = 0x04;
 const OBJECT_IDENTIFIER: u8 = 0x06;
 const SEQUENCE: u8 = 0x30;
 
-/// Returns the key in PKCS #8 form (RFC 5958).
+/// Converts a SEC 1 private key to PKCS #8 (RFC 5958). `curve` is the curve's object identifier.
 pub(super) fn to_pkcs8(curve: &[u8], key: &[u8]) -> Vec<u8> {
     let algorithm = [
         element(OBJECT_IDENTIFIER, EC_PUBLIC_KEY),
