@@ -59,7 +59,7 @@ const RESTORED_INDEX: u64 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The backup file has an invalid length or checksum.
-    #[error("{path} is no backup, or is incomplete: use another backup")]
+    #[error("{path} is not a backup, or is incomplete: use another backup")]
     Checksum { path: PathBuf },
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
@@ -80,7 +80,7 @@ pub enum BackupError {
     OneOfSeveral { path: PathBuf, members: usize },
     #[error("{path} already has files: restore to a new or empty directory")]
     Exists { path: PathBuf },
-    #[error("invalid options of the restore: {reason}")]
+    #[error("invalid restore options: {reason}")]
     Options { reason: String },
     #[error("the revisions of the backup cannot be bumped")]
     Bump(#[from] BuildError),
@@ -128,16 +128,16 @@ impl Backup {
         self.state.store.revision()
     }
 
-    /// Length of the file that [`Self::write`] writes. Blocks.
+    /// Computes the size of the backup file in bytes. This call blocks.
     pub fn size_bytes(&self) -> u64 {
         Layout::new(&etcd::buckets(&self.state, self.cluster_id)).len() + HASH_BYTES
     }
 
-    /// A checksum of the whole store. It is the same on all members that have applied the same entries.
-    /// Blocks.
+    /// Computes a checksum of the whole store, which is equal on all members that have applied the
+    /// same Raft log entries. This call blocks.
     ///
     /// # Errors
-    /// A part of the store is too large for the format of snapshots.
+    /// Fails if a part of the store is too large for the snapshot format.
     pub fn checksum(&self) -> io::Result<u32> {
         let mut checksum = Crc32c(0);
         snapshot::write_to(
@@ -149,10 +149,10 @@ impl Backup {
         Ok(checksum.0)
     }
 
-    /// Writes the backup. Blocks.
+    /// Writes the backup in etcd's database format, followed by its SHA-256. This call blocks.
     ///
     /// # Errors
-    /// The errors of `out`.
+    /// Fails if writing to `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut hashed = Hashed {
             out,
@@ -207,7 +207,7 @@ pub struct BackupFile {
     /// The ID of the cluster that the backup was taken from, or 0 if etcd wrote the backup.
     pub cluster_id: u64,
     pub size_bytes: u64,
-    /// SHA-256 at the end of the file.
+    /// The SHA-256 checksum that is stored at the end of the backup file.
     pub hash: [u8; 32],
     state: State,
 }
@@ -219,7 +219,7 @@ impl BackupFile {
             count_only: true,
             ..RangeRequest::new(KeyRange::From(Bytes::from_static(b"\0")))
         };
-        // Reading the current revision cannot fail.
+        // Counting the keys at the current revision cannot fail, so the fallback to 0 is never used.
         let keys = store
             .range(&count_all_keys)
             .map_or(0, |response| u64::try_from(response.count).unwrap_or(0));
@@ -275,6 +275,7 @@ fn verify_checksum(
     let damaged = || BackupError::Checksum {
         path: path.to_owned(),
     };
+    // A complete backup consists of a whole number of aligned blocks, followed by the checksum.
     if size_bytes % ALIGNMENT_BYTES != HASH_BYTES {
         return Err(damaged());
     }
@@ -319,7 +320,7 @@ fn read_etcd_database(file: Arc<dyn DiskFile>, path: &Path) -> Result<etcd::Data
         })
 }
 
-/// The member that a backup is restored to.
+/// The settings of the cluster member that is created from a backup.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
     /// The data directory to create. It must be empty or not exist yet.
@@ -329,23 +330,24 @@ pub struct RestoreOptions {
     pub name: String,
     /// The options of the new cluster. Without initial members, the cluster has a single member.
     pub cluster: ClusterOptions,
-    /// Peer URLs of the member.
+    /// The peer URLs that the restored member advertises to the other members.
     pub advertise: Vec<String>,
     /// The amount by which the store's revision is increased, so that clients never see a revision
     /// number reused. Corresponds to etcd's `--bump-revision`.
     pub bump_revision: u64,
-    /// Compact the history, so that watchers have to list again; etcd's `--mark-compacted`.
+    /// Whether to compact the restored history, which forces watch clients to list all keys again.
+    /// Corresponds to etcd's `--mark-compacted`.
     ///
-    /// Requires `bump_revision`. The cluster keeps its ID then.
+    /// Requires `bump_revision`. With this option, the restored cluster keeps its cluster ID.
     pub mark_compacted: bool,
     pub wal: WalOptions,
 }
 
 impl RestoreOptions {
-    /// The identity of this member, and all members of the new cluster.
+    /// Returns the IDs of the restored member and its cluster, and all members of that cluster.
     ///
-    /// All restored members compute the same cluster ID without asking each other. It depends on the backup,
-    /// so that it differs from the old cluster's ID even with the same token and members.
+    /// All restored members compute the same cluster ID independently. The backup's `hash` is mixed
+    /// into the ID, so that it differs from the old cluster's even with the same token and members.
     fn new_cluster(
         &self,
         hash: [u8; 32],
@@ -360,12 +362,14 @@ impl RestoreOptions {
             };
             members.insert(member_id(token, peer_urls, 0), member);
         }
+        // Member IDs are derived from the peer URLs, so duplicate URLs result in fewer members.
         if members.len() != initial.len() {
             return Err(invalid(
                 "two members of the new cluster have the same URLs".to_owned(),
             ));
         }
 
+        // Without a list of initial members, the restored member forms a single-member cluster.
         if initial.is_empty() {
             let identity = Identity::alone(token, &self.advertise, fastrand::u64(..));
             let member = Member {
@@ -439,7 +443,8 @@ pub(super) fn restore_on(
     create_member(disk, backup, options)
 }
 
-/// Creates or replaces the files of a member that has no log.
+/// Writes the initial snapshot and write-ahead log of a member that is restored from `backup`.
+/// The member must not have a write-ahead log yet. Other existing files may be replaced.
 fn create_member(
     disk: Arc<dyn Disk>,
     backup: &BackupFile,
@@ -460,32 +465,21 @@ fn create_member(
     };
 
     let (mut identity, nodes) = options.new_cluster(backup.hash)?;
+    // Keeping the old cluster ID is safe after a compaction, because no client can resume from an
+    // old revision. Backups written by etcd contain no cluster ID.
     if *mark_compacted && backup.cluster_id != 0 {
         identity.cluster_id = backup.cluster_id;
     }
 
     let last_log_id = LogId::new_term_index(RESTORED_TERM, RESTORED_INDEX);
-    let voters = nodes.keys().copied().collect();
-    let membership =
-        Membership::new(vec![voters], nodes).map_err(|error| invalid(error.to_string()))?;
-    let membership = StoredMembership::new(Some(last_log_id), membership);
-
-    let state = State {
-        store,
-        auth: Arc::clone(&backup.state.auth),
-        // Alarms are not restored, because they belong to members of the old cluster.
-        alarms: Alarms::default(),
-        members: Members::default(),
-        last_applied: Some(last_log_id),
-        membership,
-    };
+    let state = restored_state(backup, store, nodes, last_log_id)?;
 
     let snapshot_dir = data_dir.join("snap");
     create_dirs(&*disk, &snapshot_dir).map_err(BackupError::io("create", &snapshot_dir))?;
     let meta: SnapshotMeta = state.meta();
     snapshot::write(&*disk, &snapshot_dir, identity.cluster_id, &meta, &state)?;
 
-    // A member must have voted in a term before it applies an entry from that term.
+    // Record a vote, because a member must have voted in a Raft term to apply that term's entries.
     let vote = Some(Vote::new(RESTORED_TERM, identity.member_id));
     let durable = Durable {
         vote,
@@ -493,6 +487,7 @@ fn create_member(
         committed: Some(last_log_id),
     };
     let prologue = encode_prologue(identity, &durable);
+
     // The log is created last. A data directory without a log is refused at startup, so an
     // interrupted restore is detected.
     Wal::open_on(
@@ -506,32 +501,54 @@ fn create_member(
     Ok(())
 }
 
-/// Imports the data of an etcd member, if there is any and this member has no log yet. Blocks.
+/// Builds the initial state of a restored cluster, in which all of `nodes` are voters.
+fn restored_state(
+    backup: &BackupFile,
+    store: Store,
+    nodes: BTreeMap<u64, Member>,
+    last_log_id: LogId,
+) -> Result<State, BackupError> {
+    let voters = nodes.keys().copied().collect();
+    let membership =
+        Membership::new(vec![voters], nodes).map_err(|error| invalid(error.to_string()))?;
+
+    Ok(State {
+        store,
+        auth: Arc::clone(&backup.state.auth),
+        // Alarms are not restored, because they belong to members of the old cluster.
+        alarms: Alarms::default(),
+        members: Members::default(),
+        last_applied: Some(last_log_id),
+        membership: StoredMembership::new(Some(last_log_id), membership),
+    })
+}
+
+/// Imports the data of a stopped single-member etcd from `<data_dir>/member`. Keys keep their
+/// revisions, and etcd's files are not modified. This call blocks.
 ///
-/// etcd's own files are in `<data_dir>/member` and stay as they are. The keys keep their revisions.
-///
-/// A member that has a snapshot, or a log in another directory, is not new: it has imported these data before.
+/// Returns `None` if there is no etcd data, or if this member has run before, which means that it
+/// has a snapshot or a write-ahead log, possibly in another directory.
 ///
 /// # Errors
-/// [`BackupError`]. Then a later start tries again.
+/// [`BackupError`] if the import fails. The next start retries the import.
 pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, BackupError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let etcd_dir = options.data_dir.join("member");
-    let path = etcd_dir.join("snap/db");
     let snapshot_dir = options.data_dir.join("snap");
     let has_snapshot = disk
         .list(&snapshot_dir)
         .is_ok_and(|files| !files.is_empty());
-    let is_new =
+    let is_new_member =
         !options.has_log() && !has_snapshot && log_location::check(&*disk, options).is_ok();
-    if !is_new || !disk.is_dir(&etcd_dir) {
+    if !is_new_member || !disk.is_dir(&etcd_dir) {
         return Ok(None);
     }
 
+    let path = etcd_dir.join("snap/db");
     let size_bytes = disk
         .file_len(&path)
         .map_err(BackupError::io("read", &path))?;
-    // A running etcd holds a lock on its database file.
+    // Lock the database file to detect a running etcd, which would be holding the lock.
     let _lock = match disk.lock(&path) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             return Err(BackupError::InUse { path });
@@ -550,21 +567,41 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
         });
     }
 
-    let mut last_index = None;
-    for dir in [Some(etcd_dir.join("wal")), options.wal_dir.clone()]
-        .into_iter()
-        .flatten()
-    {
-        let last_index_in_dir =
-            etcd_log::last_index(&*disk, &dir).map_err(BackupError::io("read", &dir))?;
-        last_index = last_index.max(last_index_in_dir);
-    }
+    // etcd's write-ahead log is not replayed, so the database must already contain all its entries.
+    let last_index = last_etcd_log_index(&*disk, &etcd_dir, options)?;
     if last_index.is_none_or(|last_index| last_index > database.index) {
         return Err(BackupError::Unapplied { path });
     }
 
+    // Unlike a backup, etcd's database has no cluster ID or checksum, so both are set to zero.
     let backup = BackupFile::new(database.into(), 0, size_bytes, [0; 32]);
-    let restore = RestoreOptions {
+    create_member(disk, &backup, &single_member_options(options)).inspect_err(|_| {
+        // Remove the snapshot, or the next start would conclude that the member has lost its log.
+        let _ = std::fs::remove_dir_all(&snapshot_dir);
+    })?;
+    Ok(Some(backup))
+}
+
+/// Returns the index of the last entry in etcd's write-ahead log, or `None` if there is no log in
+/// either the default or the configured log directory.
+fn last_etcd_log_index(
+    disk: &dyn Disk,
+    etcd_dir: &Path,
+    options: &EngineOptions,
+) -> Result<Option<u64>, BackupError> {
+    let default_dir = etcd_dir.join("wal");
+    let mut last_index = None;
+    for dir in std::iter::once(&default_dir).chain(&options.wal_dir) {
+        let last_index_in_dir =
+            etcd_log::last_index(disk, dir).map_err(BackupError::io("read", dir))?;
+        last_index = last_index.max(last_index_in_dir);
+    }
+    Ok(last_index)
+}
+
+/// Returns the options for restoring a backup as a single-member cluster with unchanged revisions.
+fn single_member_options(options: &EngineOptions) -> RestoreOptions {
+    RestoreOptions {
         data_dir: options.data_dir.clone(),
         wal_dir: options.wal_dir.clone(),
         name: options.name.clone(),
@@ -576,12 +613,7 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
         bump_revision: 0,
         mark_compacted: false,
         wal: options.wal,
-    };
-    create_member(disk, &backup, &restore).inspect_err(|_| {
-        // If the snapshot remained, the next start would conclude that the member has lost its log.
-        let _ = std::fs::remove_dir_all(&snapshot_dir);
-    })?;
-    Ok(Some(backup))
+    }
 }
 
 /// Adds `increment` to the revision of a store, and discards its history.

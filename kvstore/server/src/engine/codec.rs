@@ -41,13 +41,13 @@ pub enum DecodeError {
     /// A field is missing or has an unknown value.
     #[error("{what} is missing, or was written by a newer version")]
     Unknown { what: &'static str },
-    #[error("log entry {index} does not follow the one before")]
+    #[error("log entry {index} does not follow the previous entry")]
     Gap { index: u64 },
     #[error("invalid membership: {reason}")]
     Membership { reason: String },
 }
 
-/// Checks that a field is present.
+/// Unwraps a required protobuf field, or returns an error that describes the field as `what`.
 fn required<T>(part: Option<T>, what: &'static str) -> Result<T, DecodeError> {
     part.ok_or(DecodeError::Unknown { what })
 }

@@ -1,4 +1,4 @@
-//! Files of bbolt, the database in which etcd keeps its data.
+//! Reads and writes the file format of bbolt, the database in which etcd keeps its data.
 //!
 //! ```text
 //! page 0, 1  meta: page size, root, number of pages, checksum

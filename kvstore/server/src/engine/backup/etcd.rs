@@ -27,14 +27,15 @@ use crate::engine::state_machine::State;
 const COMPACTED: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 const INDEX: &str = "consistent_index";
 const TERM: &str = "term";
-/// A `meta` entry that etcd ignores. It allows a restore to keep the cluster ID.
+/// The key under which backups store the cluster ID in the `meta` bucket, so that a restore can keep
+/// the ID. etcd ignores this key.
 const CLUSTER_ID: &str = "landbridge_cluster_id";
 
 /// The length in bytes of a key in etcd's `key` bucket, excluding the suffix that marks a deletion.
 const REVISION_LEN: usize = 17;
 const DELETION: u8 = b't';
 
-/// Why a database of etcd cannot be used.
+/// The reasons for which an etcd database cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum EtcdError {
     #[error(transparent)]
@@ -47,7 +48,7 @@ pub enum EtcdError {
     Parts(#[from] BuildError),
 }
 
-/// etcd's `leasepb.Lease`.
+/// A lease as stored in etcd's database (the protobuf message `leasepb.Lease`).
 #[derive(Clone, PartialEq, Message)]
 struct LeaseRecord {
     #[prost(int64, tag = "1")]
@@ -56,7 +57,7 @@ struct LeaseRecord {
     ttl: i64,
 }
 
-/// etcd's `authpb.User`.
+/// A user as stored in etcd's database (the protobuf message `authpb.User`).
 #[derive(Clone, PartialEq, Message)]
 struct UserRecord {
     #[prost(bytes = "vec", tag = "1")]
@@ -75,7 +76,7 @@ struct UserOptions {
     no_password: bool,
 }
 
-/// etcd's `authpb.Role`.
+/// A role as stored in etcd's database (the protobuf message `authpb.Role`).
 #[derive(Clone, PartialEq, Message)]
 struct RoleRecord {
     #[prost(bytes = "vec", tag = "1")]
@@ -106,15 +107,15 @@ fn revision_key(revision: i64, number: u32, is_deletion: bool) -> Vec<u8> {
     key
 }
 
-/// A decoded key of the bucket `key`.
+/// A decoded key from etcd's `key` bucket, which indexes all changes by revision.
 struct RevisionKey {
     revision: i64,
-    /// The position of the change within its revision.
+    /// The index of this change among the changes that were made in the same store revision.
     sub_revision: u32,
     is_deletion: bool,
 }
 
-/// Decodes a key of the bucket `key`. Returns `None` if the key is malformed.
+/// Decodes the revision from a key in etcd's `key` bucket. Returns `None` if the key is malformed.
 fn parse_revision(key: &[u8]) -> Option<RevisionKey> {
     let (revision, rest) = key.split_first_chunk()?;
     let (number, rest) = rest.strip_prefix(b"_")?.split_first_chunk()?;
@@ -132,7 +133,7 @@ fn parse_revision(key: &[u8]) -> Option<RevisionKey> {
     })
 }
 
-/// Returns the buckets of a database with the content of `state`.
+/// Converts the store's state into the bbolt buckets of an etcd database.
 pub(super) fn buckets(state: &State, cluster_id: u64) -> Vec<Bucket<'_>> {
     let auth = vec![
         named_entry("authEnabled", vec![state.auth.is_enabled().into()]),
@@ -244,7 +245,7 @@ fn meta_entries(state: &State, cluster_id: u64) -> Vec<Entry<'_>> {
     meta
 }
 
-/// The content of a database of etcd.
+/// The keys, leases, users, roles and metadata that were read from an etcd database.
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) store: Store,
@@ -257,7 +258,7 @@ pub(super) struct Database {
     pub(super) members: usize,
 }
 
-/// Reads a database of etcd 3.4 or newer, or one that [`buckets`] has made.
+/// Reads a database that was written by etcd 3.4 or newer, or by a Landbridge backup.
 ///
 /// # Errors
 /// [`EtcdError`] if the database is damaged, or has content that this store does not support.
@@ -271,7 +272,8 @@ pub(super) fn read(bolt: &Bolt) -> Result<Database, EtcdError> {
             .and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?)))
     };
 
-    // A compaction that has not finished may already have removed some versions.
+    // Use the later of the finished and the scheduled compaction revision, because an unfinished
+    // compaction may already have removed some key versions.
     let compacted = COMPACTED
         .iter()
         .filter_map(|name| i64::try_from(number(name)?).ok())
@@ -307,9 +309,14 @@ fn read_leases(bolt: &Bolt) -> Result<BTreeMap<LeaseId, i64>, EtcdError> {
     Ok(leases)
 }
 
-fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
-    let leases = read_leases(bolt)?;
+/// All key versions in an etcd database, in revision order.
+struct KeyHistory {
+    versions: Vec<KeyValue>,
+    last_revision: i64,
+}
 
+/// Reads all key versions from etcd's `key` bucket.
+fn read_key_history(bolt: &Bolt) -> Result<KeyHistory, EtcdError> {
     let mut revision = 1;
     let mut versions: Vec<KeyValue> = Vec::new();
     let mut outcome = Ok(());
@@ -319,7 +326,7 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
             return;
         };
         revision = revision.max(key.revision);
-        // `etcdutl snapshot restore --bump-revision` adds a revision without a key.
+        // Skip the empty placeholder that `etcdutl snapshot restore --bump-revision` writes.
         if value.is_empty() {
             return;
         }
@@ -331,16 +338,32 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
     })?;
     outcome?;
 
+    Ok(KeyHistory {
+        versions,
+        last_revision: revision,
+    })
+}
+
+/// Builds a store from the leases and key versions in an etcd database, omitting the history that a
+/// compaction at revision `compacted` removes.
+fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
+    let leases = read_leases(bolt)?;
+    let KeyHistory {
+        mut versions,
+        last_revision,
+    } = read_key_history(bolt)?;
+
     // The latest revision has no entry in the database if it was a deletion that has been
     // compacted, or if the snapshot's revision was bumped. The compacted revision is therefore a
     // lower bound.
-    revision = revision.max(compacted);
+    let revision = last_revision.max(compacted);
     if revision == i64::MAX {
         return Err(EtcdError::Entry { bucket: "key" });
     }
 
     // The sort is stable, so the versions of each key stay in revision order.
     versions.sort_by(|left, right| left.key().cmp(right.key()));
+
     let mut builder = StoreBuilder::new();
     builder.add(StorePart::Header {
         compacted,
@@ -374,6 +397,7 @@ fn retained_versions(versions: &[KeyValue], compacted: i64) -> &[KeyValue] {
     }
 }
 
+/// Reads the users, the roles and the authentication settings from an etcd database.
 fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
     let mut is_enabled = false;
     let mut revision = 1;
@@ -387,18 +411,14 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
         _ => {}
     })?;
 
+    // The bucket callbacks cannot return an error, so a decoding failure is reported at the end.
     let mut invalid_bucket = None;
     let mut users = BTreeMap::new();
     bolt.for_each("authUsers", &mut |name, value| {
         if let Ok(name) = String::from_utf8(name.to_vec())
             && let Ok(record) = UserRecord::decode(value)
         {
-            let user = User {
-                password_hash: record.password,
-                no_password: record.options.is_some_and(|options| options.no_password),
-                roles: record.roles.into_iter().collect(),
-            };
-            users.insert(name, user);
+            users.insert(name, user_from_record(record));
         } else {
             invalid_bucket = Some("authUsers");
         }
@@ -409,17 +429,7 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
         if let Ok(name) = String::from_utf8(name.to_vec())
             && let Ok(role) = RoleRecord::decode(value)
         {
-            let permissions = role.permissions.into_iter().map(|permission| Permission {
-                kind: PermissionKind::from_number(permission.kind),
-                key: permission.key,
-                range_end: permission.range_end,
-            });
-            roles.insert(
-                name,
-                Role {
-                    permissions: permissions.collect(),
-                },
-            );
+            roles.insert(name, role_from_record(role));
         } else {
             invalid_bucket = Some("authRoles");
         }
@@ -436,7 +446,26 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
     }
 }
 
-/// Returns the state of a store that was never part of a cluster.
+fn user_from_record(record: UserRecord) -> User {
+    User {
+        password_hash: record.password,
+        no_password: record.options.is_some_and(|options| options.no_password),
+        roles: record.roles.into_iter().collect(),
+    }
+}
+
+fn role_from_record(record: RoleRecord) -> Role {
+    let permissions = record.permissions.into_iter().map(|permission| Permission {
+        kind: PermissionKind::from_number(permission.kind),
+        key: permission.key,
+        range_end: permission.range_end,
+    });
+    Role {
+        permissions: permissions.collect(),
+    }
+}
+
+/// Converts an etcd database into a store state that has no cluster membership or Raft history.
 impl From<Database> for State {
     fn from(Database { store, auth, .. }: Database) -> Self {
         Self {

@@ -16,7 +16,7 @@ use crate::wal::disk::{Access, Disk, read_all};
 /// The type code of an etcd write-ahead log record that contains a Raft log entry.
 const ENTRY: i64 = 2;
 
-/// etcd's `walpb.Record`.
+/// A record in etcd's write-ahead log (the protobuf message `walpb.Record`).
 #[derive(Clone, PartialEq, Message)]
 struct Record {
     #[prost(int64, tag = "1")]
@@ -25,14 +25,15 @@ struct Record {
     data: Vec<u8>,
 }
 
-/// etcd's `raftpb.Entry`.
+/// The index field of an etcd Raft log entry (the protobuf message `raftpb.Entry`).
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Entry {
     #[prost(uint64, tag = "3")]
     index: u64,
 }
 
-/// Stands for an unknown last entry: the end of the log is damaged, or its last write was interrupted.
+/// The log index that is reported if the last entry cannot be determined, because the end of etcd's
+/// write-ahead log is damaged or was only partly written.
 const UNKNOWN: u64 = u64::MAX;
 
 /// Returns the index of the last entry of the etcd log in `dir`, or `None` if there is no log.
@@ -41,13 +42,13 @@ const UNKNOWN: u64 = u64::MAX;
 /// the readable part.
 ///
 /// # Errors
-/// I/O errors.
+/// Fails if the directory or a log file cannot be read.
 pub(super) fn last_index(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
     if !disk.is_dir(dir) {
         return Ok(None);
     }
 
-    // Names are `<number>-<first entry>.wal`, in hexadecimal.
+    // etcd names its log segment files `<sequence number>-<first index>.wal`, in hexadecimal.
     let is_segment = |path: &&std::path::PathBuf| {
         path.extension().is_some_and(|kind| kind == "wal")
             && path
@@ -67,20 +68,20 @@ pub(super) fn last_index(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>>
     Ok(newest_index)
 }
 
-/// Returns the index of the last entry in a segment, or [`UNKNOWN`] if anything other than zeros
-/// follows the readable records.
+/// Returns the index of the last Raft entry in a segment file of etcd's write-ahead log, or `None`
+/// if there is no entry. Returns [`UNKNOWN`] if anything but zeros follows the readable records.
 fn last_entry(mut bytes: &[u8]) -> Option<u64> {
     let mut newest_index = None;
-    while let Some((field, rest)) = bytes.split_first_chunk() {
-        let field = u64::from_le_bytes(*field);
+    while let Some((length_field, rest)) = bytes.split_first_chunk() {
+        let length_field = u64::from_le_bytes(*length_field);
         // The low 56 bits are the record length. If the top bit is set, bits 56 to 58 are the
         // number of padding bytes.
-        let padding = if field >> 63 == 0 {
+        let padding = if length_field >> 63 == 0 {
             0
         } else {
-            (field >> 56) & 7
+            (length_field >> 56) & 7
         };
-        let len = usize::try_from(field & ((1 << 56) - 1))
+        let len = usize::try_from(length_field & ((1 << 56) - 1))
             .ok()
             .filter(|len| *len > 0);
         let Some((record, rest)) = len.and_then(|len| rest.split_at_checked(len)) else {
@@ -103,6 +104,7 @@ fn last_entry(mut bytes: &[u8]) -> Option<u64> {
         bytes = rest;
     }
 
+    // The unused end of a segment is zero-filled, so any other byte may belong to a damaged entry.
     if bytes.iter().any(|byte| *byte != 0) {
         Some(UNKNOWN)
     } else {

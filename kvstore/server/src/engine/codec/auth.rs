@@ -7,12 +7,14 @@ use landbridge_kvstore_store::auth::{
 use super::proto::{self, auth_command};
 use super::{DecodeError, required};
 
+/// Converts a command that changes users, roles or authentication to its Raft log representation.
 pub(super) fn auth_command_to_proto(command: &AuthCommand) -> proto::AuthCommand {
     use auth_command::Change;
     let user_role = |user: &String, role: &String| proto::UserRole {
         user: user.clone(),
         role: role.clone(),
     };
+
     let change = match &command.change {
         AuthChange::Enable => Change::Enable(proto::AuthEnable {}),
         AuthChange::Disable => Change::Disable(proto::AuthDisable {}),
@@ -61,12 +63,15 @@ pub(super) fn auth_command_to_proto(command: &AuthCommand) -> proto::AuthCommand
             range_end: range_end.clone(),
         }),
     };
+
     proto::AuthCommand {
         by: command.by.clone(),
         change: Some(change),
     }
 }
 
+/// Decodes a command that changes users, roles or authentication. Fails if the kind of change is
+/// missing or unknown to this version.
 pub(super) fn auth_command_from_proto(
     command: proto::AuthCommand,
 ) -> Result<AuthCommand, DecodeError> {
@@ -118,6 +123,7 @@ pub(super) fn auth_command_from_proto(
             range_end,
         },
     };
+
     Ok(AuthCommand {
         by: command.by,
         change,
@@ -175,6 +181,7 @@ pub(super) fn auth_from_proto(auth: Option<proto::Auth>) -> AuthStore {
     let Some(auth) = auth else {
         return AuthStore::default();
     };
+
     let users = auth.users.into_iter().map(|user| {
         let proto::User {
             name,
@@ -191,6 +198,7 @@ pub(super) fn auth_from_proto(auth: Option<proto::Auth>) -> AuthStore {
             },
         )
     });
+
     let roles = auth.roles.into_iter().map(|role| {
         (
             role.name,
@@ -203,6 +211,7 @@ pub(super) fn auth_from_proto(auth: Option<proto::Auth>) -> AuthStore {
             },
         )
     });
+
     AuthStore::from_parts(auth.enabled, auth.revision, users, roles)
 }
 

@@ -12,6 +12,7 @@ use super::proto::{self, command, compare, key_range, op, sort};
 use super::{DecodeError, required};
 use crate::engine::{Alarm, AlarmKind, Command};
 
+/// Converts a store command to the protobuf message that is stored in the Raft log.
 pub(super) fn command_to_proto(command: &Command) -> proto::Command {
     let command = match command {
         Command::Put(put) => command::Command::Put(put_to_proto(put)),
@@ -29,21 +30,10 @@ pub(super) fn command_to_proto(command: &Command) -> proto::Command {
                 ttl_seconds: *ttl_seconds,
             })
         }
-        Command::LeaseRevoke { id, within } => {
-            let ranges = |within: &KeySet| {
-                within
-                    .ranges()
-                    .map(|range| key_range_to_proto(&range))
-                    .collect()
-            };
-            let within = within.as_ref().map(|within| proto::KeyRanges {
-                ranges: ranges(within),
-            });
-            command::Command::LeaseRevoke(proto::LeaseRevoke {
-                id: id.get(),
-                within,
-            })
-        }
+        Command::LeaseRevoke { id, within } => command::Command::LeaseRevoke(proto::LeaseRevoke {
+            id: id.get(),
+            within: within.as_ref().map(key_set_to_proto),
+        }),
         Command::Auth(auth) => command::Command::Auth(auth_command_to_proto(auth)),
         Command::MemberAttributes {
             member_id,
@@ -64,6 +54,8 @@ pub(super) fn command_to_proto(command: &Command) -> proto::Command {
     }
 }
 
+/// Decodes a store command from its protobuf message. Fails if a required field is missing or has a
+/// value that this version does not know.
 pub(super) fn command_from_proto(command: proto::Command) -> Result<Command, DecodeError> {
     Ok(match required(command.command, "the kind of a command")? {
         command::Command::Put(put) => Command::Put(put_from_proto(put)),
@@ -77,19 +69,10 @@ pub(super) fn command_from_proto(command: proto::Command) -> Result<Command, Dec
             id: lease_id(grant.id)?,
             ttl_seconds: grant.ttl_seconds,
         },
-        command::Command::LeaseRevoke(proto::LeaseRevoke { id, within }) => {
-            let ranges = |within: proto::KeyRanges| {
-                within
-                    .ranges
-                    .into_iter()
-                    .map(|range| key_range_from_proto(Some(range)))
-                    .collect()
-            };
-            Command::LeaseRevoke {
-                id: lease_id(id)?,
-                within: within.map(ranges).transpose()?,
-            }
-        }
+        command::Command::LeaseRevoke(proto::LeaseRevoke { id, within }) => Command::LeaseRevoke {
+            id: lease_id(id)?,
+            within: within.map(key_set_from_proto).transpose()?,
+        },
         command::Command::Auth(auth) => Command::Auth(auth_command_from_proto(auth)?),
         command::Command::MemberAttributes(proto::MemberAttributes {
             member_id,
@@ -108,6 +91,22 @@ pub(super) fn command_from_proto(command: proto::Command) -> Result<Command, Dec
             }
         }
     })
+}
+
+fn key_set_to_proto(keys: &KeySet) -> proto::KeyRanges {
+    proto::KeyRanges {
+        ranges: keys
+            .ranges()
+            .map(|range| key_range_to_proto(&range))
+            .collect(),
+    }
+}
+
+fn key_set_from_proto(keys: proto::KeyRanges) -> Result<KeySet, DecodeError> {
+    keys.ranges
+        .into_iter()
+        .map(|range| key_range_from_proto(Some(range)))
+        .collect()
 }
 
 pub(super) fn alarm_to_proto(alarm: Alarm) -> proto::Alarm {
@@ -139,7 +138,7 @@ pub(super) fn alarm_from_proto(alarm: proto::Alarm) -> Result<Alarm, DecodeError
 
 /// Decodes a lease ID that must not be 0.
 pub(super) fn lease_id(id: i64) -> Result<LeaseId, DecodeError> {
-    required(LeaseId::new(id).ok(), "the number of a lease")
+    required(LeaseId::new(id).ok(), "the lease ID")
 }
 
 fn put_to_proto(put: &PutRequest) -> proto::Put {
@@ -279,6 +278,7 @@ fn range_to_proto(range: &RangeRequest) -> proto::Range {
     }
 }
 
+/// Decodes a range read that is part of a transaction, including its sort order and filters.
 fn range_from_proto(range: proto::Range) -> Result<RangeRequest, DecodeError> {
     let sort = range.sort.map(|sort| {
         let target = match sort.target() {

@@ -101,13 +101,13 @@ fn encode(record: record::Record, frame: &mut Vec<u8>) {
         record: Some(record),
     }
     .encode_length_delimited(frame)
-    .expect("a vector grows");
+    .expect("encoding into a Vec cannot fail");
 }
 
 pub(in crate::engine) fn decode_frame(mut frame: &[u8]) -> Result<Vec<Record>, DecodeError> {
     let mut records = Vec::new();
     while !frame.is_empty() {
-        // Decoding from a slice copies keys and values, so that none of them keeps the whole frame in memory.
+        // Decoding from a slice copies keys and values, so they do not keep the read buffer alive.
         let record = proto::Record::decode_length_delimited(&mut frame)?;
         records.push(match required(record.record, "the kind of a record")? {
             record::Record::Vote(vote) => Record::Vote(vote_from_proto(vote)),
@@ -167,6 +167,7 @@ pub(in crate::engine) fn batch_to_proto(batch: &Batch) -> proto::Batch {
         },
         requests,
     } = batch;
+
     let request = |Request {
                        command,
                        auth_revision,
@@ -174,6 +175,7 @@ pub(in crate::engine) fn batch_to_proto(batch: &Batch) -> proto::Batch {
         command: Some(command_to_proto(command)),
         auth_revision: *auth_revision,
     };
+
     proto::Batch {
         member: *member,
         session: *session,
@@ -182,6 +184,7 @@ pub(in crate::engine) fn batch_to_proto(batch: &Batch) -> proto::Batch {
     }
 }
 
+/// Decodes a batch of requests that was read from the Raft log or forwarded by another member.
 pub(in crate::engine) fn batch_from_proto(batch: proto::Batch) -> Result<Batch, DecodeError> {
     let proto::Batch {
         member,
@@ -189,6 +192,7 @@ pub(in crate::engine) fn batch_from_proto(batch: proto::Batch) -> Result<Batch, 
         sequence,
         requests,
     } = batch;
+
     let request = |proto::Request {
                        command,
                        auth_revision,
@@ -203,6 +207,7 @@ pub(in crate::engine) fn batch_from_proto(batch: proto::Batch) -> Result<Batch, 
         .into_iter()
         .map(request)
         .collect::<Result<_, DecodeError>>()?;
+
     Ok(Batch {
         origin: Origin {
             member,
@@ -266,6 +271,7 @@ pub(super) fn membership_from_proto(
         .into_iter()
         .map(|voters| voters.member_ids.into_iter().collect())
         .collect();
+
     let member = |member: proto::Member| {
         let proto::Member {
             id,
@@ -283,6 +289,7 @@ pub(super) fn membership_from_proto(
         )
     };
     let members: BTreeMap<u64, Member> = membership.members.into_iter().map(member).collect();
+
     Membership::new(voters, members).map_err(|error| DecodeError::Membership {
         reason: error.to_string(),
     })

@@ -16,7 +16,7 @@ use crate::engine::alarms::Alarms;
 use crate::engine::members::{Attributes, Members};
 use crate::engine::types::{LogId, Membership, StoredMembership};
 
-/// The first block of a snapshot.
+/// The first block of a snapshot file, which holds all state except for keys and leases.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::engine) struct Head {
     pub(in crate::engine) cluster_id: u64,
@@ -28,12 +28,12 @@ pub(in crate::engine) struct Head {
     pub(in crate::engine) alarms: Alarms,
 }
 
-/// A block of a snapshot.
+/// A block of a snapshot file: the header, a chunk of the store's data, or the end marker.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::engine) enum Block {
     Head(Head),
     Parts(Vec<StorePart>),
-    /// The final block, which holds the number of blocks before it.
+    /// The end marker of a snapshot file, which holds the number of preceding blocks.
     End(u64),
 }
 
@@ -61,6 +61,7 @@ fn encode(block: snapshot_block::Block) -> Vec<u8> {
     proto::SnapshotBlock { block: Some(block) }.encode_to_vec()
 }
 
+/// Decodes one block of a snapshot file from its protobuf encoding.
 pub(in crate::engine) fn decode_block(bytes: impl Buf) -> Result<Block, DecodeError> {
     let block = proto::SnapshotBlock::decode(bytes)?.block;
     Ok(match required(block, "the kind of a block")? {

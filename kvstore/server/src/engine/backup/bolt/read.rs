@@ -18,13 +18,13 @@ const PAGE_SIZES: [u64; 7] = [
     1 << 16,
 ];
 
-/// The maximum depth of a tree. Even the largest valid file has fewer levels.
+/// The maximum depth of a bbolt B+ tree. Even the largest valid file has fewer levels.
 const MAX_LEVELS: usize = 64;
 
-/// Why a file cannot be read.
+/// The reasons for which a bbolt database file cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum BoltError {
-    #[error("not a database of etcd")]
+    #[error("not an etcd database")]
     NoDatabase,
     #[error("page {page} of the database is damaged")]
     Damaged { page: u64 },
@@ -85,7 +85,7 @@ struct Page {
     bytes: Vec<u8>,
 }
 
-/// An element of a page.
+/// An item in a bbolt page: a key together with a value, a nested bucket or a child page.
 struct Element<'a> {
     key: &'a [u8],
     content: Content<'a>,
@@ -133,7 +133,8 @@ impl Bolt {
         })
     }
 
-    /// Calls `visit` with the keys and values of a bucket, in order. A missing bucket has none.
+    /// Calls `visit` with each key and value of a bbolt bucket, in key order. A missing bucket is
+    /// treated as empty.
     pub(in crate::engine::backup) fn for_each(
         &self,
         bucket: &str,
@@ -174,7 +175,7 @@ impl Bolt {
     ) -> Result<(), BoltError> {
         let damaged = || BoltError::Damaged { page: page.id };
         *visited += 1;
-        // Each page has a single parent, so more visits than pages mean that the tree has a cycle.
+        // Each page has a single parent, so more visits than pages reveal a cycle in a damaged file.
         if *visited > self.pages || level > MAX_LEVELS {
             return Err(damaged());
         }
@@ -206,7 +207,7 @@ impl Bolt {
         }
 
         let len = (1 + overflow) * self.page_size;
-        // Check the length before allocating memory for it.
+        // Check that the page fits in the file, so that a corrupt length causes no huge allocation.
         if offset
             .checked_add(len)
             .is_none_or(|end| self.file.len().is_ok_and(|file| end > file))

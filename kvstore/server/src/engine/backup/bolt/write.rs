@@ -13,9 +13,9 @@ const PAGE_SIZE: usize = 4096;
 /// The ID of the first data page, which comes after the meta pages and the freelist page.
 const FIRST_PAGE: u64 = 3;
 
-/// A key and its value.
+/// A key-value pair in a bbolt bucket.
 pub(in crate::engine::backup) type Entry<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
-/// The name of a bucket, and its entries in the order of their keys.
+/// The name of a bbolt bucket, and the bucket's key-value pairs sorted by key.
 pub(in crate::engine::backup) type Bucket<'a> = (&'static str, Vec<Entry<'a>>);
 
 /// The page layout of a bbolt database file.
@@ -26,14 +26,15 @@ pub(in crate::engine::backup) struct Layout<'a> {
     root: u64,
 }
 
-/// The pages of a bucket.
+/// The B+ tree of pages that stores one bbolt bucket.
 struct Tree<'a> {
     entries: &'a [Entry<'a>],
     /// The pages by level, from the leaves up to the root. Empty if the bucket has no entries.
     levels: Vec<Vec<Page>>,
 }
 
-/// A page and its children: entries of a leaf, or pages of the level below.
+/// A page of a B+ tree. The index range `first..end` selects the key-value pairs of a leaf page, or
+/// the child pages of a branch page.
 struct Page {
     id: u64,
     first: usize,
@@ -42,7 +43,7 @@ struct Page {
 }
 
 impl<'a> Layout<'a> {
-    /// Arranges buckets in pages. Names and keys must be sorted and unique.
+    /// Computes the page layout for `buckets`. Bucket names and keys must be sorted and unique.
     pub(in crate::engine::backup) fn new(buckets: &'a [Bucket<'a>]) -> Self {
         let mut next_page_id = FIRST_PAGE;
         let mut trees = Vec::new();
@@ -74,15 +75,15 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Length of the file in bytes.
+    /// Returns the size of the bbolt database file in bytes.
     pub(in crate::engine::backup) fn len(&self) -> u64 {
         (self.root + 1) * PAGE_SIZE as u64
     }
 
-    /// Writes the file.
+    /// Writes the complete bbolt database file to `out`.
     ///
     /// # Errors
-    /// The errors of `out`, and entries that are too large for the format.
+    /// Fails if writing fails, or if a key or value is too large for the file format.
     pub(in crate::engine::backup) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         for number in 0..2 {
             write_page(
@@ -176,7 +177,8 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Distributes elements of these lengths to pages. An element that is larger than a page gets overflow pages.
+/// Packs items with the given byte lengths into consecutive bbolt pages. An item that is larger
+/// than a page continues in overflow pages.
 fn arrange(lengths: impl Iterator<Item = usize>, next_page_id: &mut u64) -> Vec<Page> {
     let mut pages: Vec<Page> = Vec::new();
     let mut used_bytes = PAGE_SIZE;
@@ -210,6 +212,8 @@ fn page_header(id: u64, kind: u16, count: u16, overflow: u32) -> [u8; HEADER] {
     bytes
 }
 
+/// Writes a bbolt leaf page: the page header, a fixed-size element header for each key-value pair,
+/// and then the keys and values.
 fn write_leaf(
     out: &mut dyn Write,
     id: u64,
@@ -220,7 +224,7 @@ fn write_leaf(
     let mut elements = Vec::new();
     let mut data = Vec::new();
     for (index, (key, value)) in entries.iter().enumerate() {
-        // The position of a key is relative to the start of its element.
+        // bbolt stores the byte offset of each key relative to the key's element header.
         let position = (entries.len() - index) * HEADER + data.len();
         elements.extend(flags.to_le_bytes());
         for number in [position, key.len(), value.len()] {
