@@ -15,8 +15,8 @@
 //!   answered command.
 //! - The files contain Landbridge's own messages, so that openraft can be upgraded or replaced. No
 //!   openraft type is public.
-//! - A start begins a new term: a member leads, and answers reads, only after it has applied all earlier
-//!   committed entries.
+//! - Each restart begins a new Raft term. A member acts as leader and serves reads only after it has
+//!   applied all earlier committed entries.
 //! - A command is proposed a second time only if it is certain that the first proposal failed.
 //! - A read sees every write that any member answered before the read began, because the leader
 //!   confirms its leadership with a quorum for each read.
@@ -123,7 +123,7 @@ pub struct Engine(Arc<Inner>);
 
 struct Inner {
     raft: Raft,
-    /// The last state that openraft reported.
+    /// The Raft role, leader and membership that openraft last reported.
     server_metrics: ServerMetrics,
     proposals: Proposals,
     peers: Peers,
@@ -168,11 +168,12 @@ impl Drop for Inner {
 impl Engine {
     /// Recovers the data directory, or creates or joins a cluster if it is empty.
     ///
-    /// The only voter of a cluster leads when this returns, and has applied all committed entries. Other
-    /// members may still be without a leader. Needs a Tokio runtime with time.
+    /// If this member is the cluster's only voter, it is the leader and has applied all committed
+    /// log entries on return. A larger cluster may not have a leader yet. Requires a Tokio runtime
+    /// with timers enabled.
     ///
     /// # Errors
-    /// [`OpenError`]. Nothing is left running then.
+    /// [`OpenError`] if the engine cannot start. No background tasks are left running.
     pub async fn open(options: EngineOptions) -> Result<Self, OpenError> {
         Self::open_on(options, Platform::default()).await
     }
@@ -196,7 +197,8 @@ impl Engine {
         self.propose_as(command, 0).await
     }
 
-    /// Like [`Self::propose`], for a command that was authorized by a revision of users and roles.
+    /// Replicates and applies a command on behalf of a user. `auth_revision` is the version of the
+    /// store's users and roles against which the user's permissions were checked.
     ///
     /// If `auth_revision` is outdated when the command is applied, the store refuses the command.
     /// An `auth_revision` of 0 means that the command needs no authorization.
@@ -215,22 +217,20 @@ impl Engine {
             peers,
             ..
         } = &*self.0;
+
         // The quota does not apply to commands that free space or disarm the NOSPACE alarm.
         let exceeds_quota = alarms::grows(&command) && self.has_reached_quota();
         if exceeds_quota || self.is_disk_full() {
             return Err(ProposeError::NoSpace);
         }
 
-        let pending = counters.proposals_pending.hold();
-        let answer = timeout(
-            self.request_timeout(),
-            proposals.propose(Request {
-                command,
-                auth_revision,
-            }),
-        )
-        .await;
-        drop(pending);
+        let request = Request {
+            command,
+            auth_revision,
+        };
+        let pending_gauge_guard = counters.proposals_pending.hold();
+        let answer = timeout(self.request_timeout(), proposals.propose(request)).await;
+        drop(pending_gauge_guard);
 
         let Ok(answer) = answer else {
             counters.proposals_failed.add(1);
@@ -239,16 +239,17 @@ impl Engine {
             });
         };
 
+        // A proposal ends without a result if the engine has stopped, so report why it stopped.
         let answer = answer.unwrap_or_else(|| Err(error::End::new(failure, peers, None).into()));
         answer.inspect_err(|_| counters.proposals_failed.add(1))
     }
 
-    /// Reads the applied state under its lock, so `read` has to be short.
+    /// Calls `read` with this member's store while holding the state lock, so `read` must be fast.
     pub fn read<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
         read(&self.0.shared.state().store)
     }
 
-    /// A copy of the applied state, for long reads. It is cheap, and writes continue meanwhile.
+    /// Returns a cheap copy of this member's store, so that a long read does not block writes.
     pub fn snapshot(&self) -> Store {
         self.read(Store::clone)
     }
@@ -283,12 +284,12 @@ impl Engine {
         self.0.shared.token_user(token)
     }
 
-    /// The leader, as far as this member knows.
+    /// Returns the member ID of the Raft leader, as far as this member knows.
     pub(crate) fn leader(&self) -> Option<u64> {
         self.0.server_metrics.borrow_watched().current_leader
     }
 
-    /// Whether this member leads, as far as it knows.
+    /// Whether this member considers itself the Raft leader.
     pub(crate) fn leads(&self) -> bool {
         self.0.server_metrics.borrow_watched().state.is_leader()
     }
@@ -302,7 +303,7 @@ impl Engine {
         !metrics.state.is_leader() && node.is_some_and(|node| node.is_learner)
     }
 
-    /// Updates the URLs of a member from the current membership.
+    /// Updates the peer URLs used to reach `member` from the current Raft membership.
     fn update_urls(&self, member: u64) {
         let metrics = self.0.server_metrics.borrow_watched();
         if let Some(node) = metrics.membership_config.get_node(&member) {
@@ -352,7 +353,7 @@ impl Engine {
         self.0.shared.compaction_finished().await;
     }
 
-    /// Statistics since the start of this engine.
+    /// Returns the engine's metrics, accumulated since the engine started.
     pub fn counters(&self) -> &Counters {
         &self.0.counters
     }
@@ -362,7 +363,7 @@ impl Engine {
         self.0.peers.all_traffic()
     }
 
-    /// The current term, as far as this member knows.
+    /// Returns the current Raft term, as far as this member knows.
     pub fn term(&self) -> u64 {
         self.0.raft.metrics().borrow_watched().current_term
     }
@@ -430,9 +431,9 @@ impl Engine {
         }
     }
 
-    /// The remaining time of a lease: zero if it has expired but still exists.
+    /// Returns the time until a lease expires, or zero if it has expired but is not yet revoked.
     ///
-    /// `None` if there is no such lease, or if this member does not lead.
+    /// Returns `None` if the lease does not exist, or if this member is not the leader.
     pub fn lease_remaining(&self, id: LeaseId) -> Option<Duration> {
         self.0
             .shared
@@ -454,12 +455,12 @@ impl Engine {
         self.0.published.wait().await;
     }
 
-    /// Whether the other members have removed this one from the cluster, as far as it knows.
+    /// Whether this member has learned that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.0.peers.is_removed()
     }
 
-    /// Waits until the engine has ended. Returns the reason if that was a failure.
+    /// Waits until the engine has stopped. Returns the error message if a failure stopped it.
     ///
     /// After that, writes are refused and the state is no longer updated.
     pub async fn ended(&self) -> Option<String> {

@@ -32,12 +32,12 @@ impl AlarmKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     pub kind: AlarmKind,
-    /// The member that has the problem. As in etcd, the ID does not have to belong to an existing
-    /// member.
+    /// The ID of the member for which the alarm was raised. As in etcd, the ID does not have to
+    /// belong to an existing member.
     pub member_id: u64,
 }
 
-/// The raised alarms.
+/// The set of NOSPACE and CORRUPT alarms that are currently active in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Alarms(BTreeSet<Alarm>);
 
@@ -87,7 +87,7 @@ impl FromIterator<Alarm> for Alarms {
     }
 }
 
-/// Whether a command may need more space, in either branch of a transaction.
+/// Whether a command may increase the size of the store. Both branches of a transaction count.
 pub(super) fn grows(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant { .. } => true,

@@ -6,7 +6,7 @@ use landbridge_kvstore_store::{Op, TxnRequest};
 
 use super::Command;
 
-/// Requests that are applied one after the other.
+/// A group of requests that are replicated as one Raft log entry and applied in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Batch {
     pub(super) origin: Origin,
@@ -67,7 +67,7 @@ pub(super) fn weight(command: &Command) -> usize {
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. }
         | Command::Alarm { .. }
-// Auth and member commands are rare and contain only short names.
+// Auth and member commands are rare and small, so their contents are not counted.
         | Command::Auth(_)
         | Command::MemberAttributes { .. } => 0,
     }

@@ -1,4 +1,4 @@
-//! The identity of a member that starts with an empty data directory.
+//! Determines the cluster ID and member ID of a member that starts with an empty data directory.
 //!
 //! ```text
 //! no initial members ─► a new cluster of one
@@ -54,7 +54,8 @@ fn invalid(reason: String) -> OpenError {
     OpenError::Options { reason }
 }
 
-/// Returns the identity of a member with an empty data directory.
+/// Determines the cluster ID and member ID of a member with an empty data directory, by creating or
+/// joining a cluster as the options specify.
 ///
 /// # Errors
 /// [`OpenError::Options`] if the options contradict each other or the cluster that they name.
@@ -92,7 +93,8 @@ pub(super) async fn identify(
     }
 }
 
-/// The members in the first log entry of a new cluster. Empty if the cluster exists.
+/// Returns the members to record in the first Raft log entry of a new cluster, keyed by member ID.
+/// The result is empty if this member is joining an existing cluster.
 pub(super) fn initial_members(
     options: &EngineOptions,
     identity: Identity,
@@ -103,24 +105,27 @@ pub(super) fn initial_members(
         peer_urls: peer_urls.to_vec(),
         is_learner: false,
     };
-    match (cluster.initial.is_empty(), cluster.state) {
-        // The member joined a cluster, but was restarted without its original options before it
-        // received any log entry.
-        (true, ClusterState::New) if !identity.alone => BTreeMap::new(),
-        (true, ClusterState::New) => [(
-            identity.member_id,
-            member(&options.name, &options.peers.advertise),
-        )]
-        .into(),
-        (_, ClusterState::Existing | ClusterState::Joining) => BTreeMap::new(),
-        (false, ClusterState::New) => {
-            let initial = |InitialMember { name, peer_urls }: &InitialMember| {
-                (
+
+    match cluster.state {
+        ClusterState::Existing | ClusterState::Joining => BTreeMap::new(),
+        ClusterState::New if !cluster.initial.is_empty() => {
+            let mut members = BTreeMap::new();
+            for InitialMember { name, peer_urls } in &cluster.initial {
+                members.insert(
                     member_id(&cluster.token, peer_urls, 0),
                     member(name, peer_urls),
-                )
-            };
-            cluster.initial.iter().map(initial).collect()
+                );
+            }
+            members
+        }
+        ClusterState::New => {
+            if !identity.alone {
+                // The member joined a cluster, but was restarted without its original options
+                // before it received any log entry. It must not create a cluster of its own.
+                return BTreeMap::new();
+            }
+            let local_member = member(&options.name, &options.peers.advertise);
+            BTreeMap::from([(identity.member_id, local_member)])
         }
     }
 }
@@ -176,6 +181,9 @@ pub(super) fn initial_urls(options: &EngineOptions) -> Vec<Vec<String>> {
 
 /// Requests the member list from the members at `pending_urls`, and then from the members that they
 /// name, until the leader has answered or every member has been asked.
+///
+/// Returns only the leader's response if a quorum confirmed it (`is_linearizable`). Otherwise,
+/// returns all responses, which may be stale. Each inner list holds the peer URLs of one member.
 pub(super) async fn ask_cluster(
     mut pending_urls: Vec<Vec<String>>,
     options: &EngineOptions,
@@ -184,11 +192,11 @@ pub(super) async fn ask_cluster(
 ) -> Vec<MembersResponse> {
     let tls = options.peers.tls.as_ref();
     let mut asked_urls = vec![options.peers.advertise.clone()];
-    let mut answers: Vec<MembersResponse> = Vec::new();
+    let mut responses: Vec<MembersResponse> = Vec::new();
     loop {
         pending_urls.retain(|urls| !asked_urls.iter().any(|asked| has_same_urls(asked, urls)));
         if pending_urls.is_empty() {
-            return answers;
+            return responses;
         }
 
         let requests = pending_urls.iter().map(|urls| async move {
@@ -200,22 +208,20 @@ pub(super) async fn ask_cluster(
         let mut results: FuturesUnordered<_> = requests.collect();
         while let Some((urls, result)) = results.next().await {
             match result {
-                // A member that has not joined its cluster yet knows no members.
-                Ok(answer) if answer.members.is_empty() => {}
-                Ok(answer) if answer.is_linearizable => return vec![answer],
-                Ok(answer) => answers.push(answer),
-                Err(error) => debug!(
-                    ?urls,
-                    error, "cannot ask a member for the members of its cluster"
-                ),
+                // Ignore an empty member list, which comes from a member that has not joined yet.
+                Ok(response) if response.members.is_empty() => {}
+                Ok(response) if response.is_linearizable => return vec![response],
+                Ok(response) => responses.push(response),
+                Err(error) => debug!(?urls, error, "cannot fetch the member list from a member"),
             }
         }
         drop(results);
 
+        // The leader has not responded, so continue with the members listed in the responses.
         asked_urls.append(&mut pending_urls);
-        pending_urls = answers
+        pending_urls = responses
             .iter()
-            .flat_map(|answer| &answer.members)
+            .flat_map(|response| &response.members)
             .map(|member| member.peer_urls.clone())
             .collect();
         pending_urls.sort_unstable();
@@ -244,7 +250,7 @@ async fn refuse_second_start(
             warn!(
                 running = format!("{:016x}", answer.cluster_id),
                 own = format!("{:016x}", identity.cluster_id),
-                "cluster ID mismatch: another cluster runs at the URLs of the initial one: this member waits for those of its own"
+                "cluster ID mismatch: another cluster runs at the initial cluster's URLs; waiting for this cluster's members"
             );
             continue;
         }
@@ -255,7 +261,7 @@ async fn refuse_second_start(
     Ok(())
 }
 
-/// Whether an initial member has run, or was removed.
+/// Whether a member list shows that the given initial member has run before or has been removed.
 fn has_run(answer: &MembersResponse, identity: Identity) -> bool {
     let local_member = answer
         .members
@@ -265,7 +271,10 @@ fn has_run(answer: &MembersResponse, identity: Identity) -> bool {
     local_member.is_none_or(|member| member.has_started) && !planted(PlantedBug::RejoinsWithoutData)
 }
 
-/// Asks the leader for the ID that this member was added with.
+/// Asks the leader of an existing cluster for the ID under which this member was added. Retries for
+/// up to [`JOIN_TIMEOUT`] while there is no leader, or while the member has not been added.
+///
+/// Fails immediately if the member has run before, because it must then have lost its data.
 async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, OpenError> {
     let own_urls = &options.peers.advertise;
     let deadline = Instant::now() + JOIN_TIMEOUT;
@@ -277,17 +286,20 @@ async fn join(options: &EngineOptions, platform: &Platform) -> Result<Identity, 
             START_REQUEST_TIMEOUT,
         )
         .await;
-        let trusts_all = planted(PlantedBug::RejoinsWithoutData);
+
+        // Only a member list confirmed by a quorum can prove that this member has never run. Tests
+        // can inject a bug that skips this safeguard.
+        let skips_data_loss_check = planted(PlantedBug::RejoinsWithoutData);
         let leader_answer = answers
             .iter()
-            .find(|answer| answer.is_linearizable || trusts_all);
+            .find(|answer| answer.is_linearizable || skips_data_loss_check);
         if let Some(leader_answer) = leader_answer {
             let local_member = leader_answer
                 .members
                 .iter()
                 .find(|member| has_same_urls(&member.peer_urls, own_urls));
             match local_member {
-                Some(local_member) if local_member.has_started && !trusts_all => {
+                Some(local_member) if local_member.has_started && !skips_data_loss_check => {
                     return Err(data_lost(options, local_member.id));
                 }
                 Some(local_member) => {
@@ -353,12 +365,13 @@ impl Engine {
         may_have_lost_data
     }
 
-    /// Asks the leader whether this member starts for the first time, unless that is certain.
+    /// Asks the cluster whether this member has run before, unless data loss is already ruled out.
     ///
-    /// Without an answer of a leader the question remains open, and the caller asks again later.
+    /// Only the leader can confirm a first start. If no leader responds, this returns `Ok` without
+    /// confirming the start, and the caller retries later.
     ///
     /// # Errors
-    /// [`OpenError::DataLost`] if the cluster knows that this member has had data.
+    /// [`OpenError::DataLost`] if another member reports that this member has run before.
     pub(super) async fn confirm_first_start(&self) -> Result<(), OpenError> {
         if !self.may_have_lost_data() {
             return Ok(());
@@ -370,18 +383,24 @@ impl Engine {
             peers,
             ..
         } = &*self.0;
-        let members = self
+        let member_urls = self
             .members()
             .into_iter()
             .map(|member| member.peer_urls)
             .collect();
-        let mut answers =
-            ask_cluster(members, options, peers.platform(), self.request_timeout()).await;
+        let mut answers = ask_cluster(
+            member_urls,
+            options,
+            peers.platform(),
+            self.request_timeout(),
+        )
+        .await;
         answers.retain(|answer| answer.cluster_id == identity.cluster_id);
+
         if !self.may_have_lost_data() {
             // While waiting for the other members to respond, this member took part in the
             // cluster's first election. A response that reports this member as started may
-            // therefore refer to the current run.
+            // therefore refer to the current run, so the responses are ignored.
             return Ok(());
         }
 
@@ -405,10 +424,13 @@ impl Engine {
             .is_ok()
     }
 
-    /// Describes the cluster to a member that starts with an empty data directory.
+    /// Returns the member list, including whether each member has ever started. A member with an
+    /// empty data directory requests this list to find its ID and to detect data loss.
+    ///
+    /// The response is marked as linearizable if a quorum has just confirmed this member as leader.
     pub(super) async fn describe_members(&self) -> MembersResponse {
         let term = self.term();
-        let is_linearizable = self.leads()
+        let is_confirmed_leader = self.leads()
             && matches!(
                 timeout(CONFIRM_TIMEOUT, self.commit_empty_entry()).await,
                 Ok(true)
@@ -416,23 +438,28 @@ impl Engine {
 
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched().clone();
+        // The quorum's confirmation is void if leadership has changed in the meantime.
         let is_linearizable =
-            is_linearizable && metrics.state.is_leader() && metrics.current_term == term;
+            is_confirmed_leader && metrics.state.is_leader() && metrics.current_term == term;
 
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let replication = metrics.replication.unwrap_or_default();
         let has_started = |id: u64| {
+            // A member publishes its name and client URLs once it has started.
             let is_published = self.0.shared.state().members.attributes.contains_key(&id);
-            // Having the first entry does not prove an earlier start, because every initial member
-            // writes that entry itself.
-            let matching = replication.get(&id).and_then(Option::as_ref);
-            let has_entries = matching.is_some_and(|log_id| log_id.index() > 0);
+
+            // Only log entries after index 0 prove that a member has started, because every initial
+            // member writes the first entry itself.
+            let last_replicated = replication.get(&id).and_then(Option::as_ref);
+            let has_entries = last_replicated.is_some_and(|log_id| log_id.index() > 0);
+
             // An added member becomes a voter only after it has caught up. Added members are
             // recognized by their empty name: only initial members have a name in the Raft
             // membership.
             let node = metrics.membership_config.get_node(&id);
             let has_caught_up =
                 voters.contains(&id) && node.is_some_and(|node| node.name.is_empty());
+
             is_published || has_entries || has_caught_up
         };
 
@@ -445,6 +472,7 @@ impl Engine {
             is_learner: member.is_learner,
         });
         let members = members.collect();
+
         let is_disk_full = self.is_disk_full();
         let Identity {
             cluster_id,

@@ -21,7 +21,7 @@ const MAX_REVISIONS: usize = 16 << 10;
 /// The maximum total size of the queued keys and values.
 const MAX_BYTES: usize = 64 << 20;
 
-/// Queue of newly applied revisions.
+/// A queue of newly applied store revisions whose changes have not been dispatched to watches yet.
 #[derive(Debug)]
 pub(crate) struct ChangeFeed(Mutex<Queue>);
 
@@ -30,14 +30,13 @@ struct Queue {
     has_subscriber: bool,
     revisions: VecDeque<Changes>,
     bytes: usize,
-    /// The latest store revision that was reported to the change feed, whether or not it was
-    /// queued.
+    /// The latest store revision that the state machine has reported, whether or not it was queued.
     newest: i64,
     /// Whether revisions were dropped since the last [`ChangeFeed::take`].
     is_lost: bool,
 }
 
-/// Result of [`ChangeFeed::take`].
+/// The next store changes to dispatch to watches, or a notice that changes were dropped.
 #[derive(Debug)]
 pub(crate) enum NextChanges {
     /// The changes of the next consecutive revisions. The list is empty if no revisions are queued.
@@ -48,7 +47,7 @@ pub(crate) enum NextChanges {
 }
 
 impl ChangeFeed {
-    /// Creates a queue for a store at `revision`.
+    /// Creates an empty queue of store changes, for a store whose current revision is `revision`.
     pub(crate) fn new(revision: i64) -> Self {
         let revisions = VecDeque::new();
         let queue = Queue {
@@ -66,7 +65,7 @@ impl ChangeFeed {
     }
 
     /// Starts queueing newly applied revisions, and returns the last revision that was not queued.
-    /// The change feed has only one subscriber.
+    /// The queue supports only one subscriber.
     pub(crate) fn subscribe(&self) -> i64 {
         let mut queue = self.queue();
         queue.has_subscriber = true;
@@ -93,7 +92,7 @@ impl ChangeFeed {
         }
     }
 
-    /// Reports that a snapshot has replaced the store.
+    /// Discards all queued revisions, because a Raft snapshot has replaced the store.
     pub(crate) fn replace(&self, store: &Store) {
         let mut queue = self.queue();
         queue.newest = store.revision();

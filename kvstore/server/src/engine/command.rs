@@ -11,7 +11,8 @@ use super::members::Attributes;
 use super::state_machine::State;
 use crate::planted::{PlantedBug, planted_once};
 
-/// A change of the store. Every member applies all commands in the same order.
+/// An operation that modifies the replicated store. Every member applies all commands in the same
+/// order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     Put(PutRequest),
@@ -19,7 +20,7 @@ pub enum Command {
     Txn(TxnRequest),
     /// Discards the history before a revision.
     Compact {
-        /// The oldest revision that is kept.
+        /// The oldest store revision that remains readable after the compaction.
         revision: i64,
     },
     /// Advances the store to a later revision and discards its history. This is needed after a
@@ -55,10 +56,10 @@ pub enum Command {
 }
 
 impl Command {
-    /// Applies the command. The result depends only on the command and the state, so that it is the same on
-    /// all members.
+    /// Applies the command from the Raft log entry at `index`, unless an active alarm forbids it.
     ///
-    /// Limits in the options of a member are checked before a command is proposed.
+    /// The result must be the same on all members, so it depends only on the command and the state.
+    /// Limits that are configured per member are therefore checked before a command is proposed.
     pub(super) fn apply(&self, state: &mut State, index: u64) -> Result<Outcome, StoreError> {
         if let Some(refusal) = state.alarms.refuse(self) {
             return Err(refusal);
@@ -66,6 +67,7 @@ impl Command {
 
         let store = &mut state.store;
         match self {
+            // Tests inject this bug to make one member's data diverge from the rest of the cluster.
             Self::Put(put) if planted_once(PlantedBug::OtherValueAtOneMember) => store
                 .put(&PutRequest {
                     value: "planted".into(),
@@ -83,7 +85,7 @@ impl Command {
                 )
                 .map(Outcome::Txn),
             Self::Compact { revision } => {
-                // The module `compaction` frees the memory later.
+                // This only marks the history as compacted. A background task frees it later.
                 store.compact(*revision)?;
                 Ok(Outcome::Compacted)
             }
@@ -97,10 +99,11 @@ impl Command {
                 .grant_lease(*id, *ttl_seconds)
                 .map(|()| Outcome::LeaseGranted),
             Self::LeaseRevoke { id, within } => {
-                if within
+                // Revoking a lease deletes its keys, so the client must be allowed to delete them.
+                let may_delete_keys = within
                     .as_ref()
-                    .is_some_and(|within| !within.contains_lease(store, *id))
-                {
+                    .is_none_or(|allowed_keys| allowed_keys.contains_lease(store, *id));
+                if !may_delete_keys {
                     return Err(AuthError::PermissionDenied.into());
                 }
                 store.revoke_lease(*id).map(|()| Outcome::LeaseRevoked)
@@ -125,7 +128,7 @@ impl Command {
     }
 }
 
-/// An applied command.
+/// The result of applying a command, together with the store revision and the Raft term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// The result, or why the store refused the command.
@@ -136,7 +139,7 @@ pub struct Applied {
     pub term: u64,
 }
 
-/// Result of a command.
+/// The response of a store command that was applied successfully.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Put(PutResponse),

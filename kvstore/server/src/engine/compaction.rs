@@ -31,10 +31,10 @@ pub(super) struct PendingCompaction {
     revision: i64,
 }
 
-/// The last compactions, and their checksums.
+/// Tracks recent compactions of the store's history, and the store checksum at each compaction.
 #[derive(Debug)]
 pub(super) struct Compactions {
-    /// The newest compacted revision.
+    /// The store revision up to which the history was most recently compacted.
     newest: i64,
     waiting: VecDeque<PendingCompaction>,
     hashes: VecDeque<HashKv>,
@@ -44,7 +44,7 @@ pub(super) struct Compactions {
 }
 
 impl Compactions {
-    /// Starts with a store that is compacted to `newest`.
+    /// Starts tracking compactions for a store whose history is compacted up to revision `newest`.
     pub(super) const fn new(newest: i64) -> Self {
         Self {
             newest,
@@ -73,7 +73,7 @@ impl Compactions {
         self.is_behind = false;
     }
 
-    /// The next compaction that needs a checksum.
+    /// Returns the oldest compaction for which the store checksum has not been computed yet.
     pub(super) fn next(&self) -> Option<PendingCompaction> {
         self.waiting.front().copied()
     }

@@ -11,12 +11,12 @@ use tokio::time::{Instant, Interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{Engine, Inner};
+use super::{ClusterMember, Engine, Inner};
 
 /// The number of election timeouts without contact after which a member is reported as lost.
 const LOST_AFTER: u32 = 2;
 
-/// The members that are currently silent, by member ID.
+/// The cluster members with which this member currently has no contact, keyed by member ID.
 #[derive(Debug, Default)]
 struct Contacts(BTreeMap<u64, Silence>);
 
@@ -63,22 +63,21 @@ impl Contacts {
     }
 }
 
-/// Checks the contact with every member at each tick, until `stop` is cancelled.
+/// Checks at each tick which cluster members are reachable, and logs each lost or restored contact.
+/// Runs until `stop` is cancelled.
 pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut contacts = Contacts::default();
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let Some(engine) = engine.upgrade().map(Engine) else {
             return;
         };
+
+        // A follower talks only to its leader, so it cannot judge the other members.
         if !engine.leads() && engine.has_leader() {
             contacts = Contacts::default();
             continue;
         }
 
-        let has_contact = |member: u64| {
-            let calls_succeed = || engine.0.peers.traffic(member).last_error().is_empty();
-            engine.has_contact(member) || !engine.leads() && calls_succeed()
-        };
         let now = Instant::now();
         let max_silence = engine.0.options.election_timeout * LOST_AFTER;
 
@@ -87,24 +86,39 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
             .0
             .retain(|id, _| members.iter().any(|member| member.id == *id));
         for member in members {
-            let name = member.name;
-            let id = format!("{:016x}", member.id);
-            match contacts.update(member.id, has_contact(member.id), now, max_silence) {
-                Some(Change::Lost) => {
-                    let urls = member.peer_urls.join(",");
-                    let error = engine.0.peers.traffic(member.id).last_error();
-                    warn!(member = id, name, urls, error, "no contact with a member");
-                }
-                Some(Change::Found(silence)) => {
-                    info!(
-                        member = id,
-                        name,
-                        seconds = silence.as_secs(),
-                        "in contact with a member again"
-                    );
-                }
-                None => {}
+            let has_contact = is_reachable(&engine, member.id);
+            if let Some(change) = contacts.update(member.id, has_contact, now, max_silence) {
+                log_change(&engine, member, change);
             }
+        }
+    }
+}
+
+/// Whether this member is in contact with `member`. Unless this member is the leader, it is enough
+/// that the last call to `member` did not fail.
+fn is_reachable(engine: &Engine, member: u64) -> bool {
+    if engine.has_contact(member) {
+        return true;
+    }
+    !engine.leads() && engine.0.peers.traffic(member).last_error().is_empty()
+}
+
+fn log_change(engine: &Engine, member: ClusterMember, change: Change) {
+    let name = member.name;
+    let id = format!("{:016x}", member.id);
+    match change {
+        Change::Lost => {
+            let urls = member.peer_urls.join(",");
+            let error = engine.0.peers.traffic(member.id).last_error();
+            warn!(member = id, name, urls, error, "no contact with a member");
+        }
+        Change::Found(silence) => {
+            info!(
+                member = id,
+                name,
+                seconds = silence.as_secs(),
+                "in contact with a member again"
+            );
         }
     }
 }

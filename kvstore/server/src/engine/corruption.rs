@@ -78,8 +78,8 @@ impl Engine {
             .revisions()
             .wait_for(|applied| *applied >= revision)
             .await;
-        // Do not use a checksum stored before a compaction, because a restarted member does not
-        // have it.
+        // Always compute the checksum instead of using one cached at a compaction, because a
+        // restarted member has no cached checksum to compare it with.
         self.compute_hash(revision).await
     }
 
@@ -108,7 +108,7 @@ impl Engine {
             .platform()
             .blocking(move || store.hash_kv(revision))
             .await;
-        // The computation is cancelled if the program exits.
+        // The hashing task is cancelled only on exit. Report the revision as unavailable then.
         hashed.unwrap_or(Err(RangeError::Future))
     }
 
@@ -127,29 +127,10 @@ impl Engine {
             .filter(|member| member.id != local_id);
         let requests = other_members.map(|member| async move {
             self.0.peers.set_urls(member.id, &member.peer_urls);
-            let mut client = self.0.peers.client(member.id, TrafficClass::Control);
-            let request = self
-                .0
-                .peers
-                .request(member.id, proto::ChecksumRequest { revision });
-            let answer = timeout(request_timeout, client.checksum(request))
-                .await
-                .ok()?
-                .ok()?
-                .into_inner();
-            let proto::ChecksumResponse {
-                hash,
-                hash_revision,
-                compact_revision,
-            } = answer;
-            Some((
-                member.id,
-                HashKv {
-                    hash,
-                    hash_revision,
-                    compact_revision,
-                },
-            ))
+            let checksum = self
+                .request_checksum(member.id, revision, request_timeout)
+                .await?;
+            Some((member.id, checksum))
         });
 
         let other_checksums = join_all(requests).await.into_iter().flatten();
@@ -158,6 +139,31 @@ impl Engine {
             .collect()
     }
 
+    /// Asks another member for its store checksum at `revision`. Returns `None` if the request fails
+    /// or times out.
+    async fn request_checksum(
+        &self,
+        member_id: u64,
+        revision: i64,
+        request_timeout: Duration,
+    ) -> Option<HashKv> {
+        let peers = &self.0.peers;
+        let mut client = peers.client(member_id, TrafficClass::Control);
+        let request = peers.request(member_id, proto::ChecksumRequest { revision });
+        let response = timeout(request_timeout, client.checksum(request))
+            .await
+            .ok()?
+            .ok()?
+            .into_inner();
+
+        Some(HashKv {
+            hash: response.hash,
+            hash_revision: response.hash_revision,
+            compact_revision: response.compact_revision,
+        })
+    }
+
+    /// Raises the CORRUPT alarm for every member whose store checksum differs from the majority's.
     async fn raise_if_differing(&self) {
         let checksums = self.checksums(self.request_timeout()).await;
         for member_id in differing(&checksums) {

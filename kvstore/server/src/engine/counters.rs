@@ -1,4 +1,4 @@
-//! Statistics of an engine since its start.
+//! Metrics of the store engine, accumulated since the engine started.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -68,7 +68,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Counts the operations of a command.
+    /// Adds the puts, deletes and range reads of an applied command to the operation metrics.
     pub(super) fn count(&self, outcome: &Outcome) {
         match outcome {
             Outcome::Put(_) => self.puts.add(1),
@@ -83,7 +83,7 @@ impl Operations {
         }
     }
 
-    /// Counts the operations of a transaction.
+    /// Adds a transaction and the operations that it executed to the operation metrics.
     pub fn count_txn(&self, response: &TxnResponse) {
         if self.count_branch(response) > 1 {
             self.txns.add(1);
@@ -184,10 +184,14 @@ pub(super) async fn count_leaders(
     let counting = async {
         let mut previous_leader = None;
         loop {
-            let (leader, term) = {
+            let leader;
+            let term;
+            {
                 let metrics = metrics.borrow_watched();
-                (metrics.current_leader, metrics.vote.leader_id().term)
-            };
+                leader = metrics.current_leader;
+                term = metrics.vote.leader_id().term;
+            }
+
             if leader != previous_leader {
                 let hex = |id: Option<u64>| id.map(|id| format!("{id:016x}"));
                 if leader.is_some() {

@@ -15,40 +15,55 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Engine, Inner};
 
-/// Starts one election each time the leader falls silent, until `stop` is cancelled.
+/// Starts one Raft election each time the leader has been silent for a randomized election timeout.
+/// openraft retries if that election fails. Runs until `stop` is cancelled.
 pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: CancellationToken) {
     // The timeout is randomized so that members rarely start elections at the same time.
     let random_timeout = || election_timeout.mul_f64(1.0 + fastrand::f64() / 4.0);
     let mut silence_timeout = random_timeout();
-    let mut pause = election_timeout;
+    let mut next_check_delay = election_timeout;
+    // The time of the last leader message whose timeout has already expired. Remembering it limits
+    // each period of silence to one election.
     let mut handled_contact = None;
 
-    while stop.run_until_cancelled(sleep(pause)).await.is_some() {
+    while stop
+        .run_until_cancelled(sleep(next_check_delay))
+        .await
+        .is_some()
+    {
         let Some(engine) = engine.upgrade().map(Engine) else {
             return;
         };
         let Inner { peers, raft, .. } = &*engine.0;
 
-        pause = election_timeout;
-        let Some(contact) = peers
-            .last_leader_contact()
-            .filter(|contact| Some(*contact) != handled_contact)
-        else {
+        next_check_delay = election_timeout;
+        let Some(contact) = peers.last_leader_contact() else {
             continue;
         };
+        if handled_contact == Some(contact) {
+            continue;
+        }
+
+        // Contact times are measured as this member's uptime. Sleep until the timeout would expire.
         let time_left = (contact + silence_timeout).saturating_sub(peers.uptime());
         if !time_left.is_zero() {
-            pause = time_left;
+            next_check_delay = time_left;
             continue;
         }
 
         handled_contact = Some(contact);
         silence_timeout = random_timeout();
-        // Without a known leader, an election is in progress already.
-        if engine.leader().is_some() && !engine.leads() && !engine.is_disk_full() {
-            // Triggering an election fails only if openraft has stopped, and does nothing on a
-            // non-voting member.
-            drop(stop.run_until_cancelled(raft.trigger().elect(true)).await);
+
+        // Only a follower starts an election. Without a known leader, one is already in progress.
+        let is_follower = engine.leader().is_some() && !engine.leads();
+        if is_follower && !engine.is_disk_full() {
+            // The result is ignored: triggering an election fails only if openraft has stopped, and
+            // does nothing on a non-voting member.
+            let with_pre_vote = true;
+            drop(
+                stop.run_until_cancelled(raft.trigger().elect(with_pre_vote))
+                    .await,
+            );
         }
     }
 }

@@ -14,7 +14,7 @@ use super::snapshot::SnapshotError;
 use super::types::TypeConfig;
 use crate::wal::WalError;
 
-/// Why an engine cannot be opened.
+/// The reasons for which the store engine can fail to start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("invalid setting of the store: {reason}")]
@@ -53,7 +53,7 @@ pub enum OpenError {
         /// The index of the last entry that was purged from the log.
         index: u64,
     },
-    /// The member has run with another directory for its log.
+    /// The member previously kept its write-ahead log in a different directory.
     #[error(
         "the log of this member is in {path}, not in {searched}: set --wal-dir to {path}, or move the log while the member \
          is stopped"
@@ -71,9 +71,9 @@ pub enum OpenError {
     )]
     ForeignSnapshot {
         path: PathBuf,
-        /// Cluster ID of the snapshot.
+        /// The cluster ID that is recorded in the snapshot file.
         theirs: u64,
-        /// Cluster ID of the log.
+        /// The cluster ID that is recorded in the write-ahead log.
         ours: u64,
     },
     #[error("cannot listen for other members on {url}")]
@@ -219,7 +219,7 @@ pub enum ReadError {
     Io { reason: String },
 }
 
-/// Errors of a shutdown. The engine has stopped nevertheless.
+/// An error that occurred while shutting down the store engine. The engine has stopped regardless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShutdownError {
     #[error(
@@ -228,14 +228,14 @@ pub enum ShutdownError {
     Panicked { task: &'static str, reason: String },
 }
 
-/// The leader, if it is another member.
+/// Returns the leader to which openraft redirects a request, unless it is unknown or this member.
 fn other_leader(forward: &ForwardToLeader<TypeConfig>, identity: Identity) -> Option<u64> {
     forward
         .leader_id
         .filter(|leader| *leader != identity.member_id)
 }
 
-/// Why an engine has ended.
+/// The reason why the store engine is no longer running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// The engine was shut down.

@@ -13,11 +13,12 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use tracing::{info, warn};
 
 use super::identity::Identity;
-use super::log::{LogStore, SharedLog};
+use super::log::{LogStore, MemoryLog, SharedLog};
 use super::types::{Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 use super::{EngineOptions, OpenError};
 
-/// Appends an entry that removes all other members. Call this before openraft uses the log.
+/// Appends a membership entry to the Raft log that removes all other members. Call this before
+/// openraft uses the log. `applied` and `last_applied` describe the recovered state machine.
 ///
 /// # Errors
 /// [`OpenError::Failed`] if the log cannot be read or written.
@@ -29,22 +30,13 @@ pub(super) async fn force_new_cluster(
     options: &EngineOptions,
     identity: Identity,
 ) -> Result<(), OpenError> {
-    let failed = |error: &dyn std::error::Error| OpenError::Failed {
-        reason: error.to_string(),
-    };
     let local_id = identity.member_id;
+    let LogSummary {
+        latest_membership,
+        vote,
+        last_log_id,
+    } = LogSummary::read(&memory.lock(), applied)?;
 
-    let (latest_membership, vote, last_log_id) = {
-        let memory = memory.lock();
-        let mut latest_membership = applied.membership().clone();
-        for entry in memory.read(..) {
-            if let Payload::Membership(membership) = entry.map_err(|error| failed(&error))?.payload
-            {
-                latest_membership = membership;
-            }
-        }
-        (latest_membership, memory.vote, memory.last_log_id())
-    };
     let removed_ids: BTreeSet<u64> = latest_membership
         .nodes()
         .map(|(id, _)| *id)
@@ -56,31 +48,23 @@ pub(super) async fn force_new_cluster(
     }
 
     if let Some(applied) = last_applied.filter(|applied| Some(*applied) > last_log_id) {
-        // A crash interrupted the purge of the log after a snapshot was installed.
+        // The snapshot is ahead of the log, so finish the log purge that a crash interrupted.
         log.purge(applied).await.map_err(|error| failed(&error))?;
     }
 
+    // The membership entry needs a term that is higher than any term this member has seen.
     let last_log_id = last_log_id.max(last_applied);
-    let term = vote
-        .map(|vote| vote.leader_id().term)
-        .max(last_log_id.map(|last_log_id| **last_log_id.committed_leader_id()));
-    let term = term.unwrap_or(0) + 1;
-    let member = Member {
-        name: options.name.clone(),
-        peer_urls: options.peers.advertise.clone(),
-        is_learner: false,
-    };
-    let membership = Membership::new(
-        vec![BTreeSet::from([local_id])],
-        BTreeMap::from([(local_id, member)]),
-    );
-    let membership = membership.map_err(|error| failed(&error))?;
+    let vote_term = vote.map_or(0, |vote| vote.leader_id().term);
+    let log_term = last_log_id.map_or(0, |last_log_id| **last_log_id.committed_leader_id());
+    let term = vote_term.max(log_term) + 1;
+    let membership = single_voter_membership(local_id, options)?;
     let index = last_log_id.map_or(0, |last_log_id| last_log_id.index + 1);
     let entry = Entry {
         log_id: LogId::new_term_index(term, index),
         payload: Payload::Membership(membership),
     };
 
+    // The vote for a Raft term must be on disk before any log entry of that term.
     log.save_vote(&Vote::new(term, local_id))
         .await
         .map_err(|error| failed(&error))?;
@@ -94,4 +78,51 @@ pub(super) async fn force_new_cluster(
         "--force-new-cluster has removed all other members: do not start them with their old data again"
     );
     Ok(())
+}
+
+/// The latest membership, vote and entry ID in a member's Raft log.
+struct LogSummary {
+    latest_membership: Membership,
+    vote: Option<Vote>,
+    last_log_id: Option<LogId>,
+}
+
+impl LogSummary {
+    /// Scans the Raft log. The `applied` membership is used if the log has no membership entry.
+    fn read(log: &MemoryLog, applied: &StoredMembership) -> Result<Self, OpenError> {
+        let mut latest_membership = applied.membership().clone();
+        for entry in log.read(..) {
+            let entry = entry.map_err(|error| failed(&error))?;
+            if let Payload::Membership(membership) = entry.payload {
+                latest_membership = membership;
+            }
+        }
+
+        Ok(Self {
+            latest_membership,
+            vote: log.vote,
+            last_log_id: log.last_log_id(),
+        })
+    }
+}
+
+/// Returns a Raft membership that consists only of the local member.
+fn single_voter_membership(
+    local_id: u64,
+    options: &EngineOptions,
+) -> Result<Membership, OpenError> {
+    let member = Member {
+        name: options.name.clone(),
+        peer_urls: options.peers.advertise.clone(),
+        is_learner: false,
+    };
+    let voters = BTreeSet::from([local_id]);
+    Membership::new(vec![voters], BTreeMap::from([(local_id, member)]))
+        .map_err(|error| failed(&error))
+}
+
+fn failed(error: &dyn std::error::Error) -> OpenError {
+    OpenError::Failed {
+        reason: error.to_string(),
+    }
 }

@@ -37,14 +37,14 @@ pub(super) struct Forwarder {
     pub(super) peers: Peers,
     pub(super) waiters: Arc<Waiters>,
     pub(super) request_timeout: Duration,
-    /// Interval at which to look for a leader.
+    /// The Raft heartbeat interval, which is the longest wait for a new leader before a retry.
     pub(super) heartbeat: Duration,
     pub(super) stop: CancellationToken,
 }
 
-/// The outcome of one attempt to submit a batch.
+/// The outcome of one attempt to submit a batch of requests to the Raft leader.
 enum Submitted {
-    /// The leader has applied the batch.
+    /// The Raft leader has committed and applied the batch of requests.
     Applied,
     /// The batch was certainly not proposed, so it is safe to submit it again.
     NotProposed,
@@ -81,7 +81,7 @@ impl Forwarder {
         batch: &Arc<Batch>,
         deadline: Instant,
     ) -> Result<Submitted, ProposeError> {
-        // On a removed member, openraft may still report the last known leader.
+        // Check for removal first, because openraft on a removed member may still report a leader.
         if self.peers.is_removed() {
             return Err(ProposeError::Removed);
         }
@@ -127,12 +127,15 @@ impl Forwarder {
         }
     }
 
+    /// Sends a batch of requests to the leader over the network, and classifies the outcome by
+    /// whether it is safe to send the batch again.
     async fn forward(
         &self,
         leader: u64,
         batch: &Batch,
         deadline: Instant,
     ) -> Result<Submitted, ProposeError> {
+        // Refresh the leader's peer URLs from the Raft membership, in case they have changed.
         {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();

@@ -19,7 +19,8 @@ use super::{Engine, Inner};
 /// for election.
 const LEADERLESS_TIMEOUTS: u32 = 10;
 
-/// Checks the disk space at each tick, until `stop` is cancelled.
+/// Checks the disk space at each tick, until `stop` is cancelled. While the disk is full, this
+/// member gives up leadership and avoids being elected.
 pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: CancellationToken) {
     let mut was_full = false;
     let mut leader_last_seen = Instant::now();
@@ -38,16 +39,15 @@ pub(super) async fn run(engine: Weak<Inner>, mut ticks: Interval, stop: Cancella
         }
         was_full = is_full;
 
+        // A member with a full disk stands for election only if the cluster has been leaderless for
+        // a long time, because a leader without space can at least serve reads.
         if engine.has_leader() {
             leader_last_seen = Instant::now();
         }
         let is_last_resort =
             leader_last_seen.elapsed() > engine.0.options.election_timeout * LEADERLESS_TIMEOUTS;
-        engine
-            .0
-            .raft
-            .runtime_config()
-            .elect(!is_full || is_last_resort);
+        let may_stand_for_election = !is_full || is_last_resort;
+        engine.0.raft.runtime_config().elect(may_stand_for_election);
 
         if is_full && engine.leads() {
             stop.run_until_cancelled(engine.hand_over()).await;
@@ -64,8 +64,8 @@ impl Engine {
     /// Transfers leadership to the member with the newest log among those that have space.
     async fn hand_over(&self) {
         for successor in self.successors() {
-            // A member that lacks log entries cannot win the election, but it may catch up before
-            // the next disk space check.
+            // Skip a member that lacks log entries, because it cannot win the election. It may
+            // catch up before the next disk space check.
             let progress = self.replication_progress(successor);
             if progress.member_index < Some(progress.leader_index)
                 || !self.has_space(successor).await

@@ -17,9 +17,9 @@ use super::peers::change_members_of;
 use super::{Engine, EngineOptions, OpenError};
 use crate::platform::Platform;
 
-/// How long a member tries to join.
+/// How long a new member keeps trying to join the cluster before it gives up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the leader may take to change the members.
+/// The timeout for a request that asks the leader to add, remove or update a member.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of election timeouts for which a member must be silent before a joining member may
 /// replace it. The resulting time is shorter than [`CHANGE_TIMEOUT`].
@@ -28,6 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Adds a member with an empty data directory to the cluster of the initial members.
 ///
+/// Each attempt fetches the member list from the leader and requests one change: stale members are
+/// removed first, and then this member is added. Returns once the list contains this member.
+///
 /// # Errors
 /// [`OpenError::CannotJoin`] if the cluster refuses the member, or does not respond in time.
 pub(super) async fn add_itself(
@@ -35,7 +38,7 @@ pub(super) async fn add_itself(
     platform: &Platform,
 ) -> Result<Identity, OpenError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    let mut reason = String::new();
+    let mut last_refusal = String::new();
     // Members that the leader refused to remove. They are assumed to be running, even though they
     // are not among this member's initial members.
     let mut running_members = BTreeSet::new();
@@ -59,22 +62,18 @@ pub(super) async fn add_itself(
                     });
                 }
                 Step::Change(change) => {
-                    let refusal = ask_for_change(options, platform, leader, change.clone())
+                    try_change(options, platform, leader, change, &mut running_members)
                         .await
-                        .err();
-                    match change {
-                        Change::Remove(id) if refusal.is_some() => drop(running_members.insert(id)),
-                        // The members that were running may have stopped in the meantime.
-                        _ => running_members.clear(),
-                    }
-                    refusal.unwrap_or_default()
+                        .err()
+                        .unwrap_or_default()
                 }
             },
         };
 
-        if refusal != reason && !refusal.is_empty() {
+        // Log why joining fails only when the reason changes. An empty reason means no failure.
+        if refusal != last_refusal && !refusal.is_empty() {
             info!(reason = refusal, "cannot join the cluster yet");
-            reason = refusal;
+            last_refusal = refusal;
         }
         if Instant::now() >= deadline {
             let urls = options.peers.advertise.join(",");
@@ -82,11 +81,31 @@ pub(super) async fn add_itself(
                 waited: JOIN_TIMEOUT,
                 name: options.name.clone(),
                 urls,
-                reason,
+                reason: last_refusal,
             });
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Asks the leader for a membership change. If a removal is refused, the affected member is assumed
+/// to be running and is added to `running_members`.
+async fn try_change(
+    options: &EngineOptions,
+    platform: &Platform,
+    leader: &MembersResponse,
+    change: Change,
+    running_members: &mut BTreeSet<u64>,
+) -> Result<(), String> {
+    let result = ask_for_change(options, platform, leader, change.clone()).await;
+    match change {
+        Change::Remove(id) if result.is_err() => {
+            running_members.insert(id);
+        }
+        // Forget which members were running, because they may have stopped in the meantime.
+        _ => running_members.clear(),
+    }
+    result
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -95,7 +114,8 @@ enum Step {
     Change(Change),
 }
 
-/// Returns the next step for a member without data that joins a cluster with the given `members`.
+/// Decides what a joining member without data does next, given the cluster's current `members`:
+/// remove a stale member, add itself, or start under the ID that it has been given.
 ///
 /// A member in `running_members` is not removed, unless it has the joining member's name or URLs.
 fn next_step(
@@ -104,7 +124,7 @@ fn next_step(
     running_members: &BTreeSet<u64>,
 ) -> Step {
     let own_urls = &options.peers.advertise;
-    let is_listed = |member: &MemberFacts| {
+    let is_initial_member = |member: &MemberFacts| {
         options
             .cluster
             .initial
@@ -117,16 +137,18 @@ fn next_step(
             // earlier instance of the joining member, whose data was lost.
             member.has_started
         } else {
-            // This is either the joining member at an old address, or a member that was replaced.
-            // The leader refuses to remove a member that is still running.
-            member.name == options.name
-                || !is_listed(member) && !running_members.contains(&member.id)
+            // Remove the joining member's entry at an old address, and members that are no longer
+            // configured. This is safe, because the leader refuses to remove a running member.
+            let has_same_name = member.name == options.name;
+            let was_replaced = !is_initial_member(member) && !running_members.contains(&member.id);
+            has_same_name || was_replaced
         }
     };
 
     if let Some(stale) = members.iter().find(is_stale) {
         return Step::Change(Change::Remove(stale.id));
     }
+
     match members
         .iter()
         .find(|member| has_same_urls(&member.peer_urls, own_urls))
@@ -184,8 +206,8 @@ impl Engine {
     /// Returns whether `member` stays silent for `REPLACED_AFTER` election timeouts, so that a
     /// joining member may replace it.
     ///
-    /// A misconfigured joining member may have the name or URL of a healthy member, and keep
-    /// retrying.
+    /// This wait protects a healthy member from a misconfigured joining member that has the same
+    /// name or URL and keeps retrying.
     pub(super) async fn is_silent(&self, member: u64) -> bool {
         let deadline = Instant::now() + self.0.options.election_timeout * REPLACED_AFTER;
         while Instant::now() < deadline {
@@ -202,7 +224,7 @@ impl Engine {
     /// belongs to the cluster.
     ///
     /// # Errors
-    /// Why the leader does not know the URLs yet.
+    /// Fails if no leader responds, or if the leader does not accept the new URLs.
     pub async fn announce_urls(&self) -> Result<bool, String> {
         let options = &self.0.options;
         let platform = self.0.peers.platform();
@@ -214,6 +236,7 @@ impl Engine {
         let urls = other_members
             .map(|member| member.peer_urls)
             .chain(initial_urls(options));
+
         let answers = ask_cluster(urls.collect(), options, platform, START_REQUEST_TIMEOUT).await;
         let leader = answers
             .iter()

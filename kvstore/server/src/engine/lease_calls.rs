@@ -23,7 +23,7 @@ impl Engine {
     /// If the lease has expired, this waits until its keys are deleted.
     ///
     /// # Errors
-    /// [`ReadError`]. The lease may have been renewed.
+    /// [`ReadError`] if no leader confirms the renewal. The lease may still have been renewed.
     pub async fn renew_lease(&self, id: LeaseId) -> Result<Option<i64>, ReadError> {
         self.call_leader(id, LeaseCall::Renew).await
     }
@@ -39,8 +39,8 @@ impl Engine {
             .map(|milliseconds| Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))))
     }
 
-    /// Runs a lease call on the leader, and retries until the request timeout while there is no
-    /// leader.
+    /// Renews or queries a lease on the leader, which may be this member. Retries until the request
+    /// timeout while there is no leader.
     ///
     /// The result is the TTL in seconds for a renewal, and otherwise the remaining time in
     /// milliseconds.
@@ -53,12 +53,7 @@ impl Engine {
                 Some(leader) if leader != self.0.identity.member_id => {
                     self.call_remote_leader(leader, id, call).await
                 }
-                Some(_) if self.0.shared.has_clock() => match call {
-                    LeaseCall::Renew => self.renew_lease_as_leader(id).await,
-                    LeaseCall::Remaining => Ok(self
-                        .lease_remaining(id)
-                        .map(|time_left| i64::try_from(time_left.as_millis()).unwrap_or(i64::MAX))),
-                },
+                Some(_) if self.0.shared.has_clock() => self.call_local_leader(id, call).await,
                 // Either there is no leader, or this member was just elected and has not started
                 // tracking lease deadlines yet.
                 Some(_) | None => match self.0.failure.get() {
@@ -82,6 +77,22 @@ impl Engine {
         }
     }
 
+    /// Renews or queries a lease on this member, which must be the leader.
+    async fn call_local_leader(
+        &self,
+        id: LeaseId,
+        call: LeaseCall,
+    ) -> Result<Option<i64>, ReadError> {
+        match call {
+            LeaseCall::Renew => self.renew_lease_as_leader(id).await,
+            LeaseCall::Remaining => Ok(self
+                .lease_remaining(id)
+                .map(|time_left| i64::try_from(time_left.as_millis()).unwrap_or(i64::MAX))),
+        }
+    }
+
+    /// Sends a lease renewal or query to the leader. Returns the TTL in seconds for a renewal, the
+    /// remaining milliseconds for a query, or `None` if the lease does not exist.
     async fn call_remote_leader(
         &self,
         leader: u64,
@@ -102,7 +113,7 @@ impl Engine {
             return Err(ReadError::TimedOut);
         };
 
-        // After an error the caller may try again: renewing a lease twice does no harm.
+        // Report failures as `NoLeader` so that the caller retries. Renewing twice is harmless.
         match answer.map(tonic::Response::into_inner) {
             Ok(response) => match response.answer {
                 Some(Answer::Lease(LeaseAnswer {
@@ -112,6 +123,7 @@ impl Engine {
                 _ => Err(ReadError::NoLeader),
             },
             Err(status) => {
+                // Classifying the error also records whether this member has been removed.
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)
             }
@@ -127,7 +139,8 @@ impl Engine {
             && metrics.vote.leader_id().term == term
     }
 
-    /// Renews a lease as the leader.
+    /// Renews a lease as the leader, and returns its TTL in seconds. Returns `None` if the lease
+    /// does not exist. If the lease has expired, waits for its revocation first.
     ///
     /// Leadership is confirmed after the renewal, because a deposed leader's renewals are lost. A
     /// later leader resets every lease to its full TTL when its term begins, so a confirmed renewal
@@ -139,37 +152,31 @@ impl Engine {
         let shared = &self.0.shared;
         let mut applied = shared.applied.subscribe();
         loop {
+            // Mark the applied log index as seen, so that only a newer entry triggers a retry.
             applied.borrow_and_update();
             let term = shared.leading_term();
-            let renewed = shared.with_clock(|clock, now| {
-                let early = if planted(PlantedBug::LeaseExpiredEarly) {
-                    Duration::from_secs(1)
-                } else {
-                    Duration::ZERO
-                };
-                clock.renew(now.checked_sub(early).unwrap_or(now), id)
-            });
+            let renewed_ttl = shared
+                .with_clock(|clock, now| {
+                    // Tests can inject a bug that backdates the renewal, so the lease expires early.
+                    let backdating = if planted(PlantedBug::LeaseExpiredEarly) {
+                        Duration::from_secs(1)
+                    } else {
+                        Duration::ZERO
+                    };
+                    clock.renew(now.checked_sub(backdating).unwrap_or(now), id)
+                })
+                .ok_or(ReadError::NoLeader)?;
 
-            match renewed {
-                Some(Some(ttl_seconds)) => {
-                    if !self.leads_as_only_voter() {
-                        self.read_index().await?;
-                        // The read index may have been confirmed by another leader, or by this
-                        // member in a later term.
-                        if !self.leads_in(term) {
-                            return Err(ReadError::NoLeader);
-                        }
-                    }
-                    return Ok(Some(i64::try_from(ttl_seconds).unwrap_or(i64::MAX)));
-                }
-                // The lease has expired and is about to be revoked, or it does not exist here.
-                Some(None) => {
-                    self.read_barrier().await?;
-                    if !shared.has_lease(id) {
-                        return Ok(None);
-                    }
-                }
-                None => return Err(ReadError::NoLeader),
+            if let Some(ttl_seconds) = renewed_ttl {
+                self.confirm_leadership_in(term).await?;
+                return Ok(Some(i64::try_from(ttl_seconds).unwrap_or(i64::MAX)));
+            }
+
+            // The lease has expired or is unknown. Catch up with the Raft log, and if the lease
+            // exists then, retry after the next applied entry, which may revoke it.
+            self.read_barrier().await?;
+            if !shared.has_lease(id) {
+                return Ok(None);
             }
 
             tokio::select! {
@@ -179,6 +186,22 @@ impl Engine {
                 // lives as long as this engine handle.
                 _ = applied.changed() => {}
             }
+        }
+    }
+
+    /// Confirms with a quorum that this member is still the leader in `term`.
+    async fn confirm_leadership_in(&self, term: u64) -> Result<(), ReadError> {
+        if self.leads_as_only_voter() {
+            return Ok(());
+        }
+
+        self.read_index().await?;
+        // Check the term again, because the read index may have been confirmed by another leader,
+        // or by this member in a later term.
+        if self.leads_in(term) {
+            Ok(())
+        } else {
+            Err(ReadError::NoLeader)
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Lease time never goes backwards.
-//! - Long steps do not count. They mean that the clock jumped or that the member was suspended, and clients
-//!   could not renew their leases meanwhile.
+//! - A long gap between two clock reads does not count towards lease expiry. It means that the clock
+//!   jumped or the member was suspended, so clients could not renew their leases.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

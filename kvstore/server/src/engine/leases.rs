@@ -33,7 +33,10 @@ use super::types::{Proposal, Raft};
 const BATCH_LEN: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Revokes expired leases while this member leads, until `stop` is cancelled.
+/// Revokes expired leases whenever this member is the leader, until `stop` is cancelled.
+///
+/// Each time the member is elected, it starts a lease clock, which tracks the lease deadlines. Every
+/// lease then starts with its full TTL plus `extension`.
 pub(super) async fn run(
     raft: Raft,
     shared: Arc<Shared>,
@@ -72,7 +75,7 @@ pub(super) async fn run(
     shared.stop_clock();
 }
 
-/// Waits until this member leads, and returns the term.
+/// Waits until this member becomes the Raft leader, and returns the term of its leadership.
 async fn wait_until_leading(raft: &Raft) -> u64 {
     let mut metrics = raft.server_metrics();
     loop {
@@ -83,7 +86,7 @@ async fn wait_until_leading(raft: &Raft) -> u64 {
             }
         }
         if metrics.changed().await.is_err() {
-            // openraft has stopped, so the engine's `stop` token will be cancelled next.
+            // openraft has stopped, so wait here until the engine's `stop` token cancels this task.
             std::future::pending::<()>().await;
         }
     }
@@ -104,7 +107,8 @@ async fn wait_until_deposed(raft: &Raft, term: u64) {
     }
 }
 
-/// Revokes leases as they expire, as the leader of `term`.
+/// Revokes leases in batches as they expire, as the leader of `term`. Returns if this member no
+/// longer tracks lease deadlines.
 async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
     loop {
         let expired = shared.with_clock(|clock, now| {
@@ -118,29 +122,35 @@ async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
         };
 
         if expired.is_empty() {
-            let deadline = async {
-                match time_to_next_expiry {
-                    Some(time_left) => sleep(time_left.min(MAX_READ_INTERVAL)).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                biased;
-                () = shared.clock_changed.notified() => {}
-                () = deadline => {}
-            }
+            wait_for_next_expiry(shared, time_to_next_expiry).await;
             continue;
         }
 
         let outcome = propose_revocations(raft, expired, term).await;
         if shared.is_corrupt() {
-            // Revocations are refused until an operator disarms the CORRUPT alarm.
+            // Back off, because lease revocations fail until an operator disarms the CORRUPT alarm.
             sleep(RETRY_INTERVAL).await;
         }
         if let Err(error) = outcome {
             warn!(error, "cannot revoke expired leases, will retry");
             sleep(RETRY_INTERVAL).await;
         }
+    }
+}
+
+/// Waits until the next lease may have expired, or until the lease deadlines change. While a lease
+/// exists, the wait is capped so that the elapsed time is not mistaken for a clock jump.
+async fn wait_for_next_expiry(shared: &Shared, time_to_next_expiry: Option<Duration>) {
+    let deadline = async {
+        match time_to_next_expiry {
+            Some(time_left) => sleep(time_left.min(MAX_READ_INTERVAL)).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shared.clock_changed.notified() => {}
+        () = deadline => {}
     }
 }
 

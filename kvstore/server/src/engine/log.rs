@@ -52,7 +52,7 @@ pub(super) struct LogContext {
     pub(super) stop: CancellationToken,
 }
 
-/// A write to the log.
+/// A change to the Raft log that is waiting to be written to disk.
 #[derive(Debug)]
 pub(super) enum Write {
     Vote(Vote, Done),
@@ -65,7 +65,7 @@ pub(super) enum Write {
 
 type Done = oneshot::Sender<io::Result<()>>;
 
-/// Notifies openraft that entries are durable.
+/// Notifies openraft that appended log entries have been synced to disk.
 pub(super) struct Callback(Flushed);
 
 impl Debug for Callback {
@@ -131,7 +131,7 @@ impl SharedLog {
         self.0.lock().expect("nothing that holds it panics")
     }
 
-    /// Reads the entries that `find` returns.
+    /// Loads the Raft log entries that `find` selects, from memory or from disk.
     ///
     /// Reading from disk blocks only briefly: the entries are recent, so the page cache usually has them, and
     /// a leader reads one message at a time.
@@ -143,7 +143,7 @@ impl SharedLog {
             let index = entry_ref.index();
             match entry_ref.read(&mut frame) {
                 Ok(entry) => entries.push(entry),
-                // The entry was purged in the meantime. openraft tolerates the missing entry.
+                // Skip a log entry that was purged in the meantime, which openraft tolerates.
                 Err(_) if index < self.lock().first_index() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -169,7 +169,7 @@ impl LogStore {
         )
     }
 
-    /// Lets `append` write small entries itself where that is faster.
+    /// Allows `append` to write small log entries directly to disk, bypassing the writer thread.
     pub(super) fn enable_inline_writes(
         &mut self,
         writer: Arc<SharedWriter>,
@@ -199,7 +199,7 @@ impl LogStore {
         self.writes
             .send(write)
             .await
-            .map_err(|_| io::Error::other("the writer of the log has ended"))
+            .map_err(|_| io::Error::other("the log writer has stopped"))
     }
 
     async fn write_and_wait(&self, write: impl FnOnce(Done) -> Write) -> io::Result<()> {
@@ -207,7 +207,7 @@ impl LogStore {
         self.write(write(done)).await?;
         written
             .await
-            .unwrap_or_else(|_| Err(io::Error::other("the writer of the log has ended")))
+            .unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))
     }
 }
 

@@ -36,7 +36,7 @@ pub(in crate::engine) struct MemoryLog {
     /// The payloads of the newest log entries.
     payloads: VecDeque<Payload>,
     payload_bytes: usize,
-    /// The last purged entry.
+    /// The ID of the last entry that was purged from the Raft log because a snapshot covers it.
     pub(in crate::engine) purged: Option<LogId>,
     pub(in crate::engine) vote: Option<Vote>,
     pub(in crate::engine) committed: Option<LogId>,
@@ -65,7 +65,7 @@ impl Slot {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct Size {
     pub(in crate::engine) requests: u64,
-    /// Approximate size in bytes, see [`weight`].
+    /// The approximate size of the log entry in bytes, as estimated by [`weight`].
     pub(in crate::engine) bytes: usize,
 }
 
@@ -91,7 +91,7 @@ impl Size {
     }
 }
 
-/// Why an entry that is on disk cannot be read.
+/// The reasons for which a Raft log entry cannot be read back from disk.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::engine) enum ReadError {
     #[error("entry {index} of the log cannot be read again")]
@@ -113,7 +113,7 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// An entry in memory, or its location on disk.
+/// A Raft log entry that is in memory, or the location on disk from which it can be read.
 #[derive(Debug)]
 pub(in crate::engine) enum EntryRef {
     InMemory(Entry),
@@ -176,8 +176,8 @@ impl Frame {
 }
 
 impl MemoryLog {
-    /// Creates a log from consecutive entries. Only the newest entries may have payloads, and every
-    /// entry without a payload needs a location.
+    /// Creates the in-memory Raft log from consecutive log entries. Only the newest entries may have
+    /// payloads in memory, and every other entry needs a location on disk.
     pub(super) fn new(
         purged: Option<LogId>,
         entries: impl IntoIterator<Item = (Slot, Option<Payload>)>,
@@ -192,7 +192,7 @@ impl MemoryLog {
         log
     }
 
-    /// Index of the first entry, or of the next one if the log is empty.
+    /// Returns the index of the first Raft log entry, or of the next entry if the log is empty.
     pub(in crate::engine) fn first_index(&self) -> u64 {
         let next = self
             .purged
@@ -204,7 +204,8 @@ impl MemoryLog {
         self.slots.back().map(|slot| slot.log_id).or(self.purged)
     }
 
-    /// Converts a range of log indexes to positions in `slots`, clamped to the existing entries.
+    /// Converts a range of Raft log indexes to offsets into the in-memory list of log entries,
+    /// clamped to the entries that exist.
     fn positions(&self, range: impl RangeBounds<u64>) -> std::ops::Range<usize> {
         let position = |index: u64| {
             let skipped = index.saturating_sub(self.first_index());
